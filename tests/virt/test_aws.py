@@ -195,8 +195,8 @@ class ScheduledTests(AwsCase):
 
     async def test_history(self) -> None:
         """What stands there is over, though it may still be listed; and how it has ended stands there too."""
+        await self.running()
         for state, outcome in (("completed", "done"), ("canceled", "cancelled")):
-            await self.running()
             listed = event(state, "system-maintenance", in_s=-5.0)
             self.pages.events = [listed]
             await self.sink.until(lambda state=state: state in self.sink.under_way())
@@ -230,14 +230,13 @@ class ScheduledTests(AwsCase):
         self.assertIn("is passed over: Object missing required field `NotBefore`", "".join(warnings))
 
     async def test_completed(self) -> None:
+        await self.running()
         for state, outcome in (("completed", "done"), ("canceled", "cancelled")):
             self.sink.calls.clear()
-            self.pages.events = []
-            self.start()
-            await self.polled()
-            self.pages.events = [event(state, "system-maintenance", in_s=-5.0)]
+            listed = event(state, "system-maintenance", in_s=-5.0)
+            self.pages.events = [listed]
             await self.sink.until_said("begin")
-            self.pages.events = [event(state, "system-maintenance", in_s=-5.0, state=state)]
+            self.pages.events = [{**listed, "State": state}]
             await self.sink.until_said("end")
             self.assertIn((state, outcome), self.sink.of("end"))
 

@@ -332,14 +332,13 @@ class EventsTests(AzureCase):
 
     async def test_time_unknown(self) -> None:
         """It may begin at any time, so it is announced at once."""
+        await self.running()
         for number, not_before in enumerate(("", None, "soon", "Mon, 19 Sep 2016 18:29:47 GMT")):
-            self.sink.calls.clear()
-            self.pages.publish()
-            self.start()
-            await self.polled()
             self.pages.publish(azure_event(f"E{number}", NotBefore=not_before))
-            await self.sink.until_said("begin")
-            self.assertIn(("freeze", f"E{number}", False, {}), self.begun())
+            await self.sink.until_said("begin", number + 1)
+            self.assertEqual(self.begun()[number:], [("freeze", f"E{number}", False, {})])
+            self.pages.publish()
+            await self.sink.until_said("end", number + 1)
 
     async def test_announced_anew(self) -> None:
         """Its time was over before the platform has started it."""

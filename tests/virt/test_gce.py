@@ -134,13 +134,14 @@ class EventsTests(GceCase):
         self.assertNotEqual(self.sink.of("begin")[1][2], source_id)
 
     async def test_termination(self) -> None:
+        await self.running()
         for value in (TERMINATE, "SHUTDOWN_ON_HOST_MAINTENANCE"):
             self.sink.calls.clear()
-            self.pages.set("NONE")
-            await self.running()
             self.pages.set(value)
             await self.sink.until_said("begin")
             self.assertEqual(self.begun()[0], ("redeploy", False, 3900.0))
+            self.pages.set("NONE")
+            await self.sink.until_said("end")
 
     async def test_as_long_as_it_stands(self) -> None:
         """Each word says that it is still to come: a migration takes as long as it takes."""
