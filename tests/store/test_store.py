@@ -929,6 +929,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             "begun": 1,
             "begin": 0,
             "state": "",
+            "segments": "",
             "last_seq": 5,
         }
         with mock.patch.object(sqlite, "_DUMP_BYTES", 2 * ENTRY_BYTES):

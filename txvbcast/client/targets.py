@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Iterable
 from typing import Final
 
 import attrs
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.config.addresses import parse_address
 from txvbcast.wire.client_messages import NodeLine
@@ -101,7 +101,7 @@ class Targets:
                 del self._all[address]
 
     def _spread(self, address: str) -> int:
-        return TARGETS_MAX + zlib.crc32(f"{self._session} {address}".encode())
+        return TARGETS_MAX + crc32(f"{self._session} {address}".encode())
 
     def best(self, now_s: float, taken: set[Target], node_ids: set[int]) -> Target | None:
         """The address to try next, if any: none that is ``taken``, and no other one of the nodes ``node_ids``."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import zlib
 from collections.abc import Sequence
 from functools import partial
 from itertools import islice
@@ -10,6 +9,7 @@ from typing import Any, Final
 
 from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.etcd.calls import Caller, CallError, Code, Method, UnaryHandler
@@ -136,7 +136,7 @@ class ClusterService:
         header, checksum = self._node.header(), 0
         while some := tuple(islice(rows, ROWS_AT_ONCE)):
             for name, value in some:
-                checksum = zlib.crc32(key_value(name, value).SerializeToString(deterministic=True), checksum)
+                checksum = crc32(key_value(name, value).SerializeToString(deterministic=True), checksum)
             await deferLater(self._clock, 0.0)
         return header, checksum
 

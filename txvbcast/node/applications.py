@@ -8,7 +8,6 @@ from itertools import chain, groupby, repeat
 from operator import attrgetter, methodcaller
 from reprlib import repr as shortened
 from typing import Any, cast
-from zlib import crc32
 
 import attrs
 import msgspec
@@ -16,6 +15,7 @@ from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.python.reflect import safe_str
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import Committed, StoreError, SubmissionError, reason_of
 from txvbcast.interfaces import (

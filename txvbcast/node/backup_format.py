@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import re
-import zlib
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, TypeVar, Union
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import StoreError
 from txvbcast.node.state_format import FRAMES, HEADER, Frame, Head, Unpacker, check_order, pack_frame
@@ -156,7 +156,7 @@ class _Unpacking:
         body = self._take(length)
         if len(body) < length:
             raise self._damaged("it is cut off, or the length of a frame was damaged")
-        if zlib.crc32(body) != checksum:
+        if crc32(body) != checksum:
             raise self._damaged("the CRC-32 of a frame does not match")
         try:
             found = decoder.decode(body)

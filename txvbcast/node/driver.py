@@ -74,6 +74,9 @@ class Store(Protocol):
     def read(self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None]) -> None:
         """Read a part of the log; sees every earlier ``persist``, and perhaps later ones."""
 
+    def hasten(self) -> None:
+        """The caller is about to be busy: the disk may begin with what was asked, before the turn is over."""
+
     def remember(self, record: PastAbsence) -> None:
         """Keep the record of an absence."""
 
@@ -590,6 +593,7 @@ class Driver:
         self.applications.prepare(effect.flight, done)
 
     def _apply(self, effect: effects.Apply) -> None:
+        self._store.hasten()
         performed = self.applications.apply(effect.entry, effect.dead)
         flight = effect.entry.flight
         if flight is None or effect.dead:

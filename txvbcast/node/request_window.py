@@ -24,9 +24,9 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from weakref import ref
-from zlib import crc32
 
 import attrs
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
 from txvbcast.interfaces import Row

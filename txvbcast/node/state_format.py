@@ -7,13 +7,13 @@ end.  ``docs/storage.md`` has the format.
 from __future__ import annotations
 
 import struct
-import zlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar, Union
 
 import attrs
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core.prefix import Prefix
 from txvbcast.errors import StoreError
@@ -99,7 +99,7 @@ PACKED_FRAMES: msgspec.msgpack.Decoder[PackedFrame] = msgspec.msgpack.Decoder(Pa
 def pack_frame(content: object) -> tuple[bytes, int]:
     """A frame as bytes, and its checksum."""
     body = _encoder.encode(content)
-    checksum = zlib.crc32(body)
+    checksum = crc32(body)
     return HEADER.pack(len(body), checksum) + body, checksum
 
 
@@ -114,7 +114,7 @@ class Packer:
         """A frame as bytes."""
         data, checksum = pack_frame(frame)
         self.frames += 1
-        self.checksum = zlib.crc32(checksum.to_bytes(4, "big"), self.checksum)
+        self.checksum = crc32(checksum.to_bytes(4, "big"), self.checksum)
         return data
 
     def end(self) -> bytes:
@@ -173,7 +173,7 @@ class Unpacker(Generic[F]):
         del self._buffer[:at]
 
     def _check(self, body: bytes, checksum: int) -> F:
-        if zlib.crc32(body) != checksum:
+        if crc32(body) != checksum:
             raise self._damaged("the CRC-32 of a frame does not match")
         try:
             frame = self._decode(body)
@@ -188,7 +188,7 @@ class Unpacker(Generic[F]):
             self._packer = None
             return frame
         packer.frames += 1
-        packer.checksum = zlib.crc32(checksum.to_bytes(4, "big"), packer.checksum)
+        packer.checksum = crc32(checksum.to_bytes(4, "big"), packer.checksum)
         if isinstance(frame, Head) and frame.version != VERSION:
             raise StoreError(f"a state of version {frame.version}, and this program reads version {VERSION}")
         return frame

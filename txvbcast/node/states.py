@@ -13,13 +13,13 @@ from functools import partial
 from itertools import chain, islice
 from time import thread_time
 from typing import Any, Final, Protocol, TypeVar
-from zlib import crc32
 
 import attrs
 import msgspec
 from twisted.internet.defer import CancelledError, Deferred, DeferredLock
 from twisted.logger import Logger
 from twisted.python.failure import Failure
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.clocks import Clock
 from txvbcast.core.effects import Persist, ReadState

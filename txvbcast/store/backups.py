@@ -14,7 +14,6 @@ from collections.abc import Generator, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-import apsw
 from twisted.internet.defer import Deferred
 
 from txvbcast.config import Config
@@ -23,6 +22,7 @@ from txvbcast.node.backup_format import Title, pack
 from txvbcast.node.driver import Driver
 from txvbcast.node.states import Stored
 from txvbcast.store import database
+from txvbcast.store.entries import read_lent
 from txvbcast.store.sqlite import Reactor, SqliteStore
 from txvbcast.store.state_files import DIRECTORY_NAME
 
@@ -133,7 +133,7 @@ def _log(data_dir: Path, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:
     with contextlib.closing(connection), database.refusals(path):
         first, until_s = after + 1, time.monotonic() + WRITTEN_S_MAX
         while first <= upto:
-            entries = _read(connection, path, first, upto)
+            entries = read_lent(connection, path, first, min(upto, first + PIECE_ENTRIES - 1), PIECE_BYTES)
             if entries:
                 yield entries
                 first += len(entries)
@@ -141,20 +141,3 @@ def _log(data_dir: Path, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:
                 time.sleep(LOOK_S)
             else:
                 raise StoreError(f"{path}: entry {first} of the log is not on disk after {WRITTEN_S_MAX:.0f} s")
-
-
-def _read(connection: apsw.Connection, path: Path, first: int, last: int) -> tuple[bytes, ...]:
-    """Some that follow each other; none if ``first`` is not there yet."""
-    entries: list[bytes] = []
-    size = 0
-    query = "SELECT seq, body FROM log WHERE seq BETWEEN ? AND ? ORDER BY seq LIMIT ?"
-    # A cursor left open would keep the database from reusing the space of its write-ahead log.
-    with contextlib.closing(connection.execute(query, (first, last, PIECE_ENTRIES))) as rows:
-        for seq, body in rows:
-            if seq != first + len(entries):
-                raise StoreError(f"{path}: entry {first + len(entries)} of the log is missing")
-            entries.append(body)
-            size += len(body)
-            if size >= PIECE_BYTES:
-                break
-    return tuple(entries)

@@ -14,23 +14,25 @@ import errno
 import json
 import os
 import secrets
-import zlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import apsw
 import attrs
 from msgspec import UNSET
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.table import renamed
 from txvbcast.errors import DiskFull, StoreError
-from txvbcast.store import records
-from txvbcast.store.directory import Files, doubt_about, signs_of, sync_directory, sync_file
-from txvbcast.wire.codec import CorruptEntry, decode_entry, encode_entry
-from txvbcast.wire.messages import MEMBERS_LEVEL, NEW_DISK, U64_MAX, USERS_LEVEL, Entry
+from txvbcast.store import records, segments
+from txvbcast.store.directory import START_ANEW, Files, doubt_about, signs_of, sync_directory, sync_file
+from txvbcast.wire.codec import encode_entry
+from txvbcast.wire.messages import MEMBERS_LEVEL, NEW_DISK, SEGMENTS_LEVEL, U64_MAX, USERS_LEVEL
+
+T = TypeVar("T")
 
 DATABASE_NAME = "log.sqlite"
 #: In a data directory: what is being restored.  It is no directory of a node before the database is there.
@@ -39,13 +41,17 @@ UNFINISHED_NAME = "restoring"
 CONDEMNED_NAME = "condemned"
 
 #: The highest that this program reads.  All have the same tables.  The log begins with its first entry up to format 2.
-FORMAT = 5
+FORMAT = 6
 #: Of a new database.  The log of format 1 has no ``members``: programs of level 1 can read that, and refuse this one.
 FORMAT_WITH_MEMBERS = 2
 #: The log may begin later.
 FORMAT_WITH_STATES = 3
 #: The log says who the members are.
 FORMAT_WITH_ADDRESSES = 4
+#: The log says who the users are.
+FORMAT_WITH_USERS = 5
+#: Segments follow the rows of the log.
+FORMAT_WITH_SEGMENTS = 6
 
 #: Of a new database. What 64 clients have under way together fills one or two of them: with smaller ones more time goes
 #: into calls of the system, with larger ones a single transaction writes too much.
@@ -59,15 +65,10 @@ _SCHEMA = (
     "CREATE TABLE log (seq INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, body BLOB NOT NULL)",
 )
 
-_START_ANEW = (
-    "move the data directory away, then the node gets everything anew from the others; "
-    "or restore a backup and run 'vbcast new-disk' on it"
-)
-
 #: What to do, by the second word of SQLite's name for the error.
 _ADVICE = {
     "NOTADB": "move it away, or set another data_dir",
-    "CORRUPT": _START_ANEW,
+    "CORRUPT": START_ANEW,
     "FULL": "make room on that disk and start again",
     "BUSY": "end the other program that uses it and start again",
     "CANTOPEN": "give this user the right to read and write it and its directory",
@@ -75,10 +76,10 @@ _ADVICE = {
 }
 _ADVICE_OTHERWISE = "look after that disk, then start again"
 #: The same word for errors of the system.
-_KINDS = {errno.ENOSPC: "FULL", errno.EACCES: "CANTOPEN", errno.EPERM: "CANTOPEN"}
+_KINDS = {errno.ENOSPC: "FULL", errno.ENOENT: "CORRUPT", errno.EACCES: "CANTOPEN", errno.EPERM: "CANTOPEN"}
 
 
-@attrs.frozen
+@attrs.define
 class Meta:
     """The ``meta`` table, one row per field; each row has a checksum, because promises rest on it.
 
@@ -89,6 +90,7 @@ class Meta:
     :ivar begun: the last incarnation that a program of a higher level than 1 has begun.
     :ivar begin: entries up to this one are kept no longer; what there still is of them does not count.
     :ivar state: the names of the files that hold the state on disk, in order, separated by blanks.
+    :ivar segments: those that hold the log behind its rows, as :func:`txvbcast.store.segments.text_of` says them.
     """
 
     format: int
@@ -104,6 +106,7 @@ class Meta:
     begun: int = 0
     begin: int = 0
     state: str = ""
+    segments: str = ""
 
 
 def name_of(error: apsw.Error) -> str:
@@ -116,6 +119,7 @@ def name_of(error: apsw.Error) -> str:
 def explain(path: Path, error: apsw.Error | OSError) -> StoreError:
     """What ``error`` of the database at ``path`` means to a user, and what to do."""
     if isinstance(error, OSError):
+        path = Path(error.filename or path)
         said, kind = error.strerror, _KINDS.get(error.errno or 0, "")
     else:
         name = name_of(error)
@@ -156,7 +160,7 @@ def open_for_writing(
     path = directory / DATABASE_NAME
     _refuse_condemned(directory)
     _refuse_unfinished(path)
-    _refuse_orphaned_wal(path)
+    _refuse_orphans(path)
     with refusals(path), contextlib.ExitStack() as undo:
         connection = connect(path, "rwc")
         undo.callback(connection.close)
@@ -166,6 +170,8 @@ def open_for_writing(
             meta = read_meta(connection, path)
             _refuse_foreign(path, meta, node_id, cluster_id)
             _refuse_gaps(connection, path, meta.begin)
+            for segment in segments.named(meta.segments):
+                segment.path(directory).stat()
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")  # one that has tables keeps its own
         _set_durable(connection, path)
         if is_new:
@@ -184,27 +190,67 @@ def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:
     """
     with rewriting(path) as connection:
         meta = _with_fresh_disk_id(read_meta(connection, path), {**signs_of(path), **machine})
-        write_meta(connection, attrs.asdict(meta))
+        replace_meta(connection, meta)
     return meta
 
 
 @contextlib.contextmanager
 def rewriting(path: Path) -> Iterator[apsw.Connection]:
-    """The one transaction in which the database at ``path`` is changed while no node uses it; durable behind the block.
+    """A connection by which the database at ``path`` is changed while no node uses it; durable behind the block.
 
     :raises StoreError: it cannot be written.
     """
     with refusals(path), contextlib.closing(connect(path, "rw")) as connection:
         _set_durable(connection, path)
-        connection.execute("BEGIN IMMEDIATE")
         yield connection
-        connection.execute("COMMIT")
         sync_directory(path.parent)
 
 
 def last_seq(connection: apsw.Connection, meta: Meta) -> int:
-    """Up to which entry the log is there, or a state in its place."""
-    return max(int(connection.execute("SELECT coalesce(max(seq), 0) FROM log").get), meta.begin)
+    """Up to which entry the log is there, or a state in its place; ``meta`` names no open segment."""
+    lasts = [segment.last or 0 for segment in segments.named(meta.segments)]
+    return max(int(connection.execute("SELECT coalesce(max(seq), 0) FROM log").get), meta.begin, *lasts)
+
+
+def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], segments.Head]) -> Meta:
+    """The same without an open segment: it ends with the record that ``find`` finds.
+
+    :raises StoreError: it was damaged.
+    """
+    named = segments.named(meta.segments)
+    if not named or named[-1].last is not None:
+        return meta
+    head = find(path.parent, named[-1])
+    named[-1] = attrs.evolve(named[-1], last=head.seq)
+    return attrs.evolve(meta, segments=segments.text_of(named), committed=max(meta.committed, head.committed))
+
+
+def at_one_moment(connection: apsw.Connection, path: Path, look: Callable[[Meta], T]) -> T:
+    """What ``look`` finds in the database and its segments; it begins anew if a node has given one up meanwhile."""
+    while True:
+        with connection:
+            meta = read_meta(connection, path)
+            try:
+                return look(meta)
+            except (FileNotFoundError, StoreError) as error:
+                problem = error
+        if read_meta(connection, path).segments == meta.segments:
+            raise problem
+
+
+def facts(data_dir: Path) -> tuple[Meta, int]:
+    """What the store of a running or a stopped node says of itself, and the last seq of its log.
+
+    :raises StoreError: there is no store, or it cannot be read.
+    """
+
+    def look(meta: Meta) -> tuple[Meta, int]:
+        meta = with_end(meta, path, segments.last_record)
+        return meta, last_seq(connection, meta)
+
+    connection, path = open_for_reading(data_dir)
+    with contextlib.closing(connection), refusals(path):
+        return at_one_moment(connection, path, look)
 
 
 def open_beside(path: Path) -> apsw.Connection:
@@ -244,7 +290,7 @@ def open_for_reading(directory: Path) -> tuple[apsw.Connection, Path]:
     path = directory / DATABASE_NAME
     with refusals(path), contextlib.ExitStack() as undo:
         _refuse_unfinished(path)
-        _refuse_orphaned_wal(path)
+        _refuse_orphans(path)
         if not path.exists():
             raise StoreError(
                 f"{path} is not there: no node has used {directory} as its data_dir; look that up in its configuration"
@@ -267,10 +313,10 @@ def read_meta(connection: apsw.Connection, path: Path) -> Meta:
     try:
         rows: list[Any] = connection.execute("SELECT key, value, crc FROM meta").fetchall()
     except UnicodeDecodeError as error:
-        raise StoreError(f"{path}: a text in its table meta was damaged: {error}; {_START_ANEW}") from error
+        raise StoreError(f"{path}: a text in its table meta was damaged: {error}; {START_ANEW}") from error
     for key, value, crc in rows:
         if crc != _meta_crc(key, value):
-            raise StoreError(f"{path}: the value of {key} was damaged; {_START_ANEW}")
+            raise StoreError(f"{path}: the value of {key} was damaged; {START_ANEW}")
         values[key] = value
     if values.get("format", FORMAT) > FORMAT:
         raise StoreError(
@@ -280,7 +326,7 @@ def read_meta(connection: apsw.Connection, path: Path) -> Meta:
     fields = attrs.fields(Meta)
     missing = [field.name for field in fields if field.default is attrs.NOTHING and field.name not in values]
     if missing:
-        raise StoreError(f"{path}: the value of {', '.join(missing)} is missing; {_START_ANEW}")
+        raise StoreError(f"{path}: the value of {', '.join(missing)} is missing; {START_ANEW}")
     return Meta(**{field.name: values[field.name] for field in fields if field.name in values})
 
 
@@ -288,6 +334,21 @@ def write_meta(connection: apsw.Connection, values: Mapping[str, int | str]) -> 
     """Set some values of the ``meta`` table, within the transaction under way."""
     rows = [(key, value, _meta_crc(key, value)) for key, value in values.items()]
     connection.executemany("INSERT OR REPLACE INTO meta (key, value, crc) VALUES (?, ?, ?)", rows)
+
+
+def replace_meta(connection: apsw.Connection, meta: Meta) -> None:
+    """Set all of them, in a transaction of its own."""
+    connection.execute("BEGIN IMMEDIATE")
+    write_meta(connection, attrs.asdict(meta))
+    connection.execute("COMMIT")
+
+
+def shrink(connection: apsw.Connection, meta: Meta) -> None:
+    """Give back the space of the log's rows, if none is kept any more and no others will come."""
+    last_row = connection.execute("SELECT max(seq) FROM log").get
+    if meta.format >= FORMAT_WITH_SEGMENTS and last_row is not None and last_row <= meta.begin:
+        connection.execute("DELETE FROM log; PRAGMA temp_store = MEMORY; VACUUM")
+        connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
 def write_log(connection: apsw.Connection, write: Persist) -> int:
@@ -306,8 +367,10 @@ def write_log(connection: apsw.Connection, write: Persist) -> int:
 
 def needed_format(write: Persist) -> int:
     """The least format of a database in which there is what ``write`` adds."""
+    if write.level >= SEGMENTS_LEVEL:
+        return FORMAT_WITH_SEGMENTS
     if write.level >= USERS_LEVEL:
-        return FORMAT
+        return FORMAT_WITH_USERS
     if write.level >= MEMBERS_LEVEL:
         return FORMAT_WITH_ADDRESSES
     if write.begin is not None:
@@ -315,70 +378,14 @@ def needed_format(write: Persist) -> int:
     return FORMAT_WITH_MEMBERS if any(entry.members is not UNSET for entry in write.entries) else 1
 
 
-def drop_some(connection: apsw.Connection, upto: int, count: int) -> bool:
-    """Delete the first ``count`` entries up to ``upto``, in the transaction under way; False if no more are left."""
+def drop_some(connection: apsw.Connection, upto: int, count: int) -> None:
+    """Delete the first ``count`` rows of the log up to ``upto``, within the transaction under way."""
     oldest = "SELECT seq FROM log WHERE seq <= ? ORDER BY seq LIMIT ?"
     connection.execute(f"DELETE FROM log WHERE seq IN ({oldest})", (upto, count))
-    return connection.changes() == count
-
-
-def read_log(connection: apsw.Connection, path: Path, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-    """Entries from ``first`` on, up to ``last`` and ``bytes_max`` encoded bytes, but at least one if there is one.
-
-    None if ``first`` is kept no longer.
-
-    :raises StoreError: an entry was damaged or is missing in the middle; the text names its seq.
-    """
-    query = "SELECT seq, epoch, body FROM log WHERE seq BETWEEN ? AND ? ORDER BY seq"
-    # A cursor left open would keep the database from reusing the space of its write-ahead log.
-    with contextlib.closing(connection.execute(query, (first, last))) as rows:
-        if first <= read_meta(connection, path).begin:  # of the same moment as the rows
-            return ()
-        return tuple(_entries(path, rows, first, bytes_max))
-
-
-def read_log_in_pieces(
-    connection: apsw.Connection, path: Path, bytes_max: int, after: int = 0
-) -> Iterator[tuple[Entry, ...]]:
-    """The log, or what follows ``after``, each piece read on its own, so that a slow reader holds nothing up.
-
-    :raises StoreError: as :func:`read_log`, and when the database cannot be read.
-    """
-    with refusals(path):
-        first = max(after, read_meta(connection, path).begin) + 1
-    while True:
-        with refusals(path):
-            piece = read_log(connection, path, first, U64_MAX, bytes_max)
-        if not piece:
-            return
-        yield piece
-        first = piece[-1].seq + 1
-
-
-def _entries(path: Path, rows: Iterable[tuple[int, int, object]], first: int, bytes_max: int) -> Iterator[Entry]:
-    bytes_read = 0
-    for expected, (seq, epoch, body) in enumerate(rows, first):
-        if seq != expected:
-            raise StoreError(f"{path}: entry {expected} of the log is missing; {_START_ANEW}")
-        if not isinstance(body, bytes):
-            raise StoreError(f"{path}: entry {seq} of the log was damaged: it holds no bytes; {_START_ANEW}")
-        bytes_read += len(body)
-        if bytes_read > bytes_max and seq != first:
-            return
-        try:
-            entry = decode_entry(body)
-        except CorruptEntry as error:
-            raise StoreError(f"{path}: entry {seq} of the log: {error}; {_START_ANEW}") from error
-        if (entry.seq, entry.epoch) != (seq, epoch):
-            raise StoreError(
-                f"{path}: entry {seq} of the log was damaged: in place of epoch {epoch} "
-                f"it holds entry {entry.seq} of epoch {entry.epoch}; {_START_ANEW}"
-            )
-        yield entry
 
 
 def _meta_crc(key: str, value: object) -> int:
-    return zlib.crc32(f"{key}={value!r}".encode())
+    return crc32(f"{key}={value!r}".encode())
 
 
 def condemn(directory: Path, reason: str) -> None:
@@ -398,7 +405,7 @@ def _refuse_condemned(directory: Path) -> None:
     if path.exists():
         with refusals(path):
             reason = path.read_text("utf-8", "replace").strip()
-        raise StoreError(f"{directory} must not be used any more: {reason}; {_START_ANEW}")
+        raise StoreError(f"{directory} must not be used any more: {reason}; {START_ANEW}")
 
 
 def _refuse_unfinished(path: Path) -> None:
@@ -406,12 +413,15 @@ def _refuse_unfinished(path: Path) -> None:
         raise StoreError(f"{path.parent} is not complete: 'vbcast restore' was interrupted; run it again")
 
 
-def _refuse_orphaned_wal(path: Path) -> None:
+def _refuse_orphans(path: Path) -> None:
     # SQLite would take the database for a new one and throw the write-ahead log away, even if it is only to read.
     wal = path.with_name(f"{path.name}-wal")
     has_database = path.exists() and path.stat().st_size > 0
     if not has_database and wal.exists() and wal.stat().st_size > 0:
-        raise StoreError(f"{path} is missing or empty, but {wal} is there: the log was lost; {_START_ANEW}")
+        raise StoreError(f"{path} is missing or empty, but {wal} is there: the log was lost; {START_ANEW}")
+    folder = path.with_name(segments.DIRECTORY_NAME)
+    if not has_database and folder.is_dir():
+        raise StoreError(f"{path} is missing or empty, but {folder} is there: the log was lost; {START_ANEW}")
 
 
 def _has_tables(connection: apsw.Connection, path: Path) -> bool:
@@ -439,7 +449,7 @@ def _refuse_gaps(connection: apsw.Connection, path: Path, begin: int) -> None:
     if first == missing:
         query = "SELECT min(seq) + 1 FROM log WHERE seq > ? AND seq + 1 NOT IN (SELECT seq FROM log)"
         missing = connection.execute(query, (begin,)).get
-    raise StoreError(f"{path}: entry {missing} of the log is missing, though there are later ones; {_START_ANEW}")
+    raise StoreError(f"{path}: entry {missing} of the log is missing, though there are later ones; {START_ANEW}")
 
 
 def _set_durable(connection: apsw.Connection, path: Path) -> None:
@@ -481,7 +491,7 @@ def _make_tables(connection: apsw.Connection, node_id: int, cluster_id: str) -> 
 def _begin_incarnation(
     connection: apsw.Connection, path: Path, file: Mapping[str, str], machine: Mapping[str, str]
 ) -> StoredState:
-    meta = read_meta(connection, path)
+    meta = with_end(read_meta(connection, path), path, segments.recover)
     known = json.loads(meta.signs)
     doubt = doubt_about(known, file, machine)
     if doubt:

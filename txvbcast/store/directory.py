@@ -18,6 +18,11 @@ LOCK_NAME = "lock"
 #: Longer than any process id in decimal.
 _PID_BYTES_MAX = 32
 
+#: What to do about data that were damaged.
+START_ANEW = (
+    "move the data directory away, then the node gets everything anew from the others; "
+    "or restore a backup and run 'vbcast new-disk' on it"
+)
 _AFTER_LOSS = (
     "put the whole data directory back as it was and start the node again; if it is lost, move away what is left of it "
     "and start the node: it gets everything from the others"

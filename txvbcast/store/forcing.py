@@ -11,7 +11,8 @@ from txvbcast.config import Config
 from txvbcast.core import epochs
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
-from txvbcast.store import database
+from txvbcast.store import database, segments
+from txvbcast.store.changing import Changer, Step
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.directory import DirectoryLock
 from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, Standing
@@ -35,10 +36,8 @@ def look(config: Config) -> Survivor:
     :raises StoreError: the node runs, or has nothing.
     """
     with _locked(config):
-        connection, path = database.open_for_reading(config.data_dir)
-        with contextlib.closing(connection), database.refusals(path):
-            meta = database.read_meta(connection, path)
-            return Survivor(meta.cluster_id, database.last_seq(connection, meta), meta.log_epoch)
+        meta, seq = database.facts(config.data_dir)
+    return Survivor(meta.cluster_id, seq, meta.log_epoch)
 
 
 def force_quorum(config: Config, reason: str) -> None:
@@ -51,7 +50,7 @@ def force_quorum(config: Config, reason: str) -> None:
     own = next(member for member in config.members if member.id == config.node_id)
     others = tuple(member.id for member in config.members if member is not own)
     with _locked(config), database.rewriting(path) as connection:
-        meta = database.read_meta(connection, path)
+        meta = database.with_end(database.read_meta(connection, path), path, segments.recover)
         seq = database.last_seq(connection, meta)
         if meta.node_id != own.id:
             raise StoreError(f"{path} belongs to node {meta.node_id}, this node is configured as node {own.id}")
@@ -61,10 +60,12 @@ def force_quorum(config: Config, reason: str) -> None:
         known = (own.id, meta.disk_id, True, Standing.NORMAL, meta.incarnation, 0, LEVEL)
         row = MemberRow(*known, name=own.name, peer=str(own.peer), role=Role.MEMBER)
         members = MembersEntry((row,), founding=True, reason=reason, removed=others, record=reason)
-        write = Persist(0, entries=(Entry(seq + 1, epoch, members=members),), level=LEVEL)
-        database.write_log(connection, write)
-        epoch_values = {"promised_epoch": epoch, "log_epoch": epoch, "format": database.needed_format(write)}
-        database.write_meta(connection, {"cluster_id": config.cluster_id, **epoch_values})
+        entries = (Entry(seq + 1, epoch, members=members),)
+        database.replace_meta(connection, meta)
+        with contextlib.closing(Changer(connection, path)) as changer:
+            step = Step(values={"cluster_id": config.cluster_id})
+            changer.add(step, Persist(0, entries=entries, promised_epoch=epoch, log_epoch=epoch, level=LEVEL))
+            changer.take(step)
 
 
 @contextlib.contextmanager

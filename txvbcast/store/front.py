@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Union
 
-import attrs
+import msgspec
 from twisted.internet.defer import Deferred, succeed
 from twisted.logger import Logger
 
@@ -37,16 +37,14 @@ OPERATIONS_MAX = 16384
 Answer = Callable[[], None]
 
 
-@attrs.frozen
-class Write:
+class Write(msgspec.Struct, frozen=True):
     """A queued :meth:`StoreFront.persist`."""
 
     persist: Persist
     done: Callable[[int], None]
 
 
-@attrs.frozen
-class Read:
+class Read(msgspec.Struct, frozen=True):
     """A queued :meth:`StoreFront.read`."""
 
     first: int
@@ -55,8 +53,7 @@ class Read:
     done: Callable[[tuple[Entry, ...]], None]
 
 
-@attrs.frozen
-class Remember:
+class Remember(msgspec.Struct, frozen=True):
     """A :meth:`StoreFront.remember` on its way; it is not answered."""
 
     record: PastAbsence
@@ -183,12 +180,21 @@ class StoreFront(abc.ABC):
         return waiter
 
     @abc.abstractmethod
+    def hasten(self) -> None:
+        """The caller is about to be busy: the disk may begin with what was asked, before the turn is over."""
+
+    @abc.abstractmethod
     def _begin(self, batch: list[Operation]) -> None:
         """Take over what one turn asked for; ends in :meth:`_answer` or :meth:`_fail`."""
 
     @abc.abstractmethod
     def _stop(self) -> None:
         """No more batches follow; ends in :meth:`_stopped`."""
+
+    @property
+    def _could_begin(self) -> bool:
+        """Whether a write waits for nothing but the end of the turn."""
+        return 0 < self._waiting == len(self._asked) and isinstance(self._asked[0], Write)
 
     def _queue(self, operation: Operation) -> None:
         if self._waiting == OPERATIONS_MAX:
@@ -201,7 +207,7 @@ class StoreFront(abc.ABC):
 
     def _hand_over(self) -> None:
         batch, self._asked = self._asked, []
-        if any(isinstance(operation, Write) for operation in batch):
+        if self._records and any(isinstance(operation, Write) for operation in batch):
             batch += self._take_records()
         if batch:
             self._begin(batch)

@@ -265,6 +265,11 @@ class MemoryStore(StoreFront):
         for persist in writes[int(whole) :][:1]:
             self._disk.append_torn(persist, part)
 
+    def hasten(self) -> None:
+        """Have an idle disk begin with what was asked in this turn."""
+        if self._could_begin:
+            self._hand_over()
+
     def _begin(self, batch: list[Operation]) -> None:
         self._backlog.extend(batch)
         if self._timer is None:

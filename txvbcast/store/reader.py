@@ -11,7 +11,7 @@ from pathlib import Path
 import apsw
 
 from txvbcast.errors import StoreError
-from txvbcast.store import database
+from txvbcast.store.entries import read_log
 from txvbcast.store.front import Answer, Read
 
 
@@ -49,8 +49,8 @@ class Reader:
     def _run(self) -> None:
         while (wanted := self._asked.get()) is not None:
             try:
-                entries = database.read_log(self._connection, self._path, wanted.first, wanted.last, wanted.bytes_max)
-            except (StoreError, apsw.Error) as error:
+                entries = read_log(self._connection, self._path, wanted.first, wanted.last, wanted.bytes_max)
+            except (StoreError, apsw.Error, OSError) as error:
                 self._fail(error)
             else:
                 self._answer([partial(wanted.done, entries)])

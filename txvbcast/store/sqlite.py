@@ -1,4 +1,4 @@
-"""The store of a real node: SQLite behind one thread that writes.
+"""The store of a real node: SQLite, and the segments that it names, behind one thread that writes.
 
 All that waits when the thread is free becomes one transaction and so one fsync (group
 commit).  The first error ends the writing for good: after a failed fsync nobody knows what the disk
@@ -22,29 +22,22 @@ import msgspec
 from twisted.logger import Logger
 
 from txvbcast.clocks import Clock, Turn
-from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.node import machine
-from txvbcast.store import database, records
+from txvbcast.store import database, records, segments
+from txvbcast.store.changing import Changer, Step
 from txvbcast.store.checkpoints import Checkpoints
 from txvbcast.store.directory import DirectoryLock, Files, make_directory
-from txvbcast.store.front import KEPT, Answer, Operation, Read, Remember, StoreFront, Write
+from txvbcast.store.entries import read_log_in_pieces
+from txvbcast.store.front import Answer, Operation, Read, StoreFront, Write
 from txvbcast.store.reader import Reader
 from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, keep, read_all
 from txvbcast.wire.messages import Entry
 
 log = Logger()
 
-#: What a transaction takes besides the bodies of its entries: the pages of the tables that it touches.
-_TRANSACTION_PAGES = 3
-#: The same of the table of records; about ten records fill a page.
-_RECORDS_PAGES = 3
-#: With each transaction so many entries are deleted that are kept no longer, and so many more for each that it adds.
-DROPPED_MIN = 8
-DROPPED_FOR_EACH = 4
-#: ``committed`` is written with every so many transactions, unless the meta table is written anyway.
-COMMITTED_EVERY = 64
-
+#: The reactor waits no longer for the thread to begin a write.
+HASTEN_S_MAX = 0.002
 #: Whoever closes the store waits no longer for a disk that stands still: a process that has to end ends.
 CLOSE_S_MAX = 30.0
 
@@ -77,7 +70,6 @@ class _Connections:
 class SqliteStore(StoreFront):
     """The Store of a real node; made by :meth:`open`.
 
-    :ivar files: those of the database, as they were when it was opened.
     :ivar states: writes and reads the files that hold the state on disk.
     """
 
@@ -113,8 +105,7 @@ class SqliteStore(StoreFront):
             undo.callback(reading.close)
             copying = database.open_beside(path)
             undo.callback(copying.close)
-            with database.refusals(data_dir / DIRECTORY_NAME):
-                keep(data_dir / DIRECTORY_NAME, state.state.split())  # what was not finished, or needed no longer
+            _tidy(writing, path)
             files = database.files_of(path)
             connections = _Connections(writing, reading, copying, database.open_file(path), files)
             undo.pop_all()
@@ -138,7 +129,7 @@ class SqliteStore(StoreFront):
         self._lock = lock
         self._reading = connections.reading
         self._path = path
-        self.files = connections.files
+        self._files = connections.files
         self._writer = _Writer(
             path,
             connections,
@@ -164,6 +155,12 @@ class SqliteStore(StoreFront):
         """The number of the transaction that the disk is at, 0 for none."""
         return self._writer.work
 
+    def lost(self) -> str:
+        """Which file that is written to is another one by now, or none, and what to do; from any thread."""
+        segment = self._writer.changer.open
+        lost = "" if segment is None else segment.files.lost()
+        return self._files.lost() or (lost if segment is self._writer.changer.open else "")
+
     def entries(self, bytes_max: int, after: int = 0) -> Iterator[tuple[Entry, ...]]:
         """What the disk holds of the log, behind ``after``, in pieces of about ``bytes_max`` encoded bytes.
 
@@ -171,7 +168,7 @@ class SqliteStore(StoreFront):
 
         :raises StoreError: an entry was damaged; the text names its seq.
         """
-        return database.read_log_in_pieces(self._reading, self._path, bytes_max, after)
+        return read_log_in_pieces(self._reading, self._path, bytes_max, after)
 
     def state(self) -> Iterator[tuple[str, Iterator[bytes]]]:
         """The files that made up the state when the store was opened, each with what it holds; for the start, too.
@@ -182,11 +179,11 @@ class SqliteStore(StoreFront):
 
     def lend_log(self, after: int) -> None:
         """Leave the entries behind ``after`` on disk, also those that are kept no longer, until they are given back."""
-        self._writer.lent.append(after)
+        self._writer.changer.lent.append(after)
 
     def take_back_log(self, after: int) -> None:
         """Whoever has read the entries behind ``after`` needs them no longer."""
-        self._writer.lent.remove(after)
+        self._writer.changer.lent.remove(after)
 
     def _recall(self) -> tuple[PastAbsence, ...]:
         try:
@@ -197,6 +194,18 @@ class SqliteStore(StoreFront):
         if problem:
             log.warn("{path}: some records of past absences are damaged: {problem}", path=self._path, problem=problem)
         return absences
+
+    def hasten(self) -> None:
+        """Have an idle disk begin with what was asked in this turn, since the caller is about to be busy.
+
+        Its thread needs the interpreter to begin, and would not get it before the caller is done.
+        """
+        if self._could_begin:
+            waiter = threading.Lock()
+            waiter.acquire()
+            self._writer.waiter = waiter
+            self._hand_over()
+            waiter.acquire(timeout=HASTEN_S_MAX)
 
     def _begin(self, batch: list[Operation]) -> None:
         self._writer.batches.put(batch)
@@ -218,14 +227,23 @@ class SqliteStore(StoreFront):
         self._stopped()
 
 
+def _tidy(connection: apsw.Connection, path: Path) -> None:
+    """Delete what was not finished, or is needed no longer."""
+    with database.refusals(path):
+        meta = database.read_meta(connection, path)
+        keep(path.with_name(DIRECTORY_NAME), meta.state.split())
+        keep(path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in segments.named(meta.segments)])
+        database.shrink(connection, meta)
+
+
 class _Writer:
     """The thread's side: owns the connection from the start of :meth:`run` on.
 
     :ivar batches: in order; None is the last.  Bounded by the front's OPERATIONS_MAX.
     :ivar transactions: how many were committed.
     :ivar work: the number of the one under way, with the copying that may follow it; 0 for none.
+    :ivar waiter: released when the disk has begun with its next transaction.
     :ivar states: the files beside the database.
-    :ivar lent: entries behind these are read by somebody, and not deleted.
     """
 
     def __init__(
@@ -242,32 +260,25 @@ class _Writer:
         self.batches: queue.SimpleQueue[list[Operation] | None] = queue.SimpleQueue()
         self.transactions = 0
         self.work = 0
-        self.lent: list[int] = []
+        self.waiter: threading.Lock | None = None
         self._path = path
         self._connections = connections
         self._writing = connections.writing
         self._reader = Reader(path, connections.reading, answer, self._break)
         self.states = StateFiles(path.parent / DIRECTORY_NAME, tell, self._break)
+        self.changer = Changer(connections.writing, path, self.states.delete, forget, self._let_go)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._answer = answer
         self._fail = fail
-        self._forget = forget
         self._report_stop = stopped
         self._stopping = False
         self._broken = False
-        self._postponed: dict[str, int | str] = {}
-        meta = database.read_meta(connections.writing, path)
-        self._format = meta.format
-        self._begin = meta.begin
-        self._drops = meta.begin > 0  # whether entries up to there may still be in the database
 
     def run(self) -> None:
         """Write what comes, until None comes."""
         while not self._stopping:
-            waiting = self._take_waiting()
-            if waiting and not self._broken:
-                self._perform(waiting)
-        self._write_postponed()
+            self._unless_broken(self._perform, self._take_waiting())
+        self._unless_broken(self.changer.finish)
         self._close()
         self._report_stop()
 
@@ -284,16 +295,41 @@ class _Writer:
         return waiting
 
     def _perform(self, waiting: list[Operation]) -> None:
-        reads = [item for item in waiting if isinstance(item, Read)]
-        rest: list[Operation] = [item for item in waiting if not isinstance(item, Read)] if reads else waiting
+        step = Step()
+        answers: list[Answer] = []
+        reads: list[Read] = []
+        for item in waiting:
+            if isinstance(item, Write):
+                self.changer.add(step, item.persist)
+                answers.append(partial(item.done, item.persist.token))
+            elif isinstance(item, Read):
+                reads.append(item)
+            else:
+                step.absences.append(item.record)
+        if answers or step.absences:
+            self._take(step, answers)
+        for item in reads:
+            self._reader.read(item)
+
+    def _take(self, step: Step, answers: list[Answer]) -> None:
+        self.work = self.transactions + 1
+        pages = self.changer.take(step)
+        self.transactions += 1
+        self._answer(answers)
+        if pages:
+            self._checkpoints.pages += pages
+            self._checkpoints.go_on(self._writing)
+        self.work = 0
+
+    def _let_go(self) -> None:
+        waiter, self.waiter = self.waiter, None
+        if waiter is not None:
+            waiter.release()
+
+    def _unless_broken(self, act: Callable[..., None], *args: object) -> None:
         try:
-            if rest:
-                self.work = self.transactions + 1
-                self._answer(self._transact(rest))
-                self._checkpoints.go_on(self._writing)
-                self.work = 0
-            for item in reads:
-                self._reader.read(item)
+            if not self._broken:
+                act(*args)
         except Exception as error:  # noqa: BLE001 - nobody above a thread would tell the node, which would wait for ever
             self._break(error)
 
@@ -301,78 +337,8 @@ class _Writer:
         self._broken = True
         self._fail(database.explain(self._path, error) if isinstance(error, apsw.Error | OSError) else error)
 
-    def _transact(self, waiting: list[Operation]) -> list[Answer]:
-        values = self._due_values(waiting)
-        # One statement is a transaction of its own, and the most frequent one: each further one costs the
-        # reactor's thread the interpreter for a moment.
-        is_one = not values and not self._drops and len(waiting) == 1
-        is_one_row = is_one and isinstance(waiting[0], Write) and _is_row(waiting[0].persist)
-        if not is_one_row:
-            self._writing.execute("BEGIN IMMEDIATE")
-        answers = [self._write(item) for item in waiting if isinstance(item, Write)]
-        if not is_one_row:
-            self._keep([item.record for item in waiting if isinstance(item, Remember)])
-            self._drop(sum(len(item.persist.entries) for item in waiting if isinstance(item, Write)))
-            database.write_meta(self._writing, values)
-            self._writing.execute("COMMIT")
-        self.transactions += 1
-        self._checkpoints.pages += _TRANSACTION_PAGES
-        return answers
-
-    def _due_values(self, waiting: list[Operation]) -> dict[str, int | str]:
-        """What is to be written of the meta table now.
-
-        ``committed`` alone waits for company: coming back lower after a crash it costs a question to the master.
-        """
-        values = self._postponed
-        for item in waiting:
-            if isinstance(item, Write):
-                self._add_values(values, item.persist)
-        if values.keys() == {"committed"} and self.transactions % COMMITTED_EVERY:
-            return {}
-        self._postponed = {}
-        return values
-
-    def _add_values(self, values: dict[str, int | str], write: Persist) -> None:
-        """Add what ``write`` says beside the log; and the format, if it ends that older programs can read the log."""
-        for name in KEPT:
-            if (value := getattr(write, name)) is not None:
-                values[name] = value
-        if write.begin is not None:
-            self._begin, self._drops = write.begin, True
-        needed = database.needed_format(write)
-        if needed > self._format:
-            self._format = values["format"] = needed
-
-    def _drop(self, added: int) -> None:
-        """Delete a part of what is kept no longer, so that its space is used again and no transaction takes long."""
-        if self._drops:
-            count = DROPPED_MIN + DROPPED_FOR_EACH * added
-            upto = min([self._begin, *self.lent])
-            self._drops = database.drop_some(self._writing, upto, count) or upto < self._begin
-            self._checkpoints.pages += 1
-
-    def _write(self, item: Write) -> Answer:
-        self._checkpoints.pages += database.write_log(self._writing, item.persist) // database.PAGE_BYTES
-        return partial(item.done, item.persist.token)
-
-    def _keep(self, absences: list[PastAbsence]) -> None:
-        if not absences:
-            return
-        self._checkpoints.pages += _RECORDS_PAGES
-        problem = records.keep(self._writing, absences)
-        if problem:
-            self._forget(f"{self._path}: {problem}")
-
-    def _write_postponed(self) -> None:
-        """Keep ``committed`` over a stop in good order; one that fails loses nothing that anybody rests on."""
-        if self._postponed and not self._broken:
-            try:
-                database.write_meta(self._writing, self._postponed)
-            except apsw.Error as error:
-                self._break(error)
-
     def _close(self) -> None:
+        self.changer.close()
         self._reader.stop()
         self.states.stop()
         self._checkpoints.stop()
@@ -385,11 +351,6 @@ class _Writer:
         os.close(self._connections.descriptor)
 
 
-def _is_row(write: Persist) -> bool:
-    """Whether it only adds one entry."""
-    return len(write.entries) == 1 and write.truncate_from is None
-
-
 def dump(data_dir: Path) -> Iterator[Entry]:
     """The log in ``data_dir``, from its beginning; the node may be running or not.
 
@@ -400,7 +361,7 @@ def dump(data_dir: Path) -> Iterator[Entry]:
     """
     connection, path = database.open_for_reading(data_dir)
     with contextlib.closing(connection):
-        for piece in database.read_log_in_pieces(connection, path, _DUMP_BYTES):
+        for piece in read_log_in_pieces(connection, path, _DUMP_BYTES):
             yield from piece
 
 
@@ -411,11 +372,8 @@ def inspect(data_dir: Path) -> dict[str, int | str]:
 
     :raises StoreError: there is no store, or it cannot be read.
     """
-    connection, path = database.open_for_reading(data_dir)
-    with contextlib.closing(connection), database.refusals(path):
-        last_seq = connection.execute("SELECT coalesce(max(seq), 0) FROM log").get
-        meta = database.read_meta(connection, path)
-        return {**attrs.asdict(meta), "last_seq": max(last_seq, meta.begin)}
+    meta, last_seq = database.facts(data_dir)
+    return {**attrs.asdict(meta), "last_seq": last_seq}
 
 
 def draw_disk_id(data_dir: Path, signs: Callable[[], Mapping[str, str]] = machine.signs) -> tuple[str, str]:

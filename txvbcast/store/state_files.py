@@ -53,6 +53,10 @@ class StateFiles:
         """Delete all files but these."""
         self._asked.put(partial(keep, self._directory, frozenset(names)))
 
+    def delete(self, path: Path) -> None:
+        """Delete any file, for whoever is not to wait for that."""
+        self._asked.put(partial(path.unlink, missing_ok=True))
+
     def stop(self) -> None:
         """Wait until everything is done."""
         self._asked.put(None)
@@ -63,7 +67,7 @@ class StateFiles:
             try:
                 act()
             except OSError as error:
-                self._fail(explain(Path(error.filename or self._directory), error))
+                self._fail(explain(self._directory, error))
 
     def _write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None]) -> None:
         path = self._directory / name

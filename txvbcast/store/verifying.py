@@ -13,6 +13,7 @@ from txvbcast.errors import StoreError
 from txvbcast.node.state_format import FRAMES, Head, Unpacker, check_order
 from txvbcast.store import database, records
 from txvbcast.store.database import Meta
+from txvbcast.store.entries import read_log
 from txvbcast.store.state_files import DIRECTORY_NAME, read_all
 from txvbcast.store.wal import check_wal
 from txvbcast.wire.messages import U64_MAX
@@ -50,6 +51,7 @@ def verify(data_dir: Path) -> Verified:
                     f"{path}: the log begins behind entry {meta.begin}, and the state stands for {state_seq}"
                 )
             seq = _check_log(connection, path, meta.begin)
+            database.facts(data_dir)  # the end of the log, as a start would look for it
             if seq < state_seq:
                 raise StoreError(f"{path}: the log ends with entry {seq}, and the state stands for {state_seq}")
         except UnicodeDecodeError as error:
@@ -100,7 +102,7 @@ def _check_log(connection: apsw.Connection, path: Path, begin: int) -> int:
     """Read every entry behind ``begin``; the last one's seq.  A node at work may drop the first ones meanwhile."""
     seq = begin
     while True:
-        entries = database.read_log(connection, path, seq + 1, U64_MAX, _PIECE_BYTES)
+        entries = read_log(connection, path, seq + 1, U64_MAX, _PIECE_BYTES)
         if entries:
             seq = entries[-1].seq
             continue

@@ -21,7 +21,6 @@ from twisted.logger import Logger
 from txvbcast.clocks import Clock, Timer
 from txvbcast.node.driver import Driver
 from txvbcast.node.held_changes import HeldChange, Notice
-from txvbcast.store.directory import Files
 from txvbcast.store.space import Filling, Space
 
 log = Logger()
@@ -46,9 +45,8 @@ class WatchedStore(Protocol):
     def work(self) -> int:
         """The number of the transaction that the disk is at, 0 for none."""
 
-    @property
-    def files(self) -> Files:
-        """Its files, as they were when it was opened."""
+    def lost(self) -> str:
+        """Which of its files is another one by now, or none, and what to do; empty if all are there."""
 
 
 class DiskWatch:
@@ -138,7 +136,7 @@ class DiskWatch:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            lost = self._store.files.lost()
+            lost = self._store.lost()
             if lost:
                 self._reactor.callFromThread(self._on_lost, lost)
                 return

@@ -6,11 +6,11 @@ A frame is a header of 12 bytes and a body; ``docs/wire.md`` has them byte by by
 from __future__ import annotations
 
 import struct
-import zlib
 from collections.abc import Iterator
 from typing import Any, Final, Generic, overload
 
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError, StoreError
 from txvbcast.wire import bodies
@@ -21,7 +21,7 @@ from txvbcast.wire.messages import Entry, Message
 
 __all__ = (
     "CLIENTS", "ENTRY_VERSION", "HEADER_BYTES", "PEERS", "CorruptEntry", "Family", "FrameDecoder",
-    "decode_entry", "encode_entry", "encode_frame",
+    "decode_entry", "encode_entry", "encode_frame", "is_whole_entry",
 )  # fmt: skip
 
 _LENGTH = struct.Struct("!I")
@@ -53,7 +53,7 @@ def encode_frame(message: Message | ClientMessage, frame_bytes_max: int = FRAME_
             f"a {type(message).__name__} of {len(body)} bytes does not fit a frame of at most {frame_bytes_max}"
         )
     checked = _CHECKED.pack(len(body), VERSION, number, 0)
-    return checked + _CHECKSUM.pack(zlib.crc32(body, zlib.crc32(checked))) + body
+    return checked + _CHECKSUM.pack(crc32(body, crc32(checked))) + body
 
 
 class FrameDecoder(Generic[M]):
@@ -144,7 +144,7 @@ class FrameDecoder(Generic[M]):
         if len(buffer) < end:
             return None
         body = buffer[body_start:end]
-        if checksum != zlib.crc32(body, zlib.crc32(buffer[start : start + _CHECKED.size])):
+        if checksum != crc32(body, crc32(buffer[start : start + _CHECKED.size])):
             raise RemoteProtocolError(f"a frame of type {number} was damaged on its way: its CRC-32 does not match")
         self._start = end
         return bodies.decode_message(self._family, number, body)
@@ -171,6 +171,14 @@ def encode_entry(entry: Entry) -> bytes:
     return _ENTRY_HEADER.pack(ENTRY_VERSION, _entry_checksum(ENTRY_VERSION, body)) + body
 
 
+def is_whole_entry(data: bytes) -> bool:
+    """Whether these are the very bytes that :func:`encode_entry` made."""
+    if len(data) < _ENTRY_HEADER.size:
+        return False
+    version, checksum = _ENTRY_HEADER.unpack_from(data)
+    return bool(checksum == _entry_checksum(version, data[_ENTRY_HEADER.size :]))
+
+
 def decode_entry(data: bytes) -> Entry:
     """The entry in what :func:`encode_entry` made.
 
@@ -191,4 +199,4 @@ def decode_entry(data: bytes) -> Entry:
 
 
 def _entry_checksum(version: int, body: bytes) -> int:
-    return zlib.crc32(body, zlib.crc32(bytes((version,))))
+    return crc32(body, crc32(bytes((version,))))

@@ -9,8 +9,9 @@ from __future__ import annotations
 import functools
 import hashlib
 import struct
-import zlib
 from typing import Final
+
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError
 from txvbcast.wire import bodies
@@ -45,7 +46,7 @@ def encode_datagram(sender: int, cluster_id: str, message: Message) -> bytes:
     size = _CLUSTER_START + len(rest)
     if size > DATAGRAM_BYTES_MAX:
         raise LocalProtocolError(f"a {name} of {size} bytes does not fit a datagram of at most {DATAGRAM_BYTES_MAX}")
-    return lead + _CHECKSUM.pack(zlib.crc32(rest, zlib.crc32(lead))) + rest
+    return lead + _CHECKSUM.pack(crc32(rest, crc32(lead))) + rest
 
 
 def decode_datagram(data: bytes, cluster_id: str) -> tuple[int, Message]:
@@ -60,7 +61,7 @@ def decode_datagram(data: bytes, cluster_id: str) -> tuple[int, Message]:
     if version != VERSION:
         raise RemoteProtocolError(f"a datagram has wire version {version}, this program reads version {VERSION}")
     (checksum,) = _CHECKSUM.unpack_from(data, _LEAD.size)
-    if checksum != zlib.crc32(data[_CLUSTER_START:], zlib.crc32(data[: _LEAD.size])):
+    if checksum != crc32(data[_CLUSTER_START:], crc32(data[: _LEAD.size])):
         raise RemoteProtocolError("a datagram was damaged on its way: its CRC-32 does not match")
     if data[_CLUSTER_START:HEADER_BYTES] != _cluster_mark(cluster_id):
         raise RemoteProtocolError(f"a datagram of node {sender} belongs to another cluster")

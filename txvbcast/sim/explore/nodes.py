@@ -7,13 +7,13 @@ the search meets, and the outcome is remembered.
 
 from __future__ import annotations
 
-import zlib
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Union
 
 import attrs
 import msgspec
+from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core import effects, inputs
 from txvbcast.core.context import TICK, TURN
@@ -96,7 +96,7 @@ class Durable:
             committed=self.committed,
             last_seq=len(self.entries),
             was=self.was,
-            start=(zlib.crc32(self.disk_id.encode()) << 16) + self.incarnation,
+            start=(crc32(self.disk_id.encode()) << 16) + self.incarnation,
             begin=self.begin,
             state=self.state,
         )
@@ -305,7 +305,7 @@ class Step:
         for operation in self.pending:
             durable = durable.after(operation) if isinstance(operation, Persist) else durable
         entries = durable.entries[: prefix.seq]
-        name = f"{prefix.seq}-{zlib.crc32(repr(entries).encode())}"
+        name = f"{prefix.seq}-{crc32(repr(entries).encode())}"
         STATES[name] = KeptState(prefix, entries)
         self.pending.append(Persist(0, state=name))
 

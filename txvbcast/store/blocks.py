@@ -1,0 +1,137 @@
+"""Files that are read and written in whole blocks, past the kernel's cache where their file system allows that.
+
+What goes past the cache must begin and end with a block, in the file and in memory: see O_DIRECT in open(2).
+Everything here may raise :class:`OSError`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import mmap
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+BLOCK_BYTES: Final = 4096
+#: So much is written at a time, at most.
+BUFFER_BYTES: Final = 4 << 20
+#: A write that makes its file longer costs the file system further ones.  So small writes put zeros behind themselves,
+#: which the next ones replace: as many as the file has bytes, up to AHEAD_BYTES.
+SMALL_BYTES: Final = 64 << 10
+AHEAD_BYTES: Final = 256 << 10
+#: So much is read at a time, at least; and twice as much each time that somebody reads on, up to READ_BYTES_MAX.
+READ_BYTES: Final = 32 << 10
+READ_BYTES_MAX: Final = 1 << 20
+
+
+def _open(path: Path, flags: int) -> int:
+    descriptor = os.open(path, flags, 0o600)
+    with contextlib.suppress(OSError):  # this file system has no way past the cache
+        if BLOCK_BYTES % os.fstat(descriptor).st_blksize == 0:
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
+    return descriptor
+
+
+def _in_blocks(size: int) -> int:
+    return size + -size % BLOCK_BYTES
+
+
+class Appender:
+    """Writes a file from its beginning, over what it holds; the last block is written again with what is added to it.
+
+    :param before_write: called when nothing is left but to wait for the disk.
+    :ivar size: how much was added.
+    """
+
+    def __init__(self, path: Path, before_write: Callable[[], object]) -> None:
+        self.size = 0
+        self._before_write = before_write
+        self._path = path
+        self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
+        self._descriptor = _open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+        self._file_bytes = os.fstat(self._descriptor).st_size
+
+    def append(self, data: bytes) -> None:
+        """Add ``data``, durably."""
+        rest = memoryview(data)
+        while rest:
+            room = BUFFER_BYTES - self.size % BLOCK_BYTES
+            self._append(rest[:room])
+            rest = rest[room:]
+
+    def _append(self, data: memoryview) -> None:
+        buffer, begun = self._buffer, self.size % BLOCK_BYTES
+        offset, end = self.size - begun, begun + len(data)
+        count = _in_blocks(end)
+        if offset + count > self._file_bytes:
+            count += min(offset, AHEAD_BYTES) if count <= SMALL_BYTES else 0
+            self._file_bytes = offset + count
+        buffer[begun:end] = data
+        buffer[end:count] = bytes(count - end)
+        self._write(buffer[:count], offset)
+        self.size = offset + end
+        begun = end % BLOCK_BYTES
+        buffer[:begun] = buffer[end - begun : end]
+
+    def _write(self, blocks: memoryview, offset: int) -> None:
+        self._before_write()
+        try:
+            while blocks:
+                written = os.pwritev(self._descriptor, (blocks,), offset)
+                blocks, offset = blocks[written:], offset + written
+        except OSError as error:
+            error.filename = self._path
+            raise
+
+    def close(self) -> None:
+        """Nothing more is added."""
+        os.close(self._descriptor)
+
+
+class Window:
+    """Reads a file, to which somebody may be adding.
+
+    :ivar size: of the file when it was opened.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._descriptor = _open(path, os.O_RDONLY)
+        self.size = os.fstat(self._descriptor).st_size
+        self._offset, self._data = 0, b""
+
+    def read(self, offset: int, count: int) -> bytes:
+        """Fewer where the file ends."""
+        if not self._offset <= offset <= self._offset + len(self._data) - count:
+            self._move(offset, count)
+        begin = offset - self._offset
+        return self._data[begin : begin + count]
+
+    def find(self, wanted: bytes, begin: int, end: int) -> int:
+        """Where ``wanted`` begins for the first time from ``begin`` to before ``end``; -1: nowhere."""
+        for offset in range(begin, end, READ_BYTES):
+            found = self.read(offset, min(READ_BYTES, end - offset) + len(wanted) - 1).find(wanted)
+            if found >= 0:
+                return offset + found
+        return -1
+
+    def forget(self) -> None:
+        """What is read from now on is what the file holds by then."""
+        self._data = b""
+
+    def _move(self, offset: int, count: int) -> None:
+        reads_on = self._offset <= offset <= self._offset + len(self._data)
+        ahead = min(2 * len(self._data), READ_BYTES_MAX) if reads_on else 0
+        self._offset = offset - offset % BLOCK_BYTES
+        with mmap.mmap(-1, _in_blocks(max(offset + count - self._offset, ahead, READ_BYTES))) as buffer:
+            try:
+                self._data = buffer[: os.preadv(self._descriptor, (buffer,), self._offset)]
+            except OSError as error:
+                error.filename = self._path
+                raise
+
+    def close(self) -> None:
+        """Nothing more is read."""
+        os.close(self._descriptor)
