@@ -9,7 +9,7 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.control.contracts import KeyValues, Leases
-from txvbcast.control.key_changes import BYTES_AT_ONCE, CHANGES_AT_ONCE, parts, place_behind
+from txvbcast.control.key_changes import BYTES_AT_ONCE, CHANGES_AT_ONCE, parts
 from txvbcast.control.key_results import read
 from txvbcast.control.key_waiters import KeyWaiters, Waiter
 from txvbcast.wire import client_messages as m
@@ -118,7 +118,7 @@ class KeyQueries:
 
 def _changes(query: m.AskChanges, history: Any, seen: int) -> m.Changes:
     """What comes behind the entry ``seen``, as much as one answer holds."""
-    begin = entry_begin = place_behind(history, seen)
+    begin = entry_begin = history.place_behind_entry(seen)
     found: list[m.Changed] = []
     size_bytes = 0
     told = query.told

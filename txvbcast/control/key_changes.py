@@ -5,7 +5,6 @@ What is looked at in one go is bounded: an entry that has changed very many keys
 
 from __future__ import annotations
 
-from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from itertools import chain, pairwise
 from typing import Any, Final
@@ -49,12 +48,3 @@ def parts(history: Any, place: int, prefix: bytes) -> Iterator[EntryPart]:
         if is_last or place - begin >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE:
             yield EntryPart(change.after.version, own, place, is_last)
             own, begin, size_bytes = [], place, 0
-
-
-def place_behind(history: Any, seq: int) -> int:
-    """How many changes there had ever been with those of the entry ``seq``."""
-    for part in reversed(history.parts):
-        count = bisect_right(part.after, seq, key=lambda after: after.version)
-        if count:
-            return int(part.first + count)
-    return int(history.begin)

@@ -10,7 +10,7 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.web.server import Request
 
 from txvbcast.control.contracts import KeyValues
-from txvbcast.control.key_changes import CHANGES_AT_ONCE, EntryPart, parts, place_behind
+from txvbcast.control.key_changes import CHANGES_AT_ONCE, EntryPart, parts
 from txvbcast.control.key_documents import changed
 from txvbcast.control.streams import ServerSentEvents, gap
 
@@ -69,7 +69,7 @@ class KeyWatch(ServerSentEvents):
     def _go_behind(self, seq: int) -> None:
         """Tell next what comes behind that entry."""
         self._seen = seq
-        self._place = place_behind(self._kv.store.history, seq)
+        self._place = self._kv.store.history.place_behind_entry(seq)
 
     def _pump(self) -> None:
         if not self._may_write() or self._call is not None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
-from itertools import groupby, pairwise
+from itertools import groupby, islice, pairwise
 from operator import attrgetter
 from typing import Any, Final
 
@@ -112,7 +112,7 @@ class History:
     def _drop(self) -> None:
         """Let go of whole entries that need not be kept; the latest stays, since it says how far what is gone went."""
         size_bytes, gone = self._size_bytes, 0
-        for place, (part, following) in enumerate(pairwise(self.parts[:-1]), 1):
+        for place, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
             if size_bytes <= BYTES_MAX and self.end - following.first < CHANGES:
                 break
             size_bytes -= part.size_bytes
@@ -144,6 +144,10 @@ class History:
         """How many changes there had been when the store had that revision."""
         return self._place_behind(revision, _modified)
 
+    def place_behind_entry(self, seq: int) -> int:
+        """How many there had been with those of that entry of the log."""
+        return self._place_behind(seq, _version)
+
     @property
     def last_seq(self) -> int:
         """The entry of the log with the latest change; 0: there was none."""
@@ -151,7 +155,7 @@ class History:
 
     def entries(self, seq: int) -> Iterator[tuple[int, list[Change]]]:
         """The changes that are kept of each entry of the log behind ``seq``, with its seq."""
-        changes = self.since(self._place_behind(seq, _version))
+        changes = self.since(self.place_behind_entry(seq))
         for found, group in groupby(changes, key=lambda change: change.after.version):
             yield found, list(group)
 
