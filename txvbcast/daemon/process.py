@@ -35,6 +35,9 @@ log = Logger()
 _PIPE_BYTES_MAX: Final = 100
 #: How often a node whose disk is full looks whether there is room.
 ROOM_S: Final = 5.0
+#: Garbage is looked for when there are so many more objects, as from Python 3.13 on.  With the 700 of earlier ones,
+#: what comes and goes under load sets that off, and all of a store's history is looked through.
+YOUNG_OBJECTS: Final = 2000
 
 
 # --- the end -----------------------------------------------------------------------------
@@ -158,6 +161,7 @@ def set_aside() -> None:
     """
     gc.collect()
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
     use_large_pages()
 

@@ -53,7 +53,7 @@ T = TypeVar("T")
 PAUSE_S: Final = 0.004
 #: So much is written, and read, at a time.
 WRITE_BYTES: Final = 256 << 10
-READ_BYTES: Final = 128 << 10
+READ_BYTES: Final = 512 << 10
 #: Runs are merged when what has changed since one of them takes so many times as much on disk: the higher, the less is
 #: written again, and the more is read at a start.
 MERGE_TIMES: Final = 2
@@ -405,8 +405,9 @@ class States:
                 if frame.part in complete:
                     continue
                 known = seen[frame.part]
-                rows = {key: frame.rows[key] for key in known.without(frame.rows)}
-                gone = known.without(frame.gone)
+                rows, gone = frame.rows, frame.gone
+                if run is not runs[-1]:
+                    rows, gone = {key: rows[key] for key in known.without(rows)}, known.without(gone)
                 if run is not runs[0]:
                     known.add(chain(rows, gone))
                 if rows or gone:

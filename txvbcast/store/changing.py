@@ -18,6 +18,7 @@ import attrs
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.store import database, records, segments
+from txvbcast.store.deleting import others
 from txvbcast.store.front import KEPT
 from txvbcast.store.segments import OpenSegment, Segment
 from txvbcast.wire.messages import Entry
@@ -84,6 +85,11 @@ class Changer:
         self._committed = self._meta.committed
         self._closed = segments.named(self._meta.segments)
 
+    def tidy(self) -> None:
+        """Before the first step, give up the files of segments that the database does not name."""
+        for path in others(self._path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in self._closed]):
+            self._give_up(path)
+
     def add(self, step: Step, write: Persist) -> None:
         """Let the next step do what ``write`` says, too."""
         if write.truncate_from is not None:
@@ -137,7 +143,7 @@ class Changer:
         return pages
 
     def _give_up(self, path: Path) -> None:
-        if len(self._spares) < SPARES_MAX:
+        if len(self._spares) < SPARES_MAX and path.exists() and path.stat().st_nlink == 1:  # no copy shares it
             self._spares.append(path)
         else:
             self._delete(path)

@@ -27,7 +27,8 @@ from txvbcast.wire.messages import Entry
 
 #: Of the data directory.
 DIRECTORY_NAME: Final = "segments"
-#: With so much in it a segment is full.
+#: A segment is full with so much in it, or up to a quarter less: nodes write the same, and begin another one at
+#: different times.
 SEGMENT_BYTES: Final = 16 << 20
 
 _MARK_BYTES: Final = 8
@@ -81,6 +82,7 @@ class OpenSegment:
         self.segment = Segment(first, secrets.token_bytes(_MARK_BYTES))
         self.path = self.segment.path(data_dir)
         self.last = first - 1
+        self._full_bytes = SEGMENT_BYTES - secrets.randbelow(SEGMENT_BYTES // 4)
         self.path.parent.mkdir(mode=0o700, exist_ok=True)
         if spare is not None:
             spare.rename(self.path)
@@ -89,7 +91,7 @@ class OpenSegment:
 
     def takes(self, seq: int) -> bool:
         """Whether that entry may come next."""
-        return seq == self.last + 1 and self._file.size < SEGMENT_BYTES
+        return seq == self.last + 1 and self._file.size < self._full_bytes
 
     def append(self, entries: Sequence[Entry], committed: int) -> None:
         """Add entries, durably: after a crash all of them are there, or none.

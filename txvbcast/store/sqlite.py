@@ -24,14 +24,15 @@ from twisted.logger import Logger
 from txvbcast.clocks import Clock, Turn
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.node import machine
-from txvbcast.store import database, records, segments
+from txvbcast.store import database, records
 from txvbcast.store.changing import Changer, Step
 from txvbcast.store.checkpoints import Checkpoints
+from txvbcast.store.deleting import Deleter
 from txvbcast.store.directory import DirectoryLock, Files, make_directory
 from txvbcast.store.entries import read_log_in_pieces
 from txvbcast.store.front import Answer, Operation, Read, StoreFront, Write
 from txvbcast.store.reader import Reader
-from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, keep, read_all
+from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, read_all
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -105,7 +106,8 @@ class SqliteStore(StoreFront):
             undo.callback(reading.close)
             copying = database.open_beside(path)
             undo.callback(copying.close)
-            _tidy(writing, path)
+            with database.refusals(path):
+                database.shrink(writing, database.read_meta(writing, path))
             files = database.files_of(path)
             connections = _Connections(writing, reading, copying, database.open_file(path), files)
             undo.pop_all()
@@ -142,6 +144,7 @@ class SqliteStore(StoreFront):
         )
         self.states = self._writer.states
         self._state_names = state.state.split()
+        self.states.keep(self._state_names)  # others were not finished, or are needed no longer
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
         self._thread.start()
 
@@ -227,15 +230,6 @@ class SqliteStore(StoreFront):
         self._stopped()
 
 
-def _tidy(connection: apsw.Connection, path: Path) -> None:
-    """Delete what was not finished, or is needed no longer."""
-    with database.refusals(path):
-        meta = database.read_meta(connection, path)
-        keep(path.with_name(DIRECTORY_NAME), meta.state.split())
-        keep(path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in segments.named(meta.segments)])
-        database.shrink(connection, meta)
-
-
 class _Writer:
     """The thread's side: owns the connection from the start of :meth:`run` on.
 
@@ -265,8 +259,9 @@ class _Writer:
         self._connections = connections
         self._writing = connections.writing
         self._reader = Reader(path, connections.reading, answer, self._break)
-        self.states = StateFiles(path.parent / DIRECTORY_NAME, tell, self._break)
-        self.changer = Changer(connections.writing, path, self.states.delete, forget, self._let_go)
+        self._deleter = Deleter(self._break)
+        self.states = StateFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, tell, self._break)
+        self.changer = Changer(connections.writing, path, self._deleter.delete, forget, self._let_go)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._answer = answer
         self._fail = fail
@@ -276,6 +271,7 @@ class _Writer:
 
     def run(self) -> None:
         """Write what comes, until None comes."""
+        self._unless_broken(self.changer.tidy)
         while not self._stopping:
             self._unless_broken(self._perform, self._take_waiting())
         self._unless_broken(self.changer.finish)
@@ -341,6 +337,7 @@ class _Writer:
         self.changer.close()
         self._reader.stop()
         self.states.stop()
+        self._deleter.stop()
         self._checkpoints.stop()
         # Whoever closes the database last copies the write-ahead log into it, with an fsync.  After a failure that
         # would be asking the disk again, so the connection that cannot write stays to the last.

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from txvbcast.errors import StoreError
 from txvbcast.store.database import explain
+from txvbcast.store.deleting import others
 from txvbcast.store.directory import sync_directory
 from txvbcast.store.front import Answer
 
@@ -28,13 +29,19 @@ class StateFiles:
     """Does what it is asked for one after the other.
 
     :param directory: where they are; made when it is needed.
+    :param delete: is given each that is needed no longer.
     :param answer, fail: told, in another thread, that something is done, or why nothing can be.
     """
 
     def __init__(
-        self, directory: Path, answer: Callable[[list[Answer]], object], fail: Callable[[Exception], object]
+        self,
+        directory: Path,
+        delete: Callable[[Path], object],
+        answer: Callable[[list[Answer]], object],
+        fail: Callable[[Exception], object],
     ) -> None:
         self._directory = directory
+        self._delete = delete
         self._answer = answer
         self._fail = fail
         self._asked: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
@@ -51,11 +58,7 @@ class StateFiles:
 
     def keep(self, names: Collection[str]) -> None:
         """Delete all files but these."""
-        self._asked.put(partial(keep, self._directory, frozenset(names)))
-
-    def delete(self, path: Path) -> None:
-        """Delete any file, for whoever is not to wait for that."""
-        self._asked.put(partial(path.unlink, missing_ok=True))
+        self._asked.put(partial(self._keep, frozenset(names)))
 
     def stop(self) -> None:
         """Wait until everything is done."""
@@ -68,6 +71,10 @@ class StateFiles:
                 act()
             except OSError as error:
                 self._fail(explain(self._directory, error))
+
+    def _keep(self, names: Collection[str]) -> None:
+        for path in others(self._directory, names):
+            self._delete(path)
 
     def _write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None]) -> None:
         path = self._directory / name
@@ -95,16 +102,6 @@ class StateFiles:
         finally:
             os.close(descriptor)
         self._answer([partial(done, data)])
-
-
-def keep(directory: Path, names: Collection[str]) -> None:
-    """Delete all files in ``directory`` but these.
-
-    :raises OSError: one cannot be deleted.
-    """
-    found = os.listdir(directory) if directory.is_dir() else ()
-    for name in set(found).difference(names):
-        os.unlink(directory / name)
 
 
 def read_all(directory: Path, names: Collection[str]) -> Iterator[tuple[str, Iterator[bytes]]]:
