@@ -12,7 +12,7 @@ from tests.store.samples import entries
 from txvbcast.core.prefix import Prefix
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import FIRST_LINE, Complete, Content, LogPiece, Title, pack, unpack
-from txvbcast.node.state_format import VERSION, End, Frame, Head, Packer, Rows, pack_frame
+from txvbcast.node.state_format import VERSION, End, Frame, Head, Packer, Rows, pack_frame, pack_rows
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, Run
 
@@ -22,7 +22,10 @@ SEED = 20_261
 def run(since: int, seq: int) -> list[Frame]:
     """What has changed from one seq to another, but for the end."""
     prefix = Prefix(seq, 0, (Run(1, 65537),), (), ())
-    return [Head(VERSION, prefix, since, (), (), 1.5), Rows.of("kv", {f"key {seq}": (b"value", seq)}, ("gone",))]
+    return [
+        Head(VERSION, prefix, since, (), (), 1.5),
+        *pack_rows("kv", [(f"key {seq}", (b"value", seq)), ("gone", None)]),
+    ]
 
 
 def packed(runs: Iterable[list[Frame]]) -> bytes:

@@ -157,13 +157,11 @@ def set_aside() -> None:
     """Begin with Python's garbage collections, and take what is there when the node begins to run out of them.
 
     A full collection looks at every object. With those it takes some 50 ms, in which a master commits nothing.
-    What stays gets large pages.
     """
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS)
     gc.enable()
-    use_large_pages()
 
 
 @implementer(IObserver)
@@ -240,6 +238,7 @@ class NodeProcess(service.MultiService):
         :raises SystemExit: for a configuration or data directory that cannot be used.
         """
         globalLogPublisher.addObserver(self._recent_lines)
+        use_large_pages()  # for the program; to move its data, too, would take the longer the more there are
         try:
             super().startService()  # type: ignore[no-untyped-call]
         except (ConfigError, StoreError) as error:

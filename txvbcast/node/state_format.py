@@ -25,14 +25,14 @@ WINDOW: Final = ""
 #: Rows are packed in frames of about so many bytes, and no more than so many rows: less than 0.2 ms each.
 FRAME_BYTES: Final = 64 << 10
 FRAME_ROWS: Final = 300
-#: What a row that is gone counts.
-ROW_BYTES: Final = 32
 #: A longer frame is damaged: a row holds a value, and a snapshot is cut in pieces.
 FRAME_BYTES_MAX: Final = 1 << 30
 
 _encoder = msgspec.msgpack.Encoder()
 #: Of a frame: length and CRC-32 of the body.
 HEADER = struct.Struct("!II")
+#: How "map 16" of MessagePack begins: 0xDE, and the number of its keys.
+_MAP = struct.Struct("!BH")
 
 
 class Head(msgspec.Struct, frozen=True, tag="head"):
@@ -61,11 +61,6 @@ class Rows(msgspec.Struct, frozen=True, tag="rows"):
     part: str
     rows: msgspec.Raw
     gone: tuple[str, ...] = ()
-
-    @classmethod
-    def of(cls, part: str, rows: Mapping[str, Row], gone: tuple[str, ...] = ()) -> Rows:
-        """Pack some."""
-        return cls(part, msgspec.Raw(_encoder.encode(rows)), gone)
 
 
 class PackedRows(msgspec.Struct, frozen=True, tag="rows"):
@@ -122,21 +117,32 @@ class Packer:
         return self.pack(End(self.frames, self.checksum))
 
 
-def pack_rows(part: str, items: Iterable[tuple[str, Row | None]], most: int = FRAME_ROWS) -> Iterator[Rows]:
-    """The rows of a part in frames, none of which takes long to pack.
+def pack_rows(
+    part: str,
+    items: Iterable[tuple[str, Row | None]],
+    most: int = FRAME_ROWS,
+    count: Callable[[list[bytes]], None] = lambda pairs: None,
+) -> Iterator[Rows]:
+    """The rows of a part in frames, none of which takes long to pack, whatever sizes follow each other.
 
     :param most: so many rows at a time.
+    :param count: is shown all of them, some at a time, each packed together with its key.
     """
-    items = iter(items)
-    count = 1  # nobody knows yet how large the rows are
-    while some := dict(islice(items, count)):
-        gone = tuple([key for key, row in some.items() if row is None])
-        for key in gone:
-            del some[key]
-        rows = Rows.of(part, some, gone)
-        yield rows
-        size = len(bytes(rows.rows)) + ROW_BYTES * len(gone)
-        count = max(1, min(most, FRAME_BYTES * count // size))
+    items, encode = iter(items), _encoder.encode
+    while True:
+        pairs, gone, body = list[bytes](), list[str](), bytearray()
+        for item in islice(items, most):
+            pairs.append(pair := encode(item))
+            if item[1] is None:
+                gone.append(item[0])
+                continue
+            body += pair[1:]  # a map has key and row as a pair has them, behind its first byte
+            if len(body) >= FRAME_BYTES:
+                break
+        if not pairs:
+            return
+        count(pairs)
+        yield Rows(part, msgspec.Raw(_MAP.pack(0xDE, len(pairs) - len(gone)) + body), tuple(gone))
 
 
 class Unpacker(Generic[F]):

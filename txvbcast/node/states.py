@@ -10,7 +10,7 @@ import gc
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import chain, islice
+from itertools import chain
 from time import thread_time
 from typing import Any, Final, Protocol, TypeVar
 
@@ -26,7 +26,6 @@ from txvbcast.core.effects import Persist, ReadState
 from txvbcast.core.inputs import Input, StateKept, StateLoaded, StateRead, StateTaken
 from txvbcast.core.prefix import Prefix, State
 from txvbcast.errors import StoreError
-from txvbcast.interfaces import Row
 from txvbcast.node.applications import Applications, Part
 from txvbcast.node.state_format import (
     FRAMES,
@@ -45,7 +44,6 @@ from txvbcast.node.state_format import (
 from txvbcast.wire.messages import StatePiece, StateSum
 
 log = Logger()
-_encode = msgspec.msgpack.Encoder().encode
 
 T = TypeVar("T")
 
@@ -57,8 +55,6 @@ READ_BYTES: Final = 512 << 10
 #: Runs are merged when what has changed since one of them takes so many times as much on disk: the higher, the less is
 #: written again, and the more is read at a start.
 MERGE_TIMES: Final = 2
-#: So many rows are counted at a time: that takes less than one by one.
-SUMMED_ROWS: Final = 50
 #: In how many sets keys are remembered.
 KEY_SETS: Final = 256
 #: So many keys are let go of at a time.
@@ -151,14 +147,14 @@ class Summing:
     count: int = 0
     rows: int = 0
 
-    def watch(self, part: Part) -> Iterator[tuple[str, Row | None]]:
-        """Its rows, each of them counted when it is taken."""
-        items = iter(part.rows)
+    def pack(self, part: Part) -> Iterator[Rows]:
+        """Its rows in frames, counted as they are packed."""
         self.rows = crc32(f"{part.name}: {part.fields}; ".encode(), self.rows)
-        while some := tuple(islice(items, SUMMED_ROWS)):
-            self.count += len(some)
-            self.checksum += sum(map(crc32, map(_encode, some)))
-            yield from some
+        return pack_rows(part.name, part.rows, part.most, self._count)
+
+    def _count(self, pairs: list[bytes]) -> None:
+        self.count += len(pairs)
+        self.checksum += sum(map(crc32, pairs))
 
     def result(self, head: Head) -> StateSum | None:
         """Of the run; None if there were none."""
@@ -556,8 +552,7 @@ def _collections() -> int:
 async def _packed(parts: Iterable[Part], adding: Summing) -> AsyncIterator[Rows]:
     """All rows, in frames."""
     for part in parts:
-        items = adding.watch(part) if part.is_compared else part.rows
-        for some in pack_rows(part.name, items, part.most):
+        for some in adding.pack(part) if part.is_compared else pack_rows(part.name, part.rows, part.most):
             yield some
 
 

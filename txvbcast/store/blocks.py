@@ -1,4 +1,4 @@
-"""Files that are read and written in whole blocks, past the kernel's cache where their file system allows that.
+"""Files that are written in whole blocks, past the kernel's cache where their file system allows that.
 
 What goes past the cache must begin and end with a block, in the file and in memory: see O_DIRECT in open(2).
 Everything here may raise :class:`OSError`.
@@ -21,21 +21,16 @@ BUFFER_BYTES: Final = 4 << 20
 #: which the next ones replace: as many as the file has bytes, up to AHEAD_BYTES.
 SMALL_BYTES: Final = 64 << 10
 AHEAD_BYTES: Final = 256 << 10
-#: So much is read at a time, at least; and twice as much each time that somebody reads on, up to READ_BYTES_MAX.
+#: So much is read at a time, at least.
 READ_BYTES: Final = 32 << 10
-READ_BYTES_MAX: Final = 1 << 20
 
 
-def _open(path: Path, flags: int) -> int:
-    descriptor = os.open(path, flags, 0o600)
+def _open(path: Path) -> int:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
     with contextlib.suppress(OSError):  # this file system has no way past the cache
         if BLOCK_BYTES % os.fstat(descriptor).st_blksize == 0:
-            fcntl.fcntl(descriptor, fcntl.F_SETFL, flags | getattr(os, "O_DIRECT", 0))
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DSYNC | getattr(os, "O_DIRECT", 0))
     return descriptor
-
-
-def _in_blocks(size: int) -> int:
-    return size + -size % BLOCK_BYTES
 
 
 class Appender:
@@ -50,7 +45,7 @@ class Appender:
         self._before_write = before_write
         self._path = path
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
-        self._descriptor = _open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC)
+        self._descriptor = _open(path)
         self._file_bytes = os.fstat(self._descriptor).st_size
 
     def append(self, data: bytes) -> None:
@@ -64,7 +59,7 @@ class Appender:
     def _append(self, data: memoryview) -> None:
         buffer, begun = self._buffer, self.size % BLOCK_BYTES
         offset, end = self.size - begun, begun + len(data)
-        count = _in_blocks(end)
+        count = end + -end % BLOCK_BYTES
         if offset + count > self._file_bytes:
             count += min(offset, AHEAD_BYTES) if count <= SMALL_BYTES else 0
             self._file_bytes = offset + count
@@ -98,7 +93,7 @@ class Window:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._descriptor = _open(path, os.O_RDONLY)
+        self._descriptor = os.open(path, os.O_RDONLY)
         self.size = os.fstat(self._descriptor).st_size
         self._offset, self._data = 0, b""
 
@@ -117,20 +112,18 @@ class Window:
                 return offset + found
         return -1
 
-    def forget(self) -> None:
-        """What is read from now on is what the file holds by then."""
+    def forget(self, offset: int) -> None:
+        """From there on the disk is asked again: the kernel's cache may have missed a write."""
         self._data = b""
+        if hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(self._descriptor, offset - offset % mmap.PAGESIZE, 0, os.POSIX_FADV_DONTNEED)
 
     def _move(self, offset: int, count: int) -> None:
-        reads_on = self._offset <= offset <= self._offset + len(self._data)
-        ahead = min(2 * len(self._data), READ_BYTES_MAX) if reads_on else 0
-        self._offset = offset - offset % BLOCK_BYTES
-        with mmap.mmap(-1, _in_blocks(max(offset + count - self._offset, ahead, READ_BYTES))) as buffer:
-            try:
-                self._data = buffer[: os.preadv(self._descriptor, (buffer,), self._offset)]
-            except OSError as error:
-                error.filename = self._path
-                raise
+        try:
+            self._offset, self._data = offset, os.pread(self._descriptor, max(count, READ_BYTES), offset)
+        except OSError as error:
+            error.filename = self._path
+            raise
 
     def close(self) -> None:
         """Nothing more is read."""

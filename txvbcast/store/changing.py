@@ -83,7 +83,7 @@ class Changer:
         self._forget = forget
         self._meta = database.read_meta(connection, path)
         self._committed = self._meta.committed
-        self._closed = segments.named(self._meta.segments)
+        self._closed = list(segments.named(self._meta.segments))
 
     def tidy(self) -> None:
         """Before the first step, give up the files of segments that the database does not name."""

@@ -217,7 +217,7 @@ def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], se
 
     :raises StoreError: it was damaged.
     """
-    named = segments.named(meta.segments)
+    named = list(segments.named(meta.segments))
     if not named or named[-1].last is not None:
         return meta
     head = find(path.parent, named[-1])

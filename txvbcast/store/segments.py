@@ -11,7 +11,9 @@ import contextlib
 import os
 import secrets
 import struct
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Final
 
@@ -63,10 +65,11 @@ def text_of(segments: Iterable[Segment]) -> str:
     return " ".join(f"{segment.name}-{segment.last or ''}" for segment in segments)
 
 
-def named(text: str) -> list[Segment]:
+@lru_cache(1)
+def named(text: str) -> tuple[Segment, ...]:
     """Those of which :func:`text_of` made that."""
     words = (word.split("-") for word in text.split())
-    return [Segment(int(first), bytes.fromhex(mark), int(last) if last else None) for first, mark, last in words]
+    return tuple(Segment(int(first), bytes.fromhex(mark), int(last) if last else None) for first, mark, last in words)
 
 
 class OpenSegment:
@@ -192,6 +195,12 @@ def recover(data_dir: Path, segment: Segment) -> Head:
     return last
 
 
+@lru_cache(16)
+def _read_last(mark: bytes) -> deque[Head]:
+    """In the segment with that mark.  Most readers go on where they were, and need not search."""
+    return deque(maxlen=2)
+
+
 @attrs.frozen
 class _Reading:
     """One segment, which a node may be adding to."""
@@ -203,22 +212,34 @@ class _Reading:
     def records(self, first: int) -> Iterator[tuple[Head, bytes]]:
         """From that entry on."""
         offset, seq = self._before(first)
-        last = self.segment.last
+        last, latest = self.segment.last, _read_last(self.segment.mark)
         while last is None or seq <= last:
-            record = self._record(offset, seq)
-            if record is None and last is None:
-                if not any(head.seq - head.place > seq for head in self._heads(offset, self.file.size)):
-                    return  # no other write was begun, so this one may never have come to its end
-                self.file.forget()  # perhaps it was just being written
-                record = self._record(offset, seq)
+            record = self._record(offset, seq) or self._look_again(offset, seq)
             if record is None:
-                raise StoreError(f"{self.path}: entry {seq} of the log was damaged, at byte {offset}; {START_ANEW}")
+                return
             if seq >= first:
+                latest.append(record[0])
                 yield record
             offset, seq = record[0].end, seq + 1
 
+    def _look_again(self, offset: int, seq: int) -> tuple[Head, bytes] | None:
+        """For a record that may just have been on its way; None: the segment ends before it.
+
+        :raises StoreError: it was whole once, since the database says so, or another write was begun behind it.
+        """
+        later = (head.seq - head.place > seq for head in self._heads(offset, self.file.size))
+        was_whole = self.segment.last is not None or any(later)
+        self.file.forget(offset)
+        record = self._record(offset, seq)
+        if record is None and was_whole:
+            raise StoreError(f"{self.path}: entry {seq} of the log was damaged, at byte {offset}; {START_ANEW}")
+        return record
+
     def _before(self, wanted: int) -> tuple[int, int]:
         """Offset and seq of that entry, or of the first one before it that is not found."""
+        for known in tuple(_read_last(self.segment.mark)):
+            if known.seq + 1 == wanted:
+                return known.end, wanted
         low, high, seq = 0, self.file.size, self.segment.first
         while seq < wanted and high - low > blocks.READ_BYTES:
             middle = (low + high) // 2
