@@ -160,6 +160,9 @@ class IIncrementalResourceManager(IResourceManager):
 
     It keeps them in memory, so its ``applied_seq`` is 0 when the node starts.  Nodes do not call its ``snapshot`` and
     ``restore``.
+
+    It may have an attribute ``all_rows_changed``, as may its tables, which is looked at right before
+    :meth:`changed_rows`.  If that is true, these are all the rows that there are: what is on disk goes without a merge.
     """
 
     row_type = Attribute(

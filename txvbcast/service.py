@@ -75,7 +75,7 @@ log = Logger()
 #: Programs that may connect to a port in one go: one more would wait a second or longer for its kernel to try again.
 LISTEN_BACKLOG = 1024
 #: Pieces of the stored log that are read at once at start, in bytes.
-RESTORE_BYTES = 4 << 20
+RESTORE_BYTES = 1 << 20
 
 _THIS = "a node"
 

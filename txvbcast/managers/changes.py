@@ -55,6 +55,11 @@ class Changes:
         """A key has changed, and has no row now, or one with an old version."""
         self._hidden.add(name)
 
+    @property
+    def are_all(self) -> bool:
+        """Whether it is known that no key is as it was."""
+        return not self._hidden and len(self._names) == len(self._values)
+
     def take(self, seq: int) -> Iterator[tuple[str, Value | None]]:
         """What has changed, as it is now, whatever is written while somebody reads; None: the key is gone.
 

@@ -178,6 +178,11 @@ class History:
 
     # --- on disk ------------------------------------------------------------------------------
 
+    @property
+    def all_rows_changed(self) -> bool:
+        """Whether :meth:`changed_rows` would give every part."""
+        return str(self.begin) in self._changed
+
     def changed_rows(self) -> dict[str, Any]:
         """The parts that have grown since the last call."""
         changed, self._changed = self._changed, {}

@@ -246,6 +246,11 @@ class KeyValueManager:
         """The history, leases and counters of the store."""
         return self.store.tables
 
+    @property
+    def all_rows_changed(self) -> bool:
+        """Whether :meth:`changed_rows` would give every key."""
+        return self.store.changes.are_all
+
     def changed_rows(self) -> Iterator[tuple[str, Value | None]]:
         """The keys that were written since the last call."""
         return self.store.changes.take(self.store.performed)

@@ -107,7 +107,8 @@ def _taken(rows: dict[str, Row | None] | Iterator[tuple[str, Row | None]]) -> It
 def _changed_rows(name: str, table: Any, is_compared: bool) -> Part:
     """What of a table has changed since the last time."""
     fields = repr(getattr(table.row_type, "__struct_fields__", table.row_type))
-    return Part(name, False, _taken(table.changed_rows()), fields=fields, is_compared=is_compared)
+    whole = getattr(table, "all_rows_changed", False)
+    return Part(name, whole, _taken(table.changed_rows()), fields=fields, is_compared=is_compared)
 
 
 @contextmanager

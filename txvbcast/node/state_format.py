@@ -7,6 +7,7 @@ end.  ``docs/storage.md`` has the format.
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, Generic, TypeVar, Union
@@ -215,13 +216,14 @@ class Unpacker(Generic[F]):
 class Run:
     """What has changed from one state to the next, on disk.
 
-    :ivar begin, size: where it is in its file, in bytes.
+    :ivar begin, size: where it is in its file, in bytes; sizes: about how much of that the rows of each part take.
     """
 
     head: Head
     file: str
     begin: int
     size: int
+    sizes: Mapping[str, int]
 
 
 @attrs.define(eq=False)
@@ -238,6 +240,7 @@ class Loaded:
     parts: dict[str, dict[str, Row]] = attrs.field(factory=dict)
     wanted: Collection[str] | None = None
     _head: Head | None = None
+    _sizes: Counter[str] = attrs.field(factory=Counter)
 
     @property
     def prefix(self) -> Prefix:
@@ -251,12 +254,14 @@ class Loaded:
         """
         if isinstance(frame, Head):
             check_order(frame, self.prefix.seq if self.runs else 0)
-            self._head = frame
+            self.runs = [run for run in self.runs if run.head.prefix.seq <= frame.since]
+            self._head, self._sizes = frame, Counter()
             for part in frame.whole:
                 self.parts[part] = {}
         elif isinstance(frame, Rows) and self.wanted is not None and frame.part not in self.wanted:
             return
         elif isinstance(frame, Rows):
+            self._sizes[frame.part] += len(memoryview(frame.rows))
             rows = self.parts.setdefault(frame.part, {})
             rows.update(self._decode(frame))
             for key in frame.gone:
@@ -264,7 +269,7 @@ class Loaded:
         else:
             assert self._head is not None
             begin = self.runs[-1].begin + self.runs[-1].size if self.runs and self.runs[-1].file == file else 0
-            self.runs.append(Run(self._head, file, begin, end - begin))
+            self.runs.append(Run(self._head, file, begin, end - begin, self._sizes))
 
     def _decode(self, frame: Rows) -> dict[str, Row]:
         try:
@@ -274,8 +279,11 @@ class Loaded:
 
 
 def check_order(head: Head, before: int) -> None:
-    """:raises StoreError: the run does not follow what ends with ``before``."""
-    if head.since != before:
+    """A run may stand for the last ones before it, too: those of a file that was sent stay there when they are merged.
+
+    :raises StoreError: it does not follow what ends with ``before``.
+    """
+    if head.since != before and not 0 < head.since < before <= head.prefix.seq:
         raise StoreError(f"the state lacks a part: what has changed since {before}")
 
 

@@ -7,7 +7,7 @@ written again stays in proportion to what has changed.  All of it is done in pie
 from __future__ import annotations
 
 import gc
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -48,13 +48,15 @@ log = Logger()
 T = TypeVar("T")
 
 #: After each piece of work the node has so much time for everything else.
-PAUSE_S: Final = 0.004
+PAUSE_S: Final = 0.002
 #: So much is written, and read, at a time.
 WRITE_BYTES: Final = 256 << 10
-READ_BYTES: Final = 512 << 10
+READ_BYTES: Final = 256 << 10
 #: Runs are merged when what has changed since one of them takes so many times as much on disk: the higher, the less is
 #: written again, and the more is read at a start.
 MERGE_TIMES: Final = 2
+#: Runs are written anew by themselves when so much of them is in parts that the latest run has as a whole.
+OUTDATED_SHARE: Final = 0.75
 #: In how many sets keys are remembered.
 KEY_SETS: Final = 256
 #: So many keys are let go of at a time.
@@ -308,7 +310,7 @@ class States:
 
     async def _make(self, head: Head, parts: Sequence[Part]) -> None:
         adding = Summing()
-        run = await self._write(head, _packed(parts, adding))
+        run = await self._write(head, _packed(parts, adding), head.prefix.seq)
         await self._keep((), run)
         self._making = None
         self._made += 1
@@ -316,18 +318,20 @@ class States:
         if self._merging is None and _to_merge(self._latest.runs):
             self._merging = self._do(self._merge_all())
 
-    async def _write(self, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]) -> Run:
-        """Write a run to a file of its own, with pauses."""
-        name = f"{head.since}-{head.prefix.seq}-{self._wall_s():.0f}"
+    async def _write(self, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int) -> Run:
+        """Write a run of the state as of that seq to a file of its own, with pauses."""
+        name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self._wall_s():.0f}"
         self._unfinished.add(name)
-        packer, size = Packer(), 0
+        packer, size, sizes = Packer(), 0, Counter[str]()
         waiting = bytearray(packer.pack(head))
         async for some in rows:
-            waiting += packer.pack(some)
+            frame = packer.pack(some)
+            sizes[some.part] += len(frame)
+            waiting += frame
             if len(waiting) >= WRITE_BYTES:
                 size, waiting = await self._append(name, size, waiting), bytearray()
             await self._pause()
-        return Run(head, name, 0, await self._append(name, size, waiting + packer.end()))
+        return Run(head, name, 0, await self._append(name, size, waiting + packer.end()), sizes)
 
     async def _append(self, name: str, size: int, data: bytearray) -> int:
         written: Deferred[None] = Deferred()
@@ -391,11 +395,17 @@ class States:
         """
         whole = tuple(dict.fromkeys(part for run in runs for part in run.head.whole))
         head = msgspec.structs.replace(runs[-1].head, since=runs[0].head.since, whole=whole)
-        return await self._write(head, self._merged(runs, seen))
+        latest = self._latest.runs[-1]
+        outdated = () if latest is runs[-1] else latest.head.whole
+        return await self._write(head, self._merged(runs, seen, set(outdated)), latest.head.prefix.seq)
 
-    async def _merged(self, runs: Sequence[Run], seen: defaultdict[str, KeySet]) -> AsyncIterator[PackedRows]:
-        """The rows of all runs, from the latest to the earliest, without those that a later one has, too."""
-        complete: set[str] = set()
+    async def _merged(
+        self, runs: Sequence[Run], seen: defaultdict[str, KeySet], complete: set[str]
+    ) -> AsyncIterator[PackedRows]:
+        """The rows of all runs, from the latest to the earliest, without those that a later one has, too.
+
+        :param complete: the parts that a later run has as a whole.
+        """
         for run in reversed(runs):
             async for frame in self._rows_of(run):
                 if frame.part in complete:
@@ -557,6 +567,22 @@ async def _packed(parts: Iterable[Part], adding: Summing) -> AsyncIterator[Rows]
 
 
 def _to_merge(runs: Sequence[Run]) -> Sequence[Run]:
+    """Those that are to be made one now."""
+    return _outdated(runs) or _outgrown(runs)
+
+
+def _outdated(runs: Sequence[Run]) -> Sequence[Run]:
+    """The runs before the latest, as far back as little of them counts any more."""
+    first, surplus = len(runs) - 1, 0.0
+    for place in reversed(range(len(runs) - 1)):
+        run = runs[place]
+        surplus += sum(run.sizes.get(part, 0) for part in runs[-1].head.whole) - OUTDATED_SHARE * run.size
+        if surplus >= 0:
+            first = place
+    return runs[first:-1]
+
+
+def _outgrown(runs: Sequence[Run]) -> Sequence[Run]:
     """The latest runs, if they are to be one: each that is left has less than MERGE_TIMES its size behind it."""
     first, behind = len(runs) - 1, 0
     for place in reversed(range(len(runs))):
