@@ -420,7 +420,9 @@ class Journal:
                 dead = self.dead(entry.flight, self.applied_table) or self.finished(entry.flight.id)
                 if self._flights.get(entry.flight.id) == seq:
                     del self._flights[entry.flight.id]
-                self._seen.setdefault(entry.flight.id.origin, SeenFlights()).add(entry.flight)
+                if entry.flight.id.origin not in self._seen:
+                    self._seen[entry.flight.id.origin] = SeenFlights()
+                self._seen[entry.flight.id.origin].add(entry.flight)
             else:
                 self.applied_table = self._tables.pop(0)[1]
                 if entry.members:

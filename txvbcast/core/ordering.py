@@ -149,7 +149,7 @@ class MasterTerm:
 
     def _is_awaited(self) -> bool:
         """Whether somebody who is not told yet waits for what is committed, or held everywhere, by now."""
-        return any(_is_reached(waiting, reached) for waiting, reached in self._awaited())
+        return _is_reached(self.at_commit, self.journal.committed) or _is_reached(self.at_everywhere, self.everywhere)
 
     def _awaited(self) -> tuple[tuple[deque[tuple[int, int]], int], ...]:
         return (self.at_commit, self.journal.committed), (self.at_everywhere, self.everywhere)
@@ -183,6 +183,8 @@ class MasterTerm:
 
     def tell_whom_it_concerns(self) -> None:
         """Send COMMITTED to those who wait for it."""
+        if not self.hastened and not self._is_awaited():
+            return
         whom, self.hastened = self.hastened, set()
         for waiting, reached in self._awaited():
             while waiting and waiting[0][0] <= reached:

@@ -7,6 +7,7 @@ from collections.abc import Collection
 from itertools import accumulate, chain
 
 import attrs
+import msgspec
 
 from txvbcast.core import shares
 from txvbcast.core.admission import Admission
@@ -26,8 +27,7 @@ ITEM_OVERHEAD_BYTES = 16
 LABEL_OVERHEAD_BYTES = 64
 
 
-@attrs.frozen
-class Waiting:
+class Waiting(msgspec.Struct, frozen=True):
     """Transactions that are in no flight yet.
 
     :ivar flight_bytes: what they take in a flight.
@@ -130,7 +130,7 @@ class Submissions:
                 f"{self.gathered_bytes} bytes of transactions wait on this node, "
                 f"the limit is {limits.pending_bytes} (limits.pending_bytes)"
             )
-        if self.master and self.admission.is_flooded(self.context.now_s, pending, self._oldest_s()):
+        if pending and self.master and self.admission.is_flooded(self.context.now_s, pending, self._oldest_s()):
             return (
                 f"more comes than the cluster can take: {pending} transactions are pending on this node, the oldest "
                 f"for more than {limits.wait_s * 1000:g} ms (limits.wait); send fewer at a time, or try again later"

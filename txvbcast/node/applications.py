@@ -68,8 +68,7 @@ class Ballot:
     kept: frozenset[int] | None = None
 
 
-@attrs.frozen
-class Performed:
+class Performed(msgspec.Struct, frozen=True):
     """What came of an entry.
 
     :ivar results: one for each of its transactions, in their places.
@@ -77,7 +76,7 @@ class Performed:
     """
 
     results: Sequence[bytes] = ()
-    repeats: Mapping[int, Committed | SubmissionError] = attrs.field(factory=dict)
+    repeats: Mapping[int, Committed | SubmissionError] = msgspec.field(default_factory=dict)
 
 
 @attrs.frozen

@@ -38,10 +38,9 @@ class Mode(enum.Enum):
     TWO_PHASE = "2pc"
     THREE_PHASE = "3pc"
 
-    @property
-    def voted(self) -> bool:
-        """Whether the members are asked before the flight is ordered."""
-        return self is not Mode.BROADCAST
+    def __init__(self, value: str) -> None:
+        #: Whether the members are asked before the flight is ordered.
+        self.voted = value != "broadcast"
 
 
 class Standing(enum.Enum):
