@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import signal
 import subprocess
 from collections.abc import Sequence
@@ -18,13 +19,15 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance, Violation
 from tests.blackbox.lab import SMALL_DISK_MIB, Lab, LabNode
+from tests.store.samples import SYNCS
 
-_SYNCS: Final = "fsync,fdatasync"
+#: As SQLite and as the system say it.
+_IO_ERROR: Final = "disk I/O error|Input/output error"
 #: Which calls fail, with which error, and what the node must say of it.
 _WAYS_TO_FAIL: Final = (
-    (_SYNCS, "EIO", "disk I/O error"),
-    ("pwrite64", "EIO", "disk I/O error"),
-    ("pwrite64", "ENOSPC", "full"),
+    (SYNCS, "EIO", _IO_ERROR),
+    ("pwrite64,pwritev2", "EIO", _IO_ERROR),
+    ("pwrite64,pwritev2", "ENOSPC", "full"),
 )
 #: How long a node may take to need its disk.
 _END_S: Final = 60.0
@@ -86,7 +89,7 @@ class SlowDisk(_Traced):
 
     def begin(self, lab: Lab) -> None:
         """Delay."""
-        self._tracer.attach(lab, lab[self.nodes[0]], _SYNCS, f"delay_enter={self.delay_ms * 1000}")
+        self._tracer.attach(lab, lab[self.nodes[0]], SYNCS, f"delay_enter={self.delay_ms * 1000}")
 
     def heal(self, lab: Lab) -> None:
         """Delay no more."""
@@ -108,7 +111,7 @@ class KillAtSync(_Traced):
     def begin(self, lab: Lab) -> None:
         """Wait until it is dead: clients keep it writing."""
         node = lab[self.nodes[0]]
-        self._tracer.attach(lab, node, _SYNCS, f"signal=SIGKILL:when={self.number}")
+        self._tracer.attach(lab, node, SYNCS, f"signal=SIGKILL:when={self.number}")
         lab.wait(f"node {node.node_id} has been killed at a sync", lambda: not node.runs)
         node.reap()
 
@@ -129,7 +132,7 @@ def await_end(lab: Lab, node: LabNode, reason: str) -> None:
     node.reap()
     word = f"node {node.node_id} stops: "
     said = [line for line in node.log.read_text(errors="replace").splitlines() if word in line]
-    if status != 1 or not said or reason not in said[-1]:
+    if status != 1 or not said or not re.search(reason, said[-1]):
         raise Violation(f"node {node.node_id} ended on a failing disk with status {status}, and said {said[-1:]}")
 
 
@@ -148,9 +151,9 @@ class FailDisk(_Traced):
     """One kind of call of a node fails from now on; the node must end."""
 
     alone: ClassVar[bool] = True
-    calls: str = _SYNCS
+    calls: str = SYNCS
     error: str = "EIO"
-    reason: str = "disk I/O error"
+    reason: str = _IO_ERROR
 
     @classmethod
     def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import subprocess
@@ -24,7 +23,6 @@ from txvbcast.cli.failures import Failed
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode, is_settled
 from txvbcast.config.file import load as load_config
-from txvbcast.store.database import DATABASE_NAME, connect
 from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry
 
@@ -61,14 +59,6 @@ def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
         for label in labels_of(entry.flight):
             for request, (index, payload) in zip(requests((label,)), items, strict=False):
                 yield Logged((entry.seq, index), label.rm, payload, request.text if request is not None else None)
-
-
-@contextlib.contextmanager
-def busy_disk(node: LocalNode) -> Iterator[None]:
-    """Inside, nothing that ``node`` wants to write becomes durable: another program holds its database."""
-    with contextlib.closing(connect(node.data_dir / DATABASE_NAME, "rw")) as connection:
-        connection.execute("BEGIN IMMEDIATE")
-        yield
 
 
 @attrs.define(eq=False)

@@ -23,7 +23,8 @@ from txvbcast.config.file import load
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import Title, pack, unpack
 from txvbcast.node.state_format import FRAMES, Unpacker
-from txvbcast.store.database import DATABASE_NAME, connect
+from txvbcast.store import segments
+from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restoring import restore
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.store.verifying import verify
@@ -145,8 +146,7 @@ class WhileOthersWrite(BackupsCase):
 
     def first_entry(self, data_dir: Path) -> int:
         """The first one that is on disk, kept or not."""
-        with closing(connect(data_dir / DATABASE_NAME, "ro")) as connection:
-            return int(connection.execute("SELECT min(seq) FROM log").get)
+        return segments.named(str(inspect(data_dir)["segments"]))[0].first
 
 
 def flipped(path: Path, random: Random, count: int) -> Iterator[int]:
@@ -186,8 +186,14 @@ class Damaged(BackupsCase):
         for place in flipped(data_dir / "states" / state, random, 50):
             self.check_told(data_dir, f"byte {place} of {state}")
         before = self.content(data_dir)
+        segment = segments.named(str(inspect(data_dir)["segments"]))[-1].path(data_dir)
+        found = sum(self.count_found(path, data_dir, before, random) for path in (data_dir / DATABASE_NAME, segment))
+        self.assertGreater(found, 10)  # the rest is space that is not used, or of entries that were dropped
+
+    def count_found(self, path: Path, data_dir: Path, before: object, random: Random) -> int:
+        """How many flipped bits of a file are found; the others change nothing."""
         found = 0
-        for place in flipped(data_dir / DATABASE_NAME, random, 200):
+        for place in flipped(path, random, 200):
             try:
                 verify(data_dir)
             except StoreError as error:
@@ -195,7 +201,7 @@ class Damaged(BackupsCase):
                 found += 1
             else:
                 self.assertEqual(self.content(data_dir), before, f"byte {place}")
-        self.assertGreater(found, 10)  # the rest is space of entries that were dropped
+        return found
 
     def check_told(self, path: Path, what: str) -> None:
         """``vbcast verify`` exits with 1, and says where the damage is."""

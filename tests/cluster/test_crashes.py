@@ -7,7 +7,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
-from tests.cluster.running import ClusterCase, Place, busy_disk, live_transactions
+from tests.cluster.running import ClusterCase, Place, live_transactions
+from tests.cluster.standing_disk import standing_disk
 from txvbcast.cli.local import LocalNode
 from txvbcast.config import HEARTBEAT_PRESETS
 from txvbcast.store.sqlite import dump, inspect
@@ -63,7 +64,7 @@ class Ordered(ClusterCase):
         submission = put(2)
         with ThreadPoolExecutor(1) as pool:
             cluster[3].freeze()
-            with busy_disk(cluster[2]):
+            with standing_disk(cluster[2]):
                 client = pool.submit(self.submit, submission)
                 self.kill_master(submission, before)
                 self.assertEqual(last_seq(cluster[2]), before)

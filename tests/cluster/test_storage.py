@@ -3,47 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import resource
 import shutil
-import subprocess
-import time
-from collections.abc import Iterator
-from pathlib import Path
-
-from twisted.trial import unittest
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
+from tests.cluster.standing_disk import standing_disk
 from txvbcast.cli.local import LocalNode
-
-#: Longer than any test takes.
-FOR_EVER_US = 600_000_000
-SYNCS = "fsync,fdatasync"
-
-
-def _is_traced(pid: int) -> bool:
-    tasks = Path(f"/proc/{pid}/task").iterdir()
-    return all("TracerPid:\t0\n" not in (task / "status").read_text() for task in tasks)
-
-
-@contextlib.contextmanager
-def standing_disk(node: LocalNode) -> Iterator[None]:
-    """Inside, nothing that ``node`` wants to make durable comes to its end."""
-    if shutil.which("strace") is None:
-        raise unittest.SkipTest("strace is not installed")
-    delay = f"-einject={SYNCS}:delay_enter={FOR_EVER_US}"
-    command = ["strace", "-f", "-qq", "-o", os.devnull, f"-etrace={SYNCS}", delay, "-p", str(node.pid)]
-    tracer = subprocess.Popen(command, stderr=subprocess.DEVNULL)
-    try:
-        while not _is_traced(node.pid):
-            if tracer.poll() is not None:
-                raise unittest.SkipTest("strace may not trace here")
-            time.sleep(0.01)
-        yield
-    finally:
-        tracer.terminate()
-        tracer.wait()
 
 
 class StorageTests(ClusterCase):
@@ -133,7 +99,7 @@ class StorageTests(ClusterCase):
         with self.load(1, 2, 3) as load:
             load.wait_committed(50)
             for node in cluster.nodes.values():
-                self.give_room(node, node.data_dir.joinpath("log.sqlite-wal").stat().st_size)
+                self.give_room(node, max(path.stat().st_size for path in node.data_dir.rglob("*")))
             running = {node_id: node.process for node_id, node in cluster.nodes.items()}
             cluster.wait("two have ended", lambda: sum(each.poll() is None for each in running.values()) < 2)
         left = [node_id for node_id, process in running.items() if process.poll() is None]
@@ -144,7 +110,7 @@ class StorageTests(ClusterCase):
             if node_id in left:
                 cluster.wait("it goes on or ends", lambda: running[left[0]].poll() is not None or self._is_home(1))
             if running[node_id].poll() is not None:
-                self.ends(node_id, "log.sqlite", "start again")
+                self.ends(node_id, "look after that disk", "start again")
                 self.restart(node_id)
         self.wait_home()
 

@@ -326,7 +326,7 @@ class ProcessTests(unittest.TestCase):
             wait("it serves", self.serves)
             self.api.send("PUT", "/v1/kv/kept", body=b"value")
             filler = self.fill_disk(process)
-            self.assertRegex(self.printed(), "node 1 stops: .*log.sqlite: .* is full")
+            self.assertRegex(self.printed(), "node 1 stops: .*/segments/.*: No space left on device; make room")
             self.assertFalse(self.serves())
             filler.unlink()
             wait("it serves again", self.serves)

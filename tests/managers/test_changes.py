@@ -51,6 +51,8 @@ class ChangesTests(unittest.TestCase):
                 kv.on_level(LEVEL, seq)
                 written |= names ^ set(kv.store.values)
             elif what == "take":
+                if kv.all_rows_changed:
+                    self.assertLessEqual(kv.store.values.keys(), written)
                 readers.append((kv.changed_rows(), {name: kv.store.values.get(name) for name in written}, {}))
                 written.clear()
             else:

@@ -20,14 +20,15 @@ from txvbcast.core.prefix import Prefix, Seen
 from txvbcast.core.table import Member
 from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
+from txvbcast.managers import history
 from txvbcast.managers.kv import KeyValueManager
 from txvbcast.node import states
 from txvbcast.node.applications import Applications
-from txvbcast.node.state_format import PACKED_FRAMES, Unpacker
+from txvbcast.node.state_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
 from txvbcast.node.states import KeySet, States
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.messages import Entry, Label, Run, StatePiece
+from txvbcast.wire.messages import LEVEL, Entry, Label, Run, StatePiece
 
 
 def prefix(seq: int) -> Prefix:
@@ -140,6 +141,33 @@ class Making(StatesCase):
         self.assertEqual(again.applications.outcome(f"s#{kept[0]}"), node.applications.outcome(f"s#{kept[0]}"))
         self.assertIsInstance(again.applications.outcome(f"s#{kept[0]}"), Committed)
 
+    def test_outdated_runs(self) -> None:
+        """Where all keys and the history are new, little stays of earlier runs, and the latest is not written again."""
+        self.patch(history, "CHANGES", 4)
+        self.patch(history, "PART_CHANGES", 2)
+        node = self.node
+        node.kv.on_level(LEVEL, 1)
+        node.kv.store.compact(1)  # is in the first run alone
+        for seq in range(2, 51):
+            node.apply(seq, put_payload(f"key{seq % 5}", b"%d" % seq * 20_000))
+            if not seq % 10:
+                node.states.cut(prefix(seq))
+                node.settle()
+        earlier, latest = node.names.split()
+        self.assertTrue(latest.startswith("40-50-"), latest)
+        self.assertLess(len(node.files[earlier]), 1000)
+        store = node.again().kv.store
+        self.assertEqual((store.values, store.compacted_at), (node.kv.store.values, 1))
+        self.assertEqual(store.history.parts, node.kv.store.history.parts)
+
+    def test_large_rows_behind_small_ones(self) -> None:
+        """No frame has more than one row too many."""
+        rows = {str(number): (b"v" * (0 if number < 400 else 20_000),) for number in range(800)}
+        frames = list(pack_rows("kv", [("gone", None), *rows.items()]))
+        self.assertLess(max(len(bytes(frame.rows)) for frame in frames), FRAME_BYTES + 20_100)
+        self.assertEqual({key: row for frame in frames for key, row in PLAIN_ROWS.decode(frame.rows).items()}, rows)
+        self.assertEqual([key for frame in frames for key in frame.gone], ["gone"])
+
     def kept(self) -> list[int]:
         """The entries whose states the core has heard to be on disk."""
         return [told.seq for told in self.node.told if isinstance(told, StateKept)]
@@ -185,8 +213,8 @@ class Making(StatesCase):
         self.patch(KeySet, "without", counted)
         self.patch(States, "_wait", waited)
         for cut in range(1, 4):
-            for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):
-                self.node.apply(seq, put_payload(f"key{seq % 2000}", b"x" * 50))
+            for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):  # one key stays as it is, so runs have to be merged
+                self.node.apply(seq, put_payload(f"key{seq % 2000 or seq}", b"x" * 50))
             self.node.states.cut(prefix(2000 * cut))
             self.node.settle()
         self.assertGreater(sum(looks), 20)
@@ -333,6 +361,24 @@ class Sending(StatesCase):
         self.other.states.cut(prefix(299))
         self.other.settle()
         self.assertEqual(tuple(self.other.again().kv.items()), tuple(self.node.kv.items()))
+
+    def test_merged_in_part(self) -> None:
+        """The last of the runs that came in one file is merged with later ones, and every next life has all."""
+        self.node.apply(300, put_payload("large", b"v" * 500_000))
+        self.node.states.cut(prefix(300))
+        self.node.settle()
+        self.node.apply(301, put_payload("key297", b"v" * 9000))
+        self.node.states.cut(prefix(301))
+        self.node.settle()
+        self.take()
+        other = self.other
+        other.states.install()
+        for seq in range(302, 312):
+            other.apply(seq, delete_payload(f"key{600 - seq}") if seq % 2 else put_payload("new", b"%d" % seq * 9000))
+            other.states.cut(prefix(seq))
+            other.settle()
+            before, other = other, other.again()
+            self.assertEqual(tuple(other.kv.items()), tuple(before.kv.items()))
 
     def test_goes_on(self) -> None:
         """Over another link it goes on from where it was."""

@@ -1,6 +1,6 @@
 """A process of its own that writes to a store, for the tests that kill it or starve its disk.
 
-``python -m tests.store.child DATA_DIR WINDOW [--count N] [--file-bytes-max N]`` keeps WINDOW appends
+``python -m tests.store.child DATA_DIR WINDOW [--count N] [--file-bytes-max N] [--level N]`` keeps WINDOW appends
 under way and prints, one per line and unbuffered: ``open N`` (the last seq found), ``acked SEQ``,
 ``failed REASON``, ``closed``.
 """
@@ -33,7 +33,8 @@ def say(line: str) -> None:
 class Appender:
     """Appends entry after entry; the token of each write is the seq."""
 
-    def __init__(self, reactor: Any, data_dir: Path, count: int | None) -> None:
+    def __init__(self, reactor: Any, data_dir: Path, count: int | None, level: int) -> None:
+        self._level = level
         self._count = count
         self._failed: list[Exception] = []
         self.finished: Deferred[None] = Deferred()
@@ -44,7 +45,7 @@ class Appender:
     def append(self) -> None:
         """Queue the next entry."""
         seq, self._next = self._next, self._next + 1
-        self.store.persist(Persist(token=seq, entries=(entry(seq),), committed=seq - 1), self.acked)
+        self.store.persist(Persist(token=seq, entries=(entry(seq),), committed=seq - 1, level=self._level), self.acked)
 
     def acked(self, seq: int) -> None:
         """An entry is durable."""
@@ -66,7 +67,7 @@ class Appender:
 async def run(reactor: Any, arguments: argparse.Namespace) -> None:
     """Append until the count is reached or the disk fails, then close."""
     try:
-        appender = Appender(reactor, arguments.data_dir, arguments.count)
+        appender = Appender(reactor, arguments.data_dir, arguments.count, arguments.level)
     except StoreError as error:
         say(f"refused {error}")
         return
@@ -88,6 +89,7 @@ def main(reactor: Any, *argv: str) -> Deferred[None]:
     parser.add_argument("window", type=int)
     parser.add_argument("--count", type=int)
     parser.add_argument("--file-bytes-max", type=int)
+    parser.add_argument("--level", type=int, default=1)
     return ensureDeferred(run(reactor, parser.parse_args(argv)))
 
 

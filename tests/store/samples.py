@@ -17,6 +17,8 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, MemberRow, MembersEn
 
 CLUSTER = "c0ffee"
 NODE = 2
+#: The calls of the system that make something durable; the last one writes to segments, which are open with O_DSYNC.
+SYNCS = "fsync,fdatasync,pwritev2"
 PAYLOAD_BYTES = 500
 #: As programs of level 1 made them.
 OLD_DISK = "0123456789abcdef0123456789abcdef"

@@ -26,7 +26,7 @@ from twisted.logger import LogLevel, formatEvent, globalLogPublisher
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.store.samples import CLUSTER, NODE, OLD_DISK, absence, entries, entry, make_format_1, members_entry
+from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries, entry, make_format_1, members_entry
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
@@ -1471,10 +1471,13 @@ class SqliteProcessTests(SqliteCase):
     """The real store in processes that are killed, and on disks that fail."""
 
     timeout = 60
+    level = 1
+    #: The file that entries go to, the call that makes them durable, and the words for a full disk and a failed call.
+    file, sync, full, failed = database.DATABASE_NAME, "fdatasync", "full", "disk I/O error (SQLITE_IOERR_FSYNC)"
 
     def child(self, *arguments: str, under: tuple[str, ...] = ()) -> Child:
         """Start a process that writes to the store; it does not outlive the test."""
-        child = Child(self.data_dir, *arguments, under=under)
+        child = Child(self.data_dir, *arguments, f"--level={self.level}", under=under)
         self.addCleanup(child.process.kill)
         return child
 
@@ -1520,7 +1523,7 @@ class SqliteProcessTests(SqliteCase):
         self.assertEqual(child.said_otherwise, ["open", "failed", "closed"])
         failed = [number for number, line in enumerate(child.said) if line.startswith("failed ")]
         self.assertEqual(failed, [1 + len(child.acked)], "acknowledged after the failure")
-        for word in (str(self.path.name), *words):
+        for word in (self.file, *words):
             self.assertIn(word, child.said[failed[0]])
 
     async def test_file_size_limit(self) -> None:
@@ -1541,7 +1544,7 @@ class SqliteProcessTests(SqliteCase):
             raise unittest.SkipTest("a small file system cannot be mounted here")
         self.addCleanup(subprocess.run, ["umount", "-l", str(disk)], check=True)
         child = self.child("8")
-        await self.check_failed(child, "full", "make room on that disk")
+        await self.check_failed(child, self.full, "make room on that disk")
         self.assertGreater(len(child.acked), 10)
         subprocess.run(["mount", "-o", "remount,size=8m", str(disk)], check=True)
         await self.check_log(child.acked)
@@ -1552,12 +1555,12 @@ class SqliteProcessTests(SqliteCase):
             raise unittest.SkipTest("strace is not installed or may not trace here")
         self.trace = Path(self.mktemp()).absolute()
         inject = [f"-einject={injection}" for injection in injections]
-        return ("strace", "-f", "-o", str(self.trace), "-etrace=write,fsync,fdatasync", "-s64", *inject)
+        return ("strace", "-f", "-o", str(self.trace), f"-etrace=write,{SYNCS}", "-s64", *inject)
 
     def events(self) -> list[str]:
         """``sync``, ``failed sync`` and ``acked``, in the order in which they happened."""
-        synced = r"sync(\(\d+| resumed>)\) += "  # two lines, if another thread made a call meanwhile
-        names = {"acked": r'write\(1, "acked', "failed sync": f"{synced}-1", "sync": f"{synced}0"}
+        synced = r"(sync|pwritev2)(\(\d+| resumed>).*\) += "  # two lines, if another thread made a call meanwhile
+        names = {"acked": r'write\(1, "acked', "failed sync": f"{synced}-1", "sync": f"{synced}[0-9]"}
         found = []
         for line in self.trace.read_text().splitlines():
             found += [name for name, pattern in names.items() if re.search(pattern, line)]
@@ -1578,8 +1581,8 @@ class SqliteProcessTests(SqliteCase):
         """A failed fsync is the end: no acknowledgement and no other fsync, by closing neither."""
         await self.fill(1)
         # strace counts per thread; the one that opens makes fewer, and none copies the write-ahead log yet.
-        child = self.child("1", under=self.traced("fdatasync:error=EIO:when=8"))
-        await self.check_failed(child, "disk I/O error (SQLITE_IOERR_FSYNC)")
+        child = self.child("1", under=self.traced(f"{self.sync}:error=EIO:when=8"))
+        await self.check_failed(child, self.failed)
         events = self.events()
         self.assertIn("acked", events)
         self.assertEqual(events.count("failed sync"), 1)
@@ -1591,7 +1594,7 @@ class SqliteProcessTests(SqliteCase):
         reached = 0
         for number in range(1, 10):
             shutil.rmtree(self.data_dir, ignore_errors=True)
-            under = self.traced(f"fsync:signal=KILL:when={number}", f"fdatasync:signal=KILL:when={number}")
+            under = self.traced(f"{SYNCS}:signal=KILL:when={number}")
             child = self.child("1", "--count", "3", under=under)
             child.end()
             reached += child.process.returncode != 0

@@ -567,8 +567,10 @@ async def _packed(parts: Iterable[Part], adding: Summing) -> AsyncIterator[Rows]
 
 
 def _to_merge(runs: Sequence[Run]) -> Sequence[Run]:
-    """Those that are to be made one now."""
-    return _outdated(runs) or _outgrown(runs)
+    """Those that are to be made one now.  A large latest run is left alone if the next is likely to outdate it."""
+    latest = runs[-1]
+    will_go = latest.size > WRITE_BYTES and _outdated((latest, latest))
+    return _outdated(runs) or _outgrown(runs[:-1] if will_go else runs)
 
 
 def _outdated(runs: Sequence[Run]) -> Sequence[Run]:

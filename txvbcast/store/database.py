@@ -343,6 +343,11 @@ def replace_meta(connection: apsw.Connection, meta: Meta) -> None:
     connection.execute("COMMIT")
 
 
+def confirm(connection: apsw.Connection) -> None:
+    """Have a transaction that changes nothing follow the last one: only then damage there is told from a crash."""
+    connection.execute("PRAGMA user_version = 0")
+
+
 def shrink(connection: apsw.Connection, meta: Meta) -> None:
     """Give back the space of the log's rows, if none is kept any more and no others will come."""
     last_row = connection.execute("SELECT max(seq) FROM log").get

@@ -268,6 +268,7 @@ class _Writer:
         self._report_stop = stopped
         self._stopping = False
         self._broken = False
+        self._was_in_database = False  # the last step
 
     def run(self) -> None:
         """Write what comes, until None comes."""
@@ -315,6 +316,9 @@ class _Writer:
         if pages:
             self._checkpoints.pages += pages
             self._checkpoints.go_on(self._writing)
+        elif self._was_in_database:
+            database.confirm(self._writing)
+        self._was_in_database = pages > 0
         self.work = 0
 
     def _let_go(self) -> None:

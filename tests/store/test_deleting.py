@@ -1,0 +1,30 @@
+"""Files that go a little at a time."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from queue import SimpleQueue
+
+from twisted.trial import unittest
+
+from txvbcast.store.deleting import PIECE_BYTES, Deleter
+
+
+class DeleterTests(unittest.SynchronousTestCase):
+    def test_in_pieces(self) -> None:
+        """But not what has another name, too, as after ``cp -l``; what is gone already is no error."""
+        folder = Path(self.mktemp())
+        folder.mkdir()
+        (folder / "linked").write_bytes(bytes(5 * PIECE_BYTES))
+        (folder / "copy").hardlink_to(folder / "linked")
+        (folder / "own").write_bytes(bytes(3 * PIECE_BYTES))
+        sizes, truncate = SimpleQueue(), os.ftruncate
+        self.patch(os, "ftruncate", lambda descriptor, size: (truncate(descriptor, size), sizes.put(size)))
+        deleter = Deleter(sizes.put)
+        self.addCleanup(deleter.stop)
+        for name in ("missing", "linked", "own"):
+            deleter.delete(folder / name)
+        self.assertEqual(os.listdir(folder), ["copy"])
+        self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * PIECE_BYTES, PIECE_BYTES])
+        self.assertEqual((folder / "copy").stat().st_size, 5 * PIECE_BYTES)

@@ -1,0 +1,294 @@
+"""The log in segments: the contract of all stores, and what crashes and damage leave of it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import shutil
+import threading
+from itertools import product
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest import mock
+
+from twisted.internet.threads import deferToThread
+
+from tests.store import test_store as stores
+from tests.store.samples import entries, entry, make_format_1
+from txvbcast.core.effects import Persist
+from txvbcast.errors import StoreError
+from txvbcast.store import blocks, changing, database, segments
+from txvbcast.store.entries import read_lent, read_log
+from txvbcast.store.front import StoreFront
+from txvbcast.store.sqlite import dump, inspect
+from txvbcast.store.verifying import verify
+from txvbcast.wire.messages import SEGMENTS_LEVEL, Entry
+
+SECTOR_BYTES = 512
+
+
+class SegmentsTests(stores.SqliteCase, stores.StoreContract):
+    """The real store of a cluster whose members all know segments."""
+
+    timeout = 300
+    turn = stores.SqliteStoreTests.turn
+    transactions = stores.SqliteStoreTests.transactions
+    break_disk = stores.SqliteStoreTests.break_disk
+    slow_disk = stores.SqliteStoreTests.slow_disk
+    test_cannot_encode = stores.SqliteStoreTests.test_cannot_encode
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.prepare()
+
+    def persist(self, store: StoreFront, token: int, **what: Any) -> None:
+        super().persist(store, token, **{"level": SEGMENTS_LEVEL, **what})
+
+    def files(self) -> list[Path]:
+        """Of the segments that count."""
+        return [each.path(self.data_dir) for each in segments.named(str(inspect(self.data_dir)["segments"]))]
+
+    async def crashed(self, *lasts: int) -> Path:
+        """Go on with what a crash leaves behind writes that end with these entries; the file that they are in."""
+        store, _ = self.open()
+        for before, last in zip((0, *lasts), lasts, strict=False):
+            await self.written(store, last, entries=entries(before + 1, last), committed=before)
+        await self.until(lambda: not store.work)
+        self.data_dir = shutil.copytree(self.data_dir, self.data_dir.with_name("crashed"))
+        await store.close()
+        (file,) = self.files()
+        return file
+
+    def ends(self) -> list[int]:
+        """Where each record of the only segment does."""
+        (segment,) = segments.named(str(inspect(self.data_dir)["segments"]))
+        return [head.end for head, _ in segments.read(self.data_dir, segment, 1)]
+
+    async def test_one_durable_write(self) -> None:
+        """That is all that further entries take: the database may be busy."""
+        store, _ = self.open()
+        for seq in (1, 2, 3):
+            await self.written(store, seq, entries=entries(seq, seq))
+        with self.slow_disk(), mock.patch.object(os, "pwritev", wraps=os.pwritev) as write:
+            await self.written(store, 4, entries=entries(4, 9), committed=3)
+        self.assertEqual(write.call_count, 1)
+        self.assertTrue(fcntl.fcntl(write.call_args.args[0], fcntl.F_GETFL) & os.O_DSYNC)
+        self.assertEqual(inspect(self.data_dir)["committed"], 3)
+        await store.close()
+
+    async def test_hastened(self) -> None:
+        """The disk begins though the turn is not over; one that stands still does not hold the caller."""
+        store, _ = self.open()
+        begun, going_on, write = threading.Event(), threading.Event(), os.pwritev
+        self.patch(os, "pwritev", lambda *given: begun.set() or (going_on.wait(60) and write(*given)))
+        self.persist(store, 1, entries=entries(1, 1))
+        store.hasten()
+        self.assertEqual((begun.wait(60), store.transactions), (True, 0))
+        going_on.set()
+        await store.close()
+        self.assertEqual(self.acked, [1])
+
+    async def test_through_the_cache(self) -> None:
+        """On a file system that has no way past it."""
+        with mock.patch.object(blocks, "fcntl") as module:
+            module.fcntl.side_effect = OSError(22, "Invalid argument")
+            await self.crashed(1, 20, 21)
+        self.assertEqual(await self.log(), entries(1, 21))
+
+    async def test_torn(self) -> None:
+        """Whichever sectors of the last write have reached the disk: all of it is there, or nothing."""
+        file = await self.crashed(2, 3, 6)
+        whole, ends = file.read_bytes(), self.ends()
+        before = whole[: ends[2]].ljust(len(whole), b"\xff")
+        sectors = range(ends[2] - ends[2] % SECTOR_BYTES, ends[5], SECTOR_BYTES)
+        for sources in product((whole, before), repeat=len(sectors)):
+            data = bytearray(before)
+            for at, source in zip(sectors, sources, strict=True):
+                data[at : at + SECTOR_BYTES] = source[at : at + SECTOR_BYTES]
+            file.write_bytes(data)
+            found = inspect(self.data_dir)
+            self.assertEqual((found["last_seq"], found["committed"]), (3, 2) if before in sources else (6, 3))
+        file.write_bytes(whole[: ends[5] - 1])
+        store, _ = self.open()
+        await self.written(store, 7, entries=entries(4, 4, number=2))
+        await store.close()
+        self.assertEqual(await self.log(), entries(1, 3) + entries(4, 4, number=2))
+
+    def check_flips(self, file: Path, ends: list[int]) -> None:
+        """A bit that is flipped in one of the records that end there is found, and named."""
+        whole = file.read_bytes()
+        for seq, (begin, end) in enumerate(zip([0, *ends], ends, strict=False), 1):
+            for place in (*range(begin, begin + 50), end - 1):
+                file.write_bytes(whole[:place] + bytes([whole[place] ^ 1 << place % 8]) + whole[place + 1 :])
+                text = str(self.assertRaises(StoreError, list, dump(self.data_dir)))
+                self.assertIn(f"{file}: entry {seq} of the log was damaged, at byte {begin}", text)
+        self.assertIn(str(file), str(self.assertRaises(StoreError, verify, self.data_dir)))
+
+    async def test_damaged_before_a_crash(self) -> None:
+        """What another write follows was whole, and is not taken for the end; nor is the first write."""
+        file = await self.crashed(1, 3, 4)
+        self.check_flips(file, self.ends()[:3])
+        self.refusal("entry 3 of the log was damaged", "restore a backup")
+        file.write_bytes(b"")
+        self.refusal("damaged from entry 1 on")
+        self.assertRaises(StoreError, verify, self.data_dir)
+
+    async def test_damaged_after_a_stop(self) -> None:
+        """Then the last write is known to have been whole, too."""
+        store, _ = self.open()
+        for seq in (1, 2):
+            await self.written(store, seq, entries=entries(seq, seq))
+        await store.close()
+        self.check_flips(self.files()[0], self.ends())
+
+    async def test_name_damaged(self) -> None:
+        """The transaction that names a segment does not stay the last one, which would be taken for cut off."""
+        file = await self.crashed(1, 2)
+        wal = self.data_dir / f"{database.DATABASE_NAME}-wal"
+        wal.write_bytes(wal.read_bytes().replace(file.name.encode(), b"2" + file.name[1:].encode()))
+        self.assertIn("-wal was damaged", str(self.assertRaises(StoreError, verify, self.data_dir)))
+
+    async def test_lost(self) -> None:
+        """The segment that is written to, and then the database."""
+        store, _ = self.open()
+        await self.written(store, 1, entries=entries(1, 1))
+        (file,) = self.files()
+        self.assertEqual(store.lost(), "")
+        file.unlink()
+        self.assertIn(f"{file} was deleted or moved", store.lost())
+        await store.close()
+        self.refusal(file.name, "No such file", "restore a backup")
+        self.path.unlink()
+        self.refusal("segments is there: the log was lost")
+
+    async def test_behind_rows(self) -> None:
+        """The log of an earlier format goes on in segments; its rows give their space back when they are dropped."""
+        make_format_1(self.path, entries(1, 500))
+        store, _ = self.open()
+        await self.written(store, 1, entries=entries(501, 502), level=SEGMENTS_LEVEL - 1)
+        self.assertEqual((self.files(), inspect(self.data_dir)["format"]), ([], database.FORMAT_WITH_USERS))
+        await self.written(store, 2, entries=entries(503, 504))
+        await self.written(store, 3, truncate_from=502, entries=entries(502, 505, number=2), level=1)
+        await store.close()
+        self.assertEqual(await self.log(), entries(1, 501) + entries(502, 505, number=2))
+        self.assertEqual((len(self.files()), inspect(self.data_dir)["format"]), (1, database.FORMAT_WITH_SEGMENTS))
+        size = self.path.stat().st_size
+        store, _ = self.open()
+        await self.written(store, 4, begin=501)
+        await store.close()
+        self.assertEqual(await self.log(), entries(502, 505, number=2))
+        self.assertLess(self.path.stat().st_size, size / 5)
+
+    async def test_dropped(self) -> None:
+        """Files are used again, or deleted; not while somebody reads them, and not if a copy shares them."""
+        self.patch(segments, "SEGMENT_BYTES", 100)
+        self.patch(changing, "SPARES_MAX", 2)
+        store, _ = self.open()
+        store.lend_log(0)
+        for seq in range(1, 9):
+            await self.written(store, seq, entries=entries(seq, seq), begin=seq - 1)
+        with contextlib.closing(database.connect(self.path, "ro")) as connection:
+            self.assertEqual(len(read_lent(connection, self.path, 1, 8, 10**6)), 8)
+        copy = self.data_dir.with_name("linked")
+        copy.hardlink_to(self.files()[-1])
+        copied = copy.read_bytes()
+        store.take_back_log(0)
+        for seq in range(9, 15):
+            await self.written(store, seq, entries=entries(seq, seq), begin=seq - 1)
+        await store.close()
+        self.assertLessEqual(len(os.listdir(self.data_dir / segments.DIRECTORY_NAME)), 3)
+        self.assertEqual((await self.log(), copy.read_bytes()), (entries(14, 14), copied))
+
+    async def test_read_while_written(self) -> None:
+        """Another reader finds nothing wrong while segments grow, go, and are written over."""
+        self.patch(segments, "SEGMENT_BYTES", 5000)
+        store, _ = self.open()
+        over = threading.Event()
+
+        def read() -> None:
+            while not over.is_set():
+                for found in dump(self.data_dir):
+                    self.assertEqual(found, entry(found.seq))
+
+        reading = deferToThread(read)
+        for seq in range(1, 300):
+            await self.written(store, seq, entries=entries(seq, seq), begin=max(0, seq - seq % 16 - 16))
+        over.set()
+        await reading
+        await store.close()
+
+    async def test_crash_at_each_write(self) -> None:
+        """Any steps, cut off before and behind each write and transaction: the log is as before the step, or behind."""
+        self.patch(segments, "SEGMENT_BYTES", 30_000)
+        self.patch(blocks, "BUFFER_BYTES", 2 * blocks.BLOCK_BYTES)
+        self.patch(blocks, "READ_BYTES", 1000)
+        chance, model = Random(19), Model()
+        await self.reopened()
+        connection = self.enterContext(database.rewriting(self.path))
+        changer = self.enterContext(contextlib.closing(changing.Changer(connection, self.path)))
+        for _ in range(80):
+            before, step = model.facts(), changing.Step()
+            for _ in range(chance.randint(1, 3)):
+                changer.add(step, model.draw(chance))
+            *cut_off, done = [await self.next_life(image) for image in self.images(changer, step)]
+            self.assertEqual([found for found in cut_off if found not in (before, done)], [])
+            self.assertEqual(done, model.facts())
+            for wanted in chance.sample(model.log, min(3, len(model.log))):
+                self.assertEqual(read_log(connection, self.path, wanted.seq, wanted.seq, 0), (wanted,))
+
+    def images(self, changer: changing.Changer, step: changing.Step) -> list[Path]:
+        """Take a step; copies of the data directory from before each of its writes, and from its end."""
+        images: list[Path] = []
+
+        def copy(*given: object) -> object:
+            images.append(shutil.copytree(self.data_dir, self.data_dir.with_name(f"image {len(images)}")))
+            return mock.DEFAULT
+
+        with (
+            mock.patch.object(os, "pwritev", side_effect=copy, wraps=os.pwritev),
+            mock.patch.object(database, "write_meta", side_effect=copy, wraps=database.write_meta),
+        ):
+            changer.take(step)
+        copy()
+        return images
+
+    async def next_life(self, image: Path) -> tuple[object, ...]:
+        """What it finds there, as :meth:`Model.facts`."""
+        with mock.patch.object(self, "data_dir", image):
+            state = await self.reopened()
+        found = state.log_epoch, state.begin, state.last_seq, tuple(dump(image))
+        shutil.rmtree(image)
+        return found
+
+
+class Model:
+    """A log as a list."""
+
+    def __init__(self) -> None:
+        self.epoch, self.begin, self.log = 0, 0, list[Entry]()
+
+    def facts(self) -> tuple[object, ...]:
+        return self.epoch, self.begin, self.begin + len(self.log), tuple(self.log)
+
+    def draw(self, chance: Random) -> Persist:
+        """Add entries, perhaps in place of the last ones, or behind a state that stands for some or for more."""
+        cut = None
+        if chance.random() < 0.12:
+            del self.log[chance.randint(0, len(self.log)) :]
+            cut, self.epoch = self.begin + len(self.log) + 1, self.epoch + chance.randint(0, 1)
+        if chance.random() < 0.12:
+            gone = chance.randint(0, len(self.log) + 6)
+            self.begin, self.log = self.begin + gone, self.log[gone:]
+        first, sizes = self.begin + len(self.log) + 1, chance.choices((0, 50, 700, 9000), k=chance.randint(0, 4))
+        added = tuple(entry(seq, self.epoch + 1, size) for seq, size in enumerate(sizes, first))
+        self.log += added
+        return Persist(0, cut, added, log_epoch=self.epoch, begin=self.begin, level=SEGMENTS_LEVEL)
+
+
+class ProcessTests(stores.SqliteProcessTests):
+    """In processes that are killed, and on disks that fail."""
+
+    level = SEGMENTS_LEVEL
+    file, sync, full, failed = f"/{segments.DIRECTORY_NAME}/", "pwritev2", "No space left", "Input/output error"
