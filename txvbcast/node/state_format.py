@@ -7,10 +7,9 @@ end.  ``docs/storage.md`` has the format.
 from __future__ import annotations
 
 import struct
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, Generic, TypeVar, Union
+from typing import Any, Final, Generic, NoReturn, TypeVar, Union
 
 import attrs
 import msgspec
@@ -206,24 +205,50 @@ class Unpacker(Generic[F]):
         :raises StoreError: something is missing.
         """
         if self._buffer or self._packer is not None:
-            raise self._damaged("it ends too early")
+            self.refuse_end()
+
+    def refuse_end(self) -> NoReturn:
+        """:raises StoreError: more should have come."""
+        raise self._damaged("it ends too early")
 
     def _damaged(self, what: str) -> StoreError:
         return StoreError(f"the state was damaged, at byte {self.position}: {what}")
+
+
+@attrs.define
+class Span:
+    """Frames of one part that follow each other, in bytes from the beginning of their run."""
+
+    part: str
+    begin: int
+    end: int
+
+
+def add_span(spans: list[Span], part: str, begin: int, end: int) -> None:
+    """The next frame of rows is there."""
+    if spans and spans[-1].part == part:
+        spans[-1].end = end
+    else:
+        spans.append(Span(part, begin, end))
 
 
 @attrs.frozen
 class Run:
     """What has changed from one state to the next, on disk.
 
-    :ivar begin, size: where it is in its file, in bytes; sizes: about how much of that the rows of each part take.
+    :ivar begin, size: where it is in its file, in bytes; spans: where its rows are.
     """
 
     head: Head
     file: str
     begin: int
     size: int
-    sizes: Mapping[str, int]
+    spans: Sequence[Span]
+
+    def without(self, parts: Collection[str]) -> list[range]:
+        """Where its head is, and the rows of all other parts."""
+        head = range(self.spans[0].begin if self.spans else self.size)
+        return [head, *(range(span.begin, span.end) for span in self.spans if span.part not in parts)]
 
 
 @attrs.define(eq=False)
@@ -240,7 +265,9 @@ class Loaded:
     parts: dict[str, dict[str, Row]] = attrs.field(factory=dict)
     wanted: Collection[str] | None = None
     _head: Head | None = None
-    _sizes: Counter[str] = attrs.field(factory=Counter)
+    _spans: list[Span] = attrs.field(factory=list)
+    _begin: int = 0  # of the present run in its file
+    _end: int = 0  # of the last frame
 
     @property
     def prefix(self) -> Prefix:
@@ -254,22 +281,25 @@ class Loaded:
         """
         if isinstance(frame, Head):
             check_order(frame, self.prefix.seq if self.runs else 0)
+            self._begin = self._end if self.runs and self.runs[-1].file == file else 0
             self.runs = [run for run in self.runs if run.head.prefix.seq <= frame.since]
-            self._head, self._sizes = frame, Counter()
+            self._head, self._spans = frame, []
             for part in frame.whole:
                 self.parts[part] = {}
-        elif isinstance(frame, Rows) and self.wanted is not None and frame.part not in self.wanted:
-            return
         elif isinstance(frame, Rows):
-            self._sizes[frame.part] += len(memoryview(frame.rows))
-            rows = self.parts.setdefault(frame.part, {})
-            rows.update(self._decode(frame))
-            for key in frame.gone:
-                rows.pop(key, None)
+            add_span(self._spans, frame.part, self._end - self._begin, end - self._begin)
+            if self.wanted is None or frame.part in self.wanted:
+                self._add_rows(frame)
         else:
             assert self._head is not None
-            begin = self.runs[-1].begin + self.runs[-1].size if self.runs and self.runs[-1].file == file else 0
-            self.runs.append(Run(self._head, file, begin, end - begin, self._sizes))
+            self.runs.append(Run(self._head, file, self._begin, end - self._begin, self._spans))
+        self._end = end
+
+    def _add_rows(self, frame: Rows) -> None:
+        rows = self.parts.setdefault(frame.part, {})
+        rows.update(self._decode(frame))
+        for key in frame.gone:
+            rows.pop(key, None)
 
     def _decode(self, frame: Rows) -> dict[str, Row]:
         try:

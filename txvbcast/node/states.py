@@ -7,7 +7,7 @@ written again stays in proportion to what has changed.  All of it is done in pie
 from __future__ import annotations
 
 import gc
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
@@ -38,7 +38,9 @@ from txvbcast.node.state_format import (
     Packer,
     Rows,
     Run,
+    Span,
     Unpacker,
+    add_span,
     pack_rows,
 )
 from txvbcast.wire.messages import StatePiece, StateSum
@@ -322,16 +324,16 @@ class States:
         """Write a run of the state as of that seq to a file of its own, with pauses."""
         name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self._wall_s():.0f}"
         self._unfinished.add(name)
-        packer, size, sizes = Packer(), 0, Counter[str]()
+        packer, size, spans = Packer(), 0, list[Span]()
         waiting = bytearray(packer.pack(head))
         async for some in rows:
-            frame = packer.pack(some)
-            sizes[some.part] += len(frame)
-            waiting += frame
+            begin = size + len(waiting)
+            waiting += packer.pack(some)
+            add_span(spans, some.part, begin, size + len(waiting))
             if len(waiting) >= WRITE_BYTES:
                 size, waiting = await self._append(name, size, waiting), bytearray()
             await self._pause()
-        return Run(head, name, 0, await self._append(name, size, waiting + packer.end()), sizes)
+        return Run(head, name, 0, await self._append(name, size, waiting + packer.end()), spans)
 
     async def _append(self, name: str, size: int, data: bytearray) -> int:
         written: Deferred[None] = Deferred()
@@ -407,9 +409,7 @@ class States:
         :param complete: the parts that a later run has as a whole.
         """
         for run in reversed(runs):
-            async for frame in self._rows_of(run):
-                if frame.part in complete:
-                    continue
+            async for frame in self._rows_of(run, complete):
                 known = seen[frame.part]
                 rows, gone = frame.rows, frame.gone
                 if run is not runs[-1]:
@@ -422,14 +422,16 @@ class States:
                     await self._pause(0.0)
             complete.update(run.head.whole)
 
-    async def _rows_of(self, run: Run) -> AsyncIterator[PackedRows]:
-        unpacker = Unpacker(PACKED_FRAMES)
-        for offset in range(0, run.size, READ_BYTES):
-            count = min(READ_BYTES, run.size - offset)
-            for frame in unpacker.feed(await self._read(run.file, run.begin + offset, count)):
-                if isinstance(frame, PackedRows):
-                    yield frame
-        unpacker.finish()
+    async def _rows_of(self, run: Run, but: Collection[str]) -> AsyncIterator[PackedRows]:
+        unpacker, wanted = Unpacker(PACKED_FRAMES), run.without(but)
+        for span in wanted:
+            for offset in span[::READ_BYTES]:
+                count = min(READ_BYTES, span.stop - offset)
+                for frame in unpacker.feed(await self._read(run.file, run.begin + offset, count)):
+                    if isinstance(frame, PackedRows):
+                        yield frame
+        if unpacker.position != sum(map(len, wanted)):
+            unpacker.refuse_end()
 
     async def _read(self, name: str, offset: int, count: int) -> bytes:
         read: Deferred[bytes] = Deferred()
@@ -578,7 +580,8 @@ def _outdated(runs: Sequence[Run]) -> Sequence[Run]:
     first, surplus = len(runs) - 1, 0.0
     for place in reversed(range(len(runs) - 1)):
         run = runs[place]
-        surplus += sum(run.sizes.get(part, 0) for part in runs[-1].head.whole) - OUTDATED_SHARE * run.size
+        surplus += sum(span.end - span.begin for span in run.spans if span.part in runs[-1].head.whole)
+        surplus -= OUTDATED_SHARE * run.size
         if surplus >= 0:
             first = place
     return runs[first:-1]

@@ -29,7 +29,7 @@ from txvbcast.wire.messages import Entry
 
 #: Of the data directory.
 DIRECTORY_NAME: Final = "segments"
-#: A segment is full with so much in it, or up to a quarter less: nodes write the same, and begin another one at
+#: A segment is full with so much in it, or up to a sixteenth less: nodes write the same, and begin another one at
 #: different times.
 SEGMENT_BYTES: Final = 16 << 20
 
@@ -85,7 +85,7 @@ class OpenSegment:
         self.segment = Segment(first, secrets.token_bytes(_MARK_BYTES))
         self.path = self.segment.path(data_dir)
         self.last = first - 1
-        self._full_bytes = SEGMENT_BYTES - secrets.randbelow(SEGMENT_BYTES // 4)
+        self._full_bytes = SEGMENT_BYTES - secrets.randbelow(SEGMENT_BYTES // 16)
         self.path.parent.mkdir(mode=0o700, exist_ok=True)
         if spare is not None:
             spare.rename(self.path)
