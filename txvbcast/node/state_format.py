@@ -22,7 +22,7 @@ from txvbcast.interfaces import Row
 VERSION: Final = 1
 #: The part of a state that belongs to no resource manager: the request window.
 WINDOW: Final = ""
-#: Rows are packed in frames of about so many bytes, and no more than so many rows: less than 0.2 ms each.
+#: Rows are packed in frames of about so many bytes, and no more than so many rows.
 FRAME_BYTES: Final = 64 << 10
 FRAME_ROWS: Final = 300
 #: A longer frame is damaged: a row holds a value, and a snapshot is cut in pieces.

@@ -1,7 +1,7 @@
 """Puts the state on disk while the node goes on, and hands it to members that lack the beginning of the log.
 
 What has changed since the last time becomes a **run**.  Runs are merged as they grow: so there are few, and what is
-written again stays in proportion to what has changed.  All of it is done in pieces of less than 0.3 ms, with pauses.
+written again stays in proportion to what has changed.  All of it is done in small pieces, with pauses.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ log = Logger()
 T = TypeVar("T")
 
 #: After each piece of work the node has so much time for everything else.
-PAUSE_S: Final = 0.002
+PAUSE_S: Final = 0.003
 #: So much is written, and read, at a time.
 WRITE_BYTES: Final = 256 << 10
 READ_BYTES: Final = 256 << 10
@@ -332,7 +332,8 @@ class States:
             add_span(spans, some.part, begin, size + len(waiting))
             if len(waiting) >= WRITE_BYTES:
                 size, waiting = await self._append(name, size, waiting), bytearray()
-            await self._pause()
+            else:
+                await self._pause()
         return Run(head, name, 0, await self._append(name, size, waiting + packer.end()), spans)
 
     async def _append(self, name: str, size: int, data: bytearray) -> int:
