@@ -84,6 +84,7 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
 def _measure(
     nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int, is_first: bool
 ) -> Stage:
+    nodes.wait_for_rest()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
     with _MostOnDisk(nodes) as most, Load(spec) as load:
         load.begin(seconds, WARM_UP_S)

@@ -81,6 +81,7 @@ def joining(missed_bytes: int, keys: int, payload_bytes: int, seconds: float, as
 
 
 def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int, seconds: float) -> Joining:
+    nodes.wait_for_rest()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, SOME), is_traced=False, keys=keys)
 
     def window() -> tuple[int, float]:
