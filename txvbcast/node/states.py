@@ -50,7 +50,7 @@ log = Logger()
 T = TypeVar("T")
 
 #: After each piece of work the node has so much time for everything else.
-PAUSE_S: Final = 0.003
+PAUSE_S: Final = 0.001
 #: So much is written, and read, at a time.
 WRITE_BYTES: Final = 256 << 10
 READ_BYTES: Final = 256 << 10
