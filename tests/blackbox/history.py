@@ -22,7 +22,9 @@ from txvbcast.wire.messages import Entry
 #: What a node never writes unless it has a defect.
 _DEFECTS = ("Traceback", "Unhandled error", "#error", "#critical")
 #: Its last words on a disk that fails.
-_DISK_FAILS = re.compile(r"node \d+ stops: .+: (disk I/O error|database or disk is full) ")
+_DISK_FAILS = re.compile(
+    r"node \d+ stops: .+: (disk I/O error|Input/output error|database or disk is full|No space left on device)[ ;]"
+)
 
 
 @attrs.frozen

@@ -25,9 +25,9 @@ COPY = "a disk that is a copy or was set back"
 
 def overwrite(source: Path, target: Path) -> None:
     """Give the files in ``target`` the contents of those in ``source``; each stays the file that it is."""
-    for path in target.iterdir():
-        copied = source / path.name
-        path.write_bytes(copied.read_bytes() if copied.exists() else b"")
+    for path in filter(Path.is_file, target.rglob("*")):
+        path.write_bytes(b"")
+    shutil.copytree(source, target, dirs_exist_ok=True)
 
 
 def clone_of(node: LocalNode, directory: Path, host: str) -> LocalNode:
