@@ -78,6 +78,16 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual(inspect(self.data_dir)["committed"], 3)
         await store.close()
 
+    async def test_another_master(self) -> None:
+        """Entries that follow its epoch in the same turn go to the segment that is open."""
+        store, _ = self.open()
+        await self.written(store, 1, entries=entries(1, 1))
+        self.persist(store, 2, log_epoch=entry(2, number=2).epoch)
+        await self.written(store, 3, entries=entries(2, 2, number=2))
+        await store.close()
+        self.assertEqual((self.acked, len(self.files())), ([1, 2, 3], 1))
+        self.assertEqual(await self.log(), (entry(1), entry(2, number=2)))
+
     async def test_hastened(self) -> None:
         """The disk begins though the turn is not over; one that stands still does not hold the caller."""
         store, _ = self.open()
