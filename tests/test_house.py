@@ -166,8 +166,8 @@ esac
 
 #: At least one for each of the trials that run side by side.
 MODULES = (
-    "cli/test_bench", "cli/test_commands", "cluster/test_crashes", "cluster/test_qmp", "core/test_journal",
-    "fuzz/test_fuzz", "sim/test_swarm", "test_simple",
+    "cli/test_bench", "cli/test_commands", "cluster/test_absence", "cluster/test_crashes", "cluster/test_qmp",
+    "core/test_journal", "fuzz/test_fuzz", "sim/test_swarm", "test_simple",
 )  # fmt: skip
 
 
@@ -247,7 +247,7 @@ class ScriptTests(unittest.TestCase):
         stdout, status = self.run_script("PASSED (skips=1, successes=3)", words=())
         shown = [line[6:-1].replace(".", "/") for line in stdout.splitlines() if line.startswith("for: <tests.")]
         self.assertEqual(sorted(shown), [f"tests/{name}" for name in MODULES])
-        self.assertEqual((stdout.splitlines()[-1], status), ("21 passed, 0 failed, 7 skipped", 0))
+        self.assertEqual((stdout.splitlines()[-1], status), ("24 passed, 0 failed, 8 skipped", 0))
 
     def test_after_a_killed_trial(self) -> None:
         """What is left of its folder is cleared, as trial would not; what trial knows as its own stays."""
@@ -262,7 +262,8 @@ class ScriptTests(unittest.TestCase):
         started = self.root / "started"
         started.touch()
         stub = self.root / ".venv" / "bin" / "python"
-        stub.write_text(STUB.replace("printf", f"echo $$ >>'{started}'; trap '' INT; exec sleep 1000; printf", 1))
+        stays = f"echo $$ >>'{started}'; trap '' INT; exec sleep 1000"
+        stub.write_text(STUB.replace("printf", f'case "$*" in *test_absence) ;; *) {stays} ;; esac; printf', 1))
         environment = {**os.environ, "FAILING": "nothing"}
         with subprocess.Popen(
             [str(self.root / "scripts/test")], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
@@ -277,7 +278,7 @@ class ScriptTests(unittest.TestCase):
 
     def test_ci(self) -> None:
         stdout, status = self.run_script("FAILED (errors=1)", 1, script=".ci/run", words=())
-        self.assertEqual((stdout.splitlines()[-1], status), ("0 passed, 7 failed", 1))
+        self.assertEqual((stdout.splitlines()[-1], status), ("0 passed, 8 failed", 1))
 
     def test_installs_only_when_something_changed(self) -> None:
         def installs() -> int:
