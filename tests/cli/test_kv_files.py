@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import codecs
+import concurrent.futures.thread
 import json
 import os
 import stat
+import threading
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -284,6 +286,24 @@ class Import(CliCase):
         self.assertLess(answered, 1000)
         said = f"vbcast: interrupted; {answered} of 1000 keys are set; the same import can be run again\n"
         self.assertEqual(child.err.decode(), said)
+
+    async def test_interrupted_while_a_writer_starts(self) -> None:
+        """No key is set that is not counted."""
+        started = []
+
+        class Interrupted(threading.Thread):
+            def start(self) -> None:
+                super().start()
+                started.append(self)
+                if len(started) == 2:
+                    raise KeyboardInterrupt
+
+        content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(100))
+        self.patch(concurrent.futures.thread, "threading", mock.Mock(wraps=threading, Thread=Interrupted))
+        code, _, err = await self.run_here("kv", "import", "-", stdin=content)
+        await until(lambda: not any(thread.is_alive() for thread in started))
+        self.assertEqual((code, len(self.held())), (130, 1))
+        self.assertIn("interrupted; 1 of 100 keys are set", err)
 
 
 class Cluster(EmbeddedCase):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from threading import Lock
+from threading import Event, Lock
 from urllib.parse import quote
 
 import attrs
@@ -44,16 +44,28 @@ class KeyWriter:
         """
         # The largest goes first, and alone: if the cluster does not take it, nothing has been changed.
         ordered = sorted(lines, key=lambda line: line.payload_bytes, reverse=True)
-        with ThreadPoolExecutor(WRITERS) as pool:
-            try:
-                pool.submit(self._write_each, ordered[:1]).result()
-                list(pool.map(self._write_each, [ordered[first::WRITERS] for first in range(1, WRITERS + 1)]))
-            except KeyboardInterrupt:  # what is under way still gets its answers
-                self._failures.append(Failed("interrupted", "interrupted", code=Exit.INTERRUPTED))
+        self._write_side_by_side([ordered[:1]])
+        self._write_side_by_side([ordered[first::WRITERS] for first in range(1, WRITERS + 1)])
         if self._failures:
             raise self._failure(len(lines))
 
-    def _write_each(self, lines: Sequence[KeyLine]) -> None:
+    def _write_side_by_side(self, shares: Sequence[Sequence[KeyLine]]) -> None:
+        """Have a thread write each share; after Ctrl-C what is under way still gets its answers."""
+        # A pool does not wait for a thread whose start was interrupted, so none writes before all are started.
+        started = Event()
+        with ThreadPoolExecutor(len(shares)) as pool:
+            try:
+                writers = [pool.submit(self._write_each, share, started) for share in shares]
+                started.set()
+                for writer in writers:
+                    writer.result()
+            except KeyboardInterrupt:
+                self._failures.append(Failed("interrupted", "interrupted", code=Exit.INTERRUPTED))
+            finally:
+                started.set()
+
+    def _write_each(self, lines: Sequence[KeyLine], started: Event) -> None:
+        started.wait()
         with self.nodes.keeping() as nodes:
             for line in lines:
                 if self._failures:
