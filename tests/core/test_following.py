@@ -10,8 +10,18 @@ from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, Server
 from txvbcast.core.context import TICK, TURN
-from txvbcast.core.effects import DropDatagrams, Effect, Persist, Prepare, ReadLog, Send, SetTimer
-from txvbcast.core.inputs import Identity, PeerUp, Persisted, Received, Restored, StoredState, Submitted, TimerFired
+from txvbcast.core.effects import Apply, DropDatagrams, Effect, Persist, Prepare, ReadLog, Send, SetTimer
+from txvbcast.core.inputs import (
+    Identity,
+    Input,
+    PeerUp,
+    Persisted,
+    Received,
+    Restored,
+    StoredState,
+    Submitted,
+    TimerFired,
+)
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import (
     Claim,
@@ -97,6 +107,35 @@ class FollowerTests(unittest.SynchronousTestCase):
         (written,) = [effect for effect in self.receive(1, self.carried(1, 1)) if isinstance(effect, Persist)]
         self.assertEqual([entry.flight for entry in written.entries], [self.flight(1), self.flight(2)])
         self.assertEqual(self.replica.following.ahead, {})
+
+    def performed(self, *events: Input) -> list[int]:
+        """The entries that these lead to be performed."""
+        found = [effect for event in events for effect in self.replica.step(self.now_s, event)]
+        return [effect.entry.seq for effect in found if isinstance(effect, Apply)]
+
+    def second_order(self) -> Received:
+        """It says that the first entry is committed, which is stored."""
+        self.receive(1, Start(FIRST, 0, (), 0))
+        self.receive(1, self.carried(1, 1))
+        return Received(1, Order(FIRST, 2, 1, 0, proposal=self.flight(2)))
+
+    def test_stores_before_it_performs(self) -> None:
+        """The master waits for the one, and nobody for the other."""
+        (write,) = self.replica.step(0.0, self.second_order())
+        answered = self.replica.step(0.0, Persisted(write.token))
+        self.assertEqual(answered, [Send(1, Stored(FIRST, 2, "disk-2")), SetTimer(TURN, 0.0)])
+        self.assertEqual(self.performed(TimerFired(TURN)), [1])
+
+    def test_performs_at_once_for_who_waits(self) -> None:
+        """Here a proposal, whose vote may rest on it."""
+        order = self.second_order()
+        self.receive(3, Propose(self.flight(1, origin=3)))
+        self.assertEqual(self.performed(order), [1])
+
+    def test_performs_while_its_disk_stands_still(self) -> None:
+        """When the master says it again."""
+        self.assertEqual(self.performed(self.second_order()), [])
+        self.assertEqual(self.performed(Received(1, Committed(FIRST, 1, 0))), [1])
 
     def test_carries_what_is_not_its_own(self) -> None:
         """Only its coordinator speaks for a flight: the order waits for that."""

@@ -19,9 +19,9 @@ from tests.core.samples import (
     signals,
     standing,
 )
-from txvbcast.core.context import TURN
+from txvbcast.core.context import NEWS, TURN
 from txvbcast.core.effects import Persist, Send, SetTimer
-from txvbcast.core.ordering import MasterTerm, accepted_part, fits
+from txvbcast.core.ordering import NEWS_BYTES_MAX, NEWS_S, MasterTerm, accepted_part, fits
 from txvbcast.core.signals import Advanced
 from txvbcast.wire.messages import Committed, FlightId, Mode, Order, Run, Standing, Start
 
@@ -127,14 +127,49 @@ class Ordering(TermCase):
         self.term.tell_whom_it_concerns()
         return [effect.to for effect in effects(self.context)]
 
+    def commit(self, size_bytes: int = 1) -> None:
+        """A flight of the master's own, for which nobody else waits."""
+        seq = self.journal.tail + 1
+        self.term.order_flight(flight(seq, origin=2, items=(b"x" * size_bytes,)), None)
+        self.stored(n1=seq, n2=seq)
+
+    def news_due(self) -> tuple[bool, list[int]]:
+        """Whether the timer is set again when it has fired, and who is told."""
+        effects(self.context)
+        self.term.on_news_due()
+        return SetTimer(NEWS, NEWS_S) in effects(self.context), self.told()
+
+    def test_others_hear_at_once_but_not_often(self) -> None:
+        """Their watchers wait for no tick."""
+        self.commit()
+        self.assertEqual(self.told(), [1, 3])
+        self.commit()
+        self.assertEqual(self.told(), [])
+        self.assertEqual((self.news_due(), self.news_due()), ((True, [1, 3]), (False, [])))
+        self.commit()
+        self.assertEqual(self.told(), [1, 3])
+
+    def test_orders_tell_the_others(self) -> None:
+        """While they follow each other there is no COMMITTED; the last commit is told all the same."""
+        for _ in range(3):
+            self.commit()
+            self.told()
+        self.assertEqual((self.news_due(), self.news_due()), ((True, []), (True, [1, 3])))
+
+    def test_much_is_told_later(self) -> None:
+        """Unless the next order does it."""
+        self.commit(NEWS_BYTES_MAX + 1)
+        self.assertEqual((self.told(), self.news_due()), ([], (True, [1, 3])))
+
     def test_who_waits_hears_at_once(self) -> None:
-        """In broadcast the coordinator; the others hear it with the next order, or in a while."""
+        """In broadcast the coordinator, also while the others have just been told."""
+        self.commit()
+        self.told()
         self.term.order_flight(flight(7, origin=3), None)
         self.assertEqual(self.told(), [], "nothing is committed yet")
-        self.stored(n1=3, n2=3)
-        self.assertEqual((self.told(), self.told()), ([3], []))
-        self.term.order_flight(flight(1, origin=2), None)
         self.stored(n1=4, n2=4)
+        self.assertEqual((self.told(), self.told()), ([3], []))
+        self.commit()
         self.assertEqual(self.told(), [], "the master waits for nobody's word")
         self.term.hasten(1)
         self.assertEqual((self.told(), self.told()), ([1], []))
@@ -188,7 +223,8 @@ class Counting(TermCase):
         self.stored(n1=1)
         self.assertEqual((signals(self.context), effects(self.context)), ([], []))
         self.stored(n2=1)
-        self.assertEqual((signals(self.context), effects(self.context)), ([Advanced()], [SetTimer(TURN, 0.0)]))
+        timers = [SetTimer(NEWS, NEWS_S), SetTimer(TURN, 0.0)]
+        self.assertEqual((signals(self.context), effects(self.context)), ([Advanced()], timers))
         self.stored(n3=1)
         self.assertEqual((signals(self.context), effects(self.context)), ([], []), "nobody waits for the third")
 

@@ -46,14 +46,14 @@ class FormulaTests(unittest.SynchronousTestCase):
         for nodes in (3, 6, 12):
             cluster = QuietCluster(nodes)
             for mode, via_master, via_other in (
-                (Mode.BROADCAST, 4 * nodes - 1, 5 * nodes),
-                (Mode.TWO_PHASE, 8 * nodes - 2, 8 * nodes - 1),
-                (Mode.THREE_PHASE, 8 * nodes - 1, 8 * nodes + 1),
+                (Mode.BROADCAST, 5 * nodes, 6 * nodes - 1),
+                (Mode.TWO_PHASE, 8 * nodes - 1, 8 * nodes),
+                (Mode.THREE_PHASE, 8 * nodes, 8 * nodes + 2),
             ):
                 cost = cluster.flight(mode, MASTER)
                 self.assertEqual(cost.steps, via_master, mode)
                 self.assertEqual(cluster.flight(mode, OTHER).steps, via_other, mode)
-                self.assertLessEqual(cost.busiest_steps, 2 * nodes + 5)
+                self.assertLessEqual(cost.busiest_steps, 2 * nodes + 6)
             self.assertEqual(cluster.beat().steps, 4 * nodes - 2)
 
     def test_load_shares_messages(self) -> None:

@@ -47,8 +47,8 @@ CONTESTS = attrs.evolve(
 )
 #: What the drawn options bring about too seldom: where it is looked for, and the seed that had it the last time.
 RARE = {
-    CoverageMark.MASTER_GRANTS_CLAIM: (MOVES, 42),
-    CoverageMark.GRANTER_MOVED_ON: (CONTESTS, 10),
+    CoverageMark.MASTER_GRANTS_CLAIM: (MOVES, 27),
+    CoverageMark.GRANTER_MOVED_ON: (CONTESTS, 32),
     CoverageMark.STATE_NOT_NEEDED: (GROUNDS["states one after the other"], 26),
 }
 #: One run of these in some dozens has it.

@@ -29,6 +29,7 @@ from txvbcast.wire.messages import (
 
 TICK = "tick"
 TURN = "turn"
+NEWS = "news"
 #: Lengths of past absences of one kind and source that are remembered.
 PAST_KEPT = 100
 #: Kinds and sources whose past is remembered.
@@ -148,6 +149,11 @@ class ReplicaContext:
         """To every other member, at once and without a link."""
         for to in self.others:
             self.out.append(SendDatagram(to, message))
+
+    def take_effects(self) -> list[Effect]:
+        """All of this step."""
+        effects, self.out = self.out, []
+        return effects
 
     def signal(self, signal: Signal) -> None:
         """Tell the other parts, when this part is done."""

@@ -6,9 +6,11 @@ Sections 3 and 7 of the protocol.  One machine per flight, never one per transac
 from __future__ import annotations
 
 from bisect import bisect_left
+from functools import cache
 from typing import Any, Protocol
 
 import attrs
+import msgspec
 from automat import TypeMachine, TypeMachineBuilder
 
 from txvbcast.core import shares
@@ -18,6 +20,13 @@ from txvbcast.core.effects import ForgetResults, Prepare, Release, ReplyAborted,
 from txvbcast.core.journal import flight_bytes
 from txvbcast.core.shares import Unanswered
 from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, Vote, Withdraw
+
+
+def _remember_transitions(machine: TypeMachine[Any, Any]) -> None:
+    """Automat searches all of a machine's transitions at each input, and every flight has some."""
+    automaton: Any = machine.__automat_automaton__
+    automaton.outputForInput = cache(automaton.outputForInput)
+
 
 # --- coordinator -------------------------------------------------------------------------
 
@@ -59,8 +68,7 @@ class CoordinatorInputs(Protocol):
         """Nothing is left of it."""
 
 
-@attrs.define(eq=False)
-class CoordinatorCore:
+class CoordinatorCore(msgspec.Struct, eq=False):
     """A flight that this node coordinates.
 
     :ivar unanswered: the shares of the clients that still wait, each with its first place in the flight, rising.
@@ -79,8 +87,8 @@ class CoordinatorCore:
     deadline_s: float
     proposed_s: float
     master: int = 0
-    waiting: set[int] = attrs.field(factory=set)
-    refusals: dict[int, tuple[int, str]] = attrs.field(factory=dict)
+    waiting: set[int] = set()
+    refusals: dict[int, tuple[int, str]] = {}
     phase: str = "decided"
     seq: int = 0
     told_all: bool = False
@@ -119,7 +127,7 @@ class CoordinatorCore:
 
     def take_shares(self) -> tuple[Share, ...]:
         """All that is not answered; it counts as answered from now on."""
-        taken = tuple(share for _, share in self.unanswered)
+        taken = tuple([share for _, share in self.unanswered])
         self.unanswered = []
         return taken
 
@@ -128,7 +136,7 @@ class CoordinatorCore:
         if self.unanswered:
             # What was refused is neither in the entry nor among these shares.
             refused = sorted(self.refusals)
-            indices = tuple(first - bisect_left(refused, first) for first, _ in self.unanswered)
+            indices = tuple([first - bisect_left(refused, first) for first, _ in self.unanswered])
             self.context.out.append(ReplyCommitted(self.take_shares(), indices, self.flight.id, self.seq))
         else:
             self.context.reach(CoverageMark.COMMITTED_FOR_NOBODY)
@@ -259,10 +267,10 @@ def _tell_refused(core: CoordinatorCore) -> None:
 
 
 CoordinatorMachine, _DECIDED = _coordinator_machine()
+_remember_transitions(CoordinatorMachine)
 
 
-@attrs.define(eq=False)
-class CoordinatedFlight:
+class CoordinatedFlight(msgspec.Struct, eq=False):
     """A flight that this node proposed: the machine and what it keeps."""
 
     core: CoordinatorCore
@@ -359,6 +367,7 @@ def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
 
 
 ParticipantMachine = _participant_machine()
+_remember_transitions(ParticipantMachine)
 
 
 @attrs.define(eq=False)

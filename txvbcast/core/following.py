@@ -73,6 +73,10 @@ class Following:
         """Whether this node's log is that of the epoch it follows, and it has promised nothing higher."""
         return self.epoch != 0 and self.epoch == self.journal.log_epoch == self.journal.promised
 
+    @property
+    def _has_log(self) -> bool:
+        return self.adopted and (self.transfer is None or not self.transfer.adopting)
+
     def follow(self, epoch: int) -> None:
         """A master of ``epoch`` was heard, perhaps for the first time."""
         if epoch == self.epoch:
@@ -230,14 +234,21 @@ class Following:
 
     # --- growing with it -----------------------------------------------------------
 
-    def on_order(self, order: Order) -> None:
-        """A place of the log, from the master followed."""
+    def on_order(self, order: Order, is_awaited: bool = True) -> None:
+        """A place of the log, from the master followed.
+
+        :param is_awaited: False: nobody here waits for what it calls committed.  That is performed when the disk has
+            answered, for which the master waits.
+        """
+        if order.proposal is not None and order.proposal.id.origin != self.master:  # only its origin proposes a flight
+            order = _by_name(order)
         self.heard(order.seq, order.committed, order.everywhere)
         if order.seq > self.journal.tail and len(self.ahead) < AHEAD_MAX:
             self.ahead[order.seq] = order
-        self.drain()
-        if order.proposal is not None and order.seq in self.ahead:  # its payload is held, or too much is
-            self.ahead[order.seq] = msgspec.structs.replace(order, flight=order.flight_id, proposal=None)
+        self.drain(is_awaited)
+        if order.proposal is not None and order.seq in self.ahead:
+            self.proposals.on_propose(order.proposal, voting=False)  # its payload is held, unless too much is
+            self.ahead[order.seq] = _by_name(order)
 
     def heard(self, ordered: int, committed: int, everywhere: int) -> None:
         """The master's watermarks."""
@@ -246,27 +257,37 @@ class Following:
         if everywhere > self.everywhere:
             self.everywhere, self.risen = everywhere, True
 
-    def drain(self) -> None:
-        """Append what can be appended, and believe what is committed of it.
+    def drain(self, is_awaited: bool = True) -> None:
+        """Append what can be appended, and believe what is committed of it, as :meth:`on_order` says.
 
         Of much that has gathered it takes one window, and the next one when that is on disk: all of it at once would
         hold up this node, and whoever shares its disk.
         """
-        if not self.adopted or (self.transfer is not None and self.transfer.adopting):
+        if not self._has_log:
             if self.ahead:
                 self.context.reach(CoverageMark.ORDERED_BEFORE_ADOPTION)
             if self.committed > self.journal.committed:
                 self.context.reach(CoverageMark.COMMITTED_NOT_BELIEVED)
             return
         self.journal.append(self._take_window())
-        if self.journal.commit(self.committed) or self.risen:
-            self.risen = False
-            self.context.signal(Advanced())
+        if is_awaited or not self.journal.writing:
+            self.believe()
         if self.ahead and self.journal.tail + 1 not in self.ahead and self.transfer is None:
             # A master orders over one link, so what lies before these orders was sent before that link, or before
             # the fetch that is over now: none will bring it, and a voter that waits here holds up the commits.
             self.context.reach(CoverageMark.GAP_BEFORE_ORDERS)
             self._fetch_missing()
+
+    @property
+    def has_news(self) -> bool:
+        """Whether :meth:`believe` may have something to do."""
+        return self.committed > self.journal.committed or self.risen
+
+    def believe(self) -> None:
+        """Have that performed which the master has called committed, as far as the adopted log has it."""
+        if self._has_log and (self.journal.commit(self.committed) or self.risen):
+            self.risen = False
+            self.context.signal(Advanced())
 
     def _take_window(self) -> list[Entry]:
         """The entries that come next, as far as their orders and payloads are here, but no more than a window."""
@@ -285,11 +306,13 @@ class Following:
         return entries
 
     def _entry(self, order: Order) -> Entry | None:
+        if order.proposal is not None:
+            return Entry(order.seq, order.epoch, flight=order.proposal)
         if order.standing is not None:
             return Entry(order.seq, order.epoch, standing=order.standing)
         if order.members:
             return Entry(order.seq, order.epoch, members=order.members)
-        fid = order.flight_id
+        fid = order.flight
         held = self.proposals.held.get(fid) if fid is not None else None
         if held is None or not fits(held.core.flight, order.accepted):
             self.context.reach(CoverageMark.ORDERED_WITHOUT_PAYLOAD)
@@ -321,3 +344,8 @@ class Following:
         source, tail = self._source(self.ordered - self.journal.tail), self.journal.tail
         self.transfer = Transfer(source, self.epoch, self.epoch, tail, self.ordered, 0)
         self._go_on()
+
+
+def _by_name(order: Order) -> Order:
+    """Without the flight that it carries."""
+    return msgspec.structs.replace(order, flight=order.flight_id, proposal=None)

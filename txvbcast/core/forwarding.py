@@ -33,8 +33,7 @@ from txvbcast.wire.messages import (
 FORWARD_LEVEL = 2
 
 
-@attrs.define(eq=False)
-class Batch:
+class Batch(msgspec.Struct, eq=False):
     """Transactions of clients that want the same and travel together.
 
     :ivar unanswered: whose they are.
@@ -129,9 +128,9 @@ class Forwarding:
                 named.append((first, msgspec.structs.replace(share, in_doubt=True)))
             else:
                 unnamed.append((first, share))
-        self.under_way[name] = (to, attrs.evolve(batch, unanswered=unnamed))
+        self.under_way[name] = (to, msgspec.structs.replace(batch, unanswered=unnamed))
         self._give_up(name, "the link to the node that submits it for this one is lost")
-        return attrs.evolve(batch, unanswered=named)
+        return msgspec.structs.replace(batch, unanswered=named)
 
     def on_tick(self) -> None:
         """Look at every deadline."""

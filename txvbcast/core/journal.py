@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
 import attrs
+import msgspec
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
@@ -80,8 +81,7 @@ class SeenFlights:
         return Seen(origin, self.incarnation, self.floor, tuple(sorted(self.above)))
 
 
-@attrs.frozen
-class _Write:
+class _Write(msgspec.Struct, frozen=True):
     """A Persist under way, and what the disk will hold when it is done."""
 
     token: int
@@ -462,7 +462,7 @@ class Journal:
         del self._bytes[first - self._first :]
         self.tail = first - 1
         self.stored = min(self.stored, self.tail)
-        self._writes = deque(attrs.evolve(write, tail=min(write.tail, self.tail)) for write in self._writes)
+        self._writes = deque(_Write(write.token, min(write.tail, self.tail), write.log_epoch) for write in self._writes)
 
     # --- the disk ------------------------------------------------------------------
 

@@ -12,7 +12,8 @@ import attrs
 import msgspec
 from msgspec import UNSET
 
-from txvbcast.core.context import ReplicaContext
+from txvbcast.core.context import NEWS, ReplicaContext
+from txvbcast.core.effects import SetTimer
 from txvbcast.core.journal import Journal
 from txvbcast.core.signals import Advanced
 from txvbcast.core.table import is_quorum, is_same_disk, majority_watermark
@@ -21,6 +22,11 @@ from txvbcast.wire.messages import Entry, Flight, MembersEntry, Mode, Order, Sta
 
 #: Stands for the id of every member.
 EVERYBODY = 0
+#: Members that wait for nothing may have watchers.  They hear of a commit at once, but no more often than this, and not
+#: as long as orders tell them.
+NEWS_S = 0.005
+#: Whoever commits more in one go is likely to go on, and the others are to store that first.
+NEWS_BYTES_MAX = 16 << 10
 
 
 @attrs.define(eq=False)
@@ -35,8 +41,9 @@ class MasterTerm:
     :ivar paused: why flights are not ordered at the moment, empty when they are.
     :ivar sticky: an operator chose this master, so it does not hand back by itself.
     :ivar at_commit, at_everywhere: who waits to hear that this seq is committed, or held everywhere: a member, or
-        EVERYBODY. The others hear it with the next order, or in a while.
+        EVERYBODY.
     :ivar hastened: who is to hear what there is at the end of this turn.
+    :ivar news_at: what was committed when the timer NEWS was set; None: it is not.
     """
 
     context: ReplicaContext
@@ -55,6 +62,7 @@ class MasterTerm:
     at_commit: deque[tuple[int, int]] = attrs.field(factory=deque)
     at_everywhere: deque[tuple[int, int]] = attrs.field(factory=deque)
     hastened: set[int] = attrs.field(factory=set)
+    news_at: int | None = None
 
     def start_message(self) -> Start:
         """The log that the others must adopt."""
@@ -144,6 +152,10 @@ class MasterTerm:
             rose = rose or _is_reached(self.at_everywhere, everywhere)
         if rose:
             self.context.signal(Advanced())
+            if self.news_at is None:
+                self._hold_news()
+                if self.journal.bytes_above(self.told_committed) <= NEWS_BYTES_MAX:
+                    self.hasten(EVERYBODY)
             if self._is_awaited():
                 self.context.need_turn()
 
@@ -180,6 +192,19 @@ class MasterTerm:
         """Let a member, or EVERYBODY, hear at the end of the turn what is committed by then."""
         self.hastened.add(node_id)
         self.context.need_turn()
+
+    def _hold_news(self) -> None:
+        self.news_at = self.journal.committed
+        self.context.out.append(SetTimer(NEWS, NEWS_S))
+
+    def on_news_due(self) -> None:
+        """The timer NEWS has fired."""
+        news_at, self.news_at = self.news_at, None
+        if news_at is not None and self.told_committed > news_at:
+            self._hold_news()
+        elif self.journal.committed > self.told_committed:
+            self._hold_news()
+            self.hasten(EVERYBODY)
 
     def tell_whom_it_concerns(self) -> None:
         """Send COMMITTED to those who wait for it."""

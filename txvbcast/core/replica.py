@@ -15,7 +15,7 @@ from txvbcast.core.absence import Absence
 from txvbcast.core.catchup import Server
 from txvbcast.core.changes import Changes
 from txvbcast.core.compaction import Compaction
-from txvbcast.core.context import TICK, TURN, ReplicaContext
+from txvbcast.core.context import NEWS, TICK, TURN, ReplicaContext
 from txvbcast.core.copies import Copies
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.disks import Disks
@@ -51,7 +51,7 @@ from txvbcast.core.table import initial
 from txvbcast.core.third_party import ThirdParty
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire import messages
-from txvbcast.wire.messages import Flight, FlightId, Message, Standing
+from txvbcast.wire.messages import Flight, FlightId, Standing
 
 
 class Replica:
@@ -251,21 +251,19 @@ class Replica:
         :param now_s: the time on a monotonic clock; never falls.
         :returns: what is to be done about it, in order.
         """
-        self.context.now_s = now_s
+        context = self.context
+        context.now_s = now_s
         if now_s > self.liveness.stopped_after_s:  # what comes now may have lain here all the time
             self._on_woke(self.liveness.on_tick(now_s), "its ticks came late")
             self._settle()
             if _is_heartbeat(event):
-                return self._take_effects()  # it goes with the other datagrams: what it says of this node may be old
+                return context.take_effects()  # it goes with the other datagrams: what it says of this node may be old
         self._on_input[type(event)](event)
-        self._settle()
-        if self.context.started and self.watch.look():
+        if context.signals or context.loopback:
             self._settle()
-        return self._take_effects()
-
-    def _take_effects(self) -> list[Effect]:
-        effects, self.context.out = self.context.out, []
-        return effects
+        if context.started and self.watch.look():
+            self._settle()
+        return context.take_effects()
 
     def _settle(self) -> None:
         context = self.context
@@ -274,7 +272,8 @@ class Replica:
                 signal = context.signals.popleft()
                 self._on_signal[type(signal)](signal)
             else:
-                self._receive(context.me, context.loopback.popleft())
+                message = context.loopback.popleft()
+                self._on_message[type(message)](context.me, message)
 
     @property
     def term(self) -> MasterTerm | None:
@@ -332,20 +331,17 @@ class Replica:
             return
         if self.following.ahead:
             self.following.drain()
-        if self.journal.writing:
-            self.context.need_turn()  # the disk may have more to say: one STORED tells it all
-        else:
+        if not self.journal.writing:  # else the disk may have more to say in this turn: one STORED tells it all
             self.following.say_stored()
+        if self.journal.writing or self.following.has_news:
+            self.context.need_turn()
 
     def _on_received(self, event: inputs.Received) -> None:
         is_known = event.peer in self.context.others or event.peer in self.context.links
         if not self.context.started or not is_known:
             return
         self.liveness.on_heard(event.peer, self.context.now_s)
-        self._receive(event.peer, event.message)
-
-    def _receive(self, peer: int, message: Message) -> None:
-        self._on_message[type(message)](peer, message)
+        self._on_message[type(event.message)](event.peer, event.message)
 
     def _on_peer_up(self, event: inputs.PeerUp) -> None:
         before, identity = self.disks.heard.get(event.peer, event.identity), event.identity
@@ -378,6 +374,9 @@ class Replica:
         elif event.key == TURN:
             self.context.turn_armed = False
             self._on_turn()
+        elif event.key == NEWS:
+            if self.term is not None:
+                self.term.on_news_due()
         else:
             raise LocalProtocolError(f"no timer is called {event.key!r}")
 
@@ -392,6 +391,7 @@ class Replica:
             self.term.tell_whom_it_concerns()
         else:
             self.following.say_stored()
+            self.following.believe()
 
     def _on_tick(self) -> None:
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
@@ -592,9 +592,13 @@ class Replica:
         if not self.watch.is_master(peer, message.epoch):
             self.context.reach(CoverageMark.ORDER_BELOW_PROMISE)
             return
-        if message.proposal is not None and message.proposal.id.origin == peer:
-            self.proposals.on_propose(message.proposal, self._votes)
-        self.following.on_order(message)
+        self.following.on_order(message, self._is_waiting)
+
+    @property
+    def _is_waiting(self) -> bool:
+        """Whether a client, a vote or a standing here may wait for what is committed next."""
+        has_standings = self.journal.table is not self.journal.applied_table
+        return bool(self.submissions.under_way or self.reads.batches or self.proposals.held or has_standings)
 
     def _on_committed(self, peer: int, message: messages.Committed) -> None:
         if self.watch.is_master(peer, message.epoch):
@@ -673,13 +677,16 @@ class Replica:
                     self.context.out.append(LevelReached(level, entry.seq))
                 self.members.on_applied(entry)
                 self.membership.on_applied()
-        everywhere = self.term.everywhere if self.term is not None else self.following.everywhere
-        self.submissions.on_everywhere(min(everywhere, self.journal.applied))
-        self.reads.on_applied()
-        if self._votes:
+        term = self.term
+        if self.submissions.under_way:
+            everywhere = term.everywhere if term is not None else self.following.everywhere
+            self.submissions.on_everywhere(min(everywhere, self.journal.applied))
+        if self.reads.batches:
+            self.reads.on_applied()
+        if self.proposals.held and self._votes:
             self.proposals.go_on_voting()
-        if self.term is not None and standings_changed:
-            self.term.count()  # other members are counted now
+        if term is not None and standings_changed:
+            term.count()  # other members are counted now
             self._go_on_ordering()
 
     # --- absence ---------------------------------------------------------------------------

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
-from itertools import accumulate, chain
+from itertools import accumulate
+from operator import attrgetter
 
 import attrs
 import msgspec
@@ -25,6 +26,8 @@ from txvbcast.wire.messages import Flight, FlightId, ForwardRefused, Label, Mode
 ITEM_OVERHEAD_BYTES = 16
 #: What a label costs there besides its names.
 LABEL_OVERHEAD_BYTES = 64
+
+_deadline_s = attrgetter("deadline_s")
 
 
 class Waiting(msgspec.Struct, frozen=True):
@@ -99,8 +102,10 @@ class Submissions:
     @property
     def pending(self) -> int:
         """Transactions that are not answered."""
-        flying = sum(flight.core.waiting_clients for flight in self.under_way.values())
-        return self.gathered + flying + self.forwarding.waiting_clients
+        pending = self.gathered
+        for flight in self.under_way.values():
+            pending += flight.core.waiting_clients
+        return pending + self.forwarding.waiting_clients if self.forwarding.under_way else pending
 
     def submit(self, submitted: Submitted) -> None:
         """Take transactions, or refuse them at the door."""
@@ -181,14 +186,13 @@ class Submissions:
         if queue:
             self.context.reach(CoverageMark.FLIGHT_IS_FULL)
             self.making[key] = queue  # to the end: the other modes have their turn
-        return Batch(
-            mode,
-            timeout_s,
-            deadline_s=min([waiting.deadline_s for waiting in taken]),
-            items=tuple(chain.from_iterable([waiting.items for waiting in taken])),
-            labels=tuple(chain.from_iterable([waiting.labels for waiting in taken])),
-            unanswered=shares.placed([waiting.share for waiting in taken]),
-        )
+        items: list[bytes] = []
+        labels: list[Label] = []
+        for waiting in taken:
+            items += waiting.items
+            labels += waiting.labels
+        unanswered = shares.placed([waiting.share for waiting in taken])
+        return Batch(mode, timeout_s, min(map(_deadline_s, taken)), tuple(items), tuple(labels), unanswered)
 
     def _take(self, queue: deque[Waiting]) -> list[Waiting]:
         batch: list[Waiting] = []

@@ -125,22 +125,20 @@ class QuietCluster:
 def flight_messages(nodes: int, mode: Mode, coordinator: int) -> dict[str, int]:
     """How many messages of each type a lonely flight leads to, if nothing is lost and nobody is away.
 
-    A node never sends to itself.  That an entry is committed, and that every normal member has it, is told at once
-    to those who wait for it, and to all others in a while (:class:`txvbcast.core.ordering.MasterTerm`); of two nodes
-    both have it when it is committed.
+    A node never sends to itself.  That an entry is committed is told to all at once; that every normal member has it,
+    at once to who waits for that, and to all others in a while (:class:`txvbcast.core.ordering.MasterTerm`).  Of two
+    nodes both have it when it is committed.
     """
     others = nodes - 1
-    messages = {"Order": others, "Stored": others, "Committed": others}
+    messages = {"Order": others, "Stored": others, "Committed": others * min(2, others)}
     if mode.voted or coordinator != MASTER:
         messages["Propose"] = others
     if mode.voted:
         messages["Vote"] = others
-        messages["Committed"] = others * min(2, others)
-    if coordinator != MASTER:
-        if mode.voted:
-            messages["Decide"] = 1
-        if mode is not Mode.TWO_PHASE and nodes > 2:
-            messages["Committed"] += 1
+    if coordinator != MASTER and mode.voted:
+        messages["Decide"] = 1
+    if coordinator != MASTER and mode is Mode.THREE_PHASE and nodes > 2:
+        messages["Committed"] += 1
     return messages
 
 

@@ -42,6 +42,8 @@ class Mode(enum.Enum):
         #: Whether the members are asked before the flight is ordered.
         self.voted = value != "broadcast"
 
+    __hash__ = object.__hash__  # that of Enum is written in Python
+
 
 class Standing(enum.Enum):
     """A member's state in the replicated table: who is waited for follows it."""

@@ -379,7 +379,9 @@ def renumber(replica: Replica, pending: tuple[Persist | ReadLog, ...]) -> tuple[
     read = min([*asked, *server._reads], default=server._token + 1) - 1
     if written:
         journal._token -= written
-        journal._writes = deque(attrs.evolve(write, token=write.token - written) for write in journal._writes)
+        journal._writes = deque(
+            msgspec.structs.replace(write, token=write.token - written) for write in journal._writes
+        )
         journal._waiting = deque((token - written, out, signals) for token, out, signals in journal._waiting)
     if read:
         server._token -= read
