@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.clocks import BUSY_S, Turn
+from txvbcast.clocks import Turn
 
 
 class TurnTest(unittest.TestCase):
@@ -55,19 +55,19 @@ class TurnTest(unittest.TestCase):
         self.turn.end_with(self.ask, "another")
         self.assertEqual((self.called[2:], self.clock.getDelayedCalls()), (["another"], []))
 
-    def test_end_with_if_quiet(self) -> None:
-        """A message that comes alone ends the turn; one that comes right behind the last turn waits for others."""
-        self.turn.end_with_if_quiet(self.ask, "alone")
-        self.assertEqual(self.called, ["alone"])
-        self.clock.advance(BUSY_S / 2)
-        for name in ("one", "more"):
-            self.turn.end_with_if_quiet(self.ask, name)
-        self.assertEqual((self.called, len(self.clock.getDelayedCalls())), (["alone"], 1))
-        self.clock.advance(0)
-        self.assertEqual(self.called, ["alone", "one", "more"])
-        self.clock.advance(2 * BUSY_S)
-        self.turn.end_with_if_quiet(self.ask, "alone again")
-        self.assertEqual(self.called[3:], ["alone again"])
+    def test_of_a_reactor(self) -> None:
+        """All who use it share the turns, and one ends right behind the sockets, without a timer."""
+
+        def read_sockets(delay_s: float) -> None:
+            self.ask("one")
+            self.ask("more")
+            self.called.append(f"read within {delay_s} s")
+
+        self.clock.doIteration = read_sockets
+        self.turn = Turn.of(self.clock)
+        self.assertIs(Turn.of(self.clock), self.turn)
+        self.clock.doIteration(2)
+        self.assertEqual((self.called, self.clock.getDelayedCalls()), (["read within 2 s", "one", "more"], []))
 
     def test_end_with_failing(self) -> None:
         """The turn ends all the same, and the loop is told."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from threading import get_ident
-from typing import Protocol
+from typing import Any, Protocol
 
 from twisted.python import threadable
 
-#: When the event loop calls again this soon after the last turn, more is waiting, and it is worth gathering.
-BUSY_S = 0.0001
+#: The attribute by which a reactor has its turns.
+_TURN = "_txvbcast_turn"
 
 
 class Timer(Protocol):
@@ -48,7 +49,17 @@ class Turn:
         self._urgent: deque[Callable[[], None]] = deque()
         self._calls: deque[Callable[[], None]] = deque()
         self._is_armed = False
-        self._ended_s = float("-inf")
+
+    @classmethod
+    def of(cls, reactor: Any) -> Turn:
+        """Those of a Twisted reactor.  A turn in which it has read sockets ends right behind them, without a timer."""
+        turn = getattr(reactor, _TURN, None)
+        if turn is None:
+            turn = cls(reactor)
+            setattr(reactor, _TURN, turn)
+            if hasattr(reactor, "doIteration"):
+                reactor.doIteration = partial(turn.end_with, reactor.doIteration)
+        return turn
 
     def at_end(self, call: Callable[[], None]) -> None:
         """Have ``call`` called once."""
@@ -60,22 +71,8 @@ class Turn:
         self._urgent.append(call)
         self._arm()
 
-    def end_with_if_quiet(self, call: Callable[..., object], /, *args: object) -> None:
-        """Call ``call``, and let the turn end right behind it, unless more is likely to come in this turn.
-
-        For what a socket has brought: a message that comes alone gains nothing by waiting for others.
-        """
-        if self._is_armed or self._clock.seconds() < self._ended_s + BUSY_S:
-            call(*args)
-        else:
-            self.end_with(call, *args)
-
     def end_with(self, call: Callable[..., object], /, *args: object) -> None:
-        """Call ``call``, and let the turn end right behind it.
-
-        For what the event loop calls after its sockets, as what other threads hand over: that the turn ends then
-        needs no timer.
-        """
+        """Call ``call``, and let the turn end right behind it."""
         self._is_armed = True
         try:
             call(*args)
@@ -93,7 +90,6 @@ class Turn:
                 (self._urgent or self._calls).popleft()()
         finally:  # one that raises keeps nobody else from its turn
             self._is_armed = False
-            self._ended_s = self._clock.seconds()
             if self._urgent or self._calls:
                 self._arm()
 

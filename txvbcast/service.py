@@ -151,7 +151,7 @@ class Service(service.Service):
         surroundings = AdapterContext(reactor, config.node_id, config.node_name, self._members, config.data_dir)
         self._adapters = Adapters(config.adapters, surroundings)
         self._hooks = Hooks(config, self._members, reactor)
-        self._turn = Turn(reactor)
+        self._turn = Turn.of(reactor)
         self._driver: Driver | None = None
         self._store: SqliteStore | None = None
         self._disk_watch: DiskWatch | None = None
@@ -490,6 +490,7 @@ class Service(service.Service):
             self._users,
             changes,
             authenticator.by_password,
+            self._turn.at_end,
         )
         limits = Limits(connections_max=connections_max)
         methods, documents = etcd.methods(node, self._reactor), etcd.documents(node)

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
-from txvbcast.config import CHANGE_KINDS
+from txvbcast.config import CHANGE_KINDS, ProtocolConfig
 from txvbcast.core.history import predictions
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.errors import Committed, SubmissionError, Unsafe
@@ -156,6 +156,7 @@ class FakeNode:
 
     def __init__(self) -> None:
         self.kv = KeyValueManager()
+        self.config = ProtocolConfig(1, ())
         self.leases = FakeLeases(self.kv)
         self.events = FakeEvents()
         self.figures = Figures()
@@ -220,7 +221,7 @@ class FakeNode:
             self.outcomes[request_id] = committed
         return succeed(committed)
 
-    def submit_many(
+    def hand_in(
         self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
     ) -> int:
         self.asked.append((payloads, labels, mode, timeout_s))

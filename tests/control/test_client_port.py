@@ -1034,13 +1034,13 @@ class Slow(ClientCase):
         client = await self.welcomed()
         connection = self.connection
         self.node.held = {}
-        given = self.node.submit_many
+        given = self.node.hand_in
 
-        def submit_many(*args: Any) -> int:
+        def hand_in(*args: Any) -> int:
             connection.abort("enough")
             return given(*args)
 
-        self.node.submit_many = submit_many  # type: ignore[method-assign]
+        self.node.hand_in = hand_in  # type: ignore[method-assign]
         client.say(submit(1, b"x"))
         await self.until(lambda: not self.port._open)
         self.assertEqual(self.node.forgotten, [1])

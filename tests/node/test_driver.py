@@ -85,9 +85,6 @@ class AdapterContext:
         self.done.append(("read", first, last, bytes_max))
         done(tuple(self.entries[seq] for seq in range(first, last + 1)))
 
-    def hasten(self) -> None:
-        """Nothing waits for the end of a turn here."""
-
     def remember(self, record: inputs.PastAbsence) -> None:
         """Keep the record of an absence."""
         self.remembered.append(record)

@@ -88,18 +88,6 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual((self.acked, len(self.files())), ([1, 2, 3], 1))
         self.assertEqual(await self.log(), (entry(1), entry(2, number=2)))
 
-    async def test_hastened(self) -> None:
-        """The disk begins though the turn is not over; one that stands still does not hold the caller."""
-        store, _ = self.open()
-        begun, going_on, write = threading.Event(), threading.Event(), os.pwritev
-        self.patch(os, "pwritev", lambda *given: begun.set() or (going_on.wait(60) and write(*given)))
-        self.persist(store, 1, entries=entries(1, 1))
-        store.hasten()
-        self.assertEqual((begun.wait(60), store.transactions), (True, 0))
-        going_on.set()
-        await store.close()
-        self.assertEqual(self.acked, [1])
-
     async def test_through_the_cache(self) -> None:
         """On a file system that has no way past it."""
         with mock.patch.object(blocks, "fcntl") as module:

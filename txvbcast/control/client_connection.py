@@ -71,7 +71,7 @@ class ClientNode(QueryNode, Protocol):
     def events(self) -> EventLog:
         """What happened in the cluster, as this node saw it."""
 
-    def submit_many(
+    def hand_in(
         self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Batch
     ) -> int:
         """Hand in transactions; each is answered once."""
@@ -534,7 +534,7 @@ class ClientConnection:
         if not wanted.payloads:
             raise ValueError("there is no transaction: the list of payloads is empty")
         check_manager(wanted.rm)
-        return self._connections.node.submit_many(
+        return self._connections.node.hand_in(
             wanted.payloads, self._labels(wanted), wanted.mode, wanted.timeout_ms / 1000, batch
         )
 

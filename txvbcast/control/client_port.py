@@ -176,7 +176,7 @@ class ClientProtocol(TwistedProtocol):
         if self._state is _State.GREETING and len(self._start) < _START_BYTES:
             self._start += data[: _START_BYTES - len(self._start)]
         self._port.room.heard(self)
-        self._port.turn.end_with_if_quiet(self._read, data)
+        self._read(data)
 
     def _read(self, data: bytes) -> None:
         for message in self._messages(data):

@@ -287,9 +287,6 @@ class Link(Securable):
 
         What the receiver raises goes through: Twisted logs it and closes the connection.
         """
-        self._keeper.turn.end_with_if_quiet(self._receive, data)
-
-    def _receive(self, data: bytes) -> None:
         for message in self._messages(data):
             if isinstance(message, RemoteProtocolError):
                 self.refuse(HelloRefused(message.reply))

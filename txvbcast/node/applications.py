@@ -133,6 +133,7 @@ class Applications:
 
     def __init__(self, managers: Iterable[IResourceManager]) -> None:
         self._managers = {manager.name: manager for manager in managers}
+        self._names = tuple(sorted(self._managers))
         self._held_at_start = {
             name: arguments.count(f"applied_seq of resource manager {name}", getattr(manager, "applied_seq", None))
             for name, manager in self._managers.items()
@@ -160,14 +161,24 @@ class Applications:
     @property
     def names(self) -> tuple[str, ...]:
         """The names by which transactions may address a manager."""
-        return tuple(sorted(self._managers))
+        return self._names
+
+    def check(self, labels: Iterable[Label], count: int) -> None:
+        """:raises ValueError: these are not the labels of so many transactions for the managers that are here."""
+        names, labelled = self.names, 0
+        for label in labels:
+            if label.rm not in names:
+                raise ValueError(f"no resource manager is named {label.rm!r}; there are: {', '.join(names)}")
+            labelled += label.count
+        if labelled != count:
+            raise ValueError(f"there are labels of {labelled} transactions for {count} payloads")
 
     def overload(self, labels: Iterable[Label]) -> str:
         """Why a resource manager should get no more transactions now, empty if all may."""
-        if not self._bounded:
-            return ""
-        found = (self._bounded[label.rm].objection for label in labels if label.rm in self._bounded)
-        return next(filter(None, found), "")
+        for label in labels:
+            if label.rm in self._bounded and (objection := self._bounded[label.rm].objection):
+                return str(objection)
+        return ""
 
     def outcome(self, request_id: str) -> Committed | None:
         """What a transaction of that request id led to, if it is in the window."""
@@ -474,6 +485,9 @@ def runs_of(
     """The items that are not repeats: neighbours of one resource manager together, with the place of their first."""
     places = range(len(flight.items)) if flight.indices is None else flight.indices
     name = flight_name(flight.id)
+    if len(labels) == 1 and not repeats:  # one client's, as with few under way
+        yield 0, Run(labels[0].rm, flight.mode, name, seq, places, flight.items, tuple(labels), epoch)
+        return
     for begin, found in _without(repeats, labels, len(places)):
         for rm, group in groupby(found, key=attrgetter("rm")):
             its_labels = tuple(group)

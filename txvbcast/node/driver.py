@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, Protocol, cast
 
 import attrs
+import msgspec
 from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 
@@ -74,9 +75,6 @@ class Store(Protocol):
     def read(self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None]) -> None:
         """Read a part of the log; sees every earlier ``persist``, and perhaps later ones."""
 
-    def hasten(self) -> None:
-        """The caller is about to be busy: the disk may begin with what was asked, before the turn is over."""
-
     def remember(self, record: PastAbsence) -> None:
         """Keep the record of an absence."""
 
@@ -113,8 +111,7 @@ class Sink(Protocol):
         """Those in ``places`` are not committed, or nobody knows."""
 
 
-@attrs.define(eq=False)
-class _Submission:
+class _Submission(msgspec.Struct):
     """A submission that is not answered completely.
 
     :ivar unanswered: how many of its ``count`` transactions are not; those in the places of ``answered`` are.
@@ -126,7 +123,7 @@ class _Submission:
     begun_s: float
     count: int
     unanswered: int
-    answered: list[range] = attrs.field(factory=list)
+    answered: list[range] = []
 
     def answer(self, share: Share) -> None:
         """Those of ``share`` have their answer."""
@@ -414,7 +411,12 @@ class Driver:
         self._stepping = True
         try:
             while self._inputs:
-                self._handle(self._inputs.popleft())
+                event = self._inputs.popleft()
+                wanted = self.replica.step(self._clock.seconds(), event)
+                if self.on_step is not None:
+                    self.on_step(event, wanted)
+                if wanted:
+                    self._carry_out(wanted)
         except BaseException as error:  # noqa: BLE001
             # A defect in the core, or a resource manager whose state is no longer the
             # others': going on could break what was promised, so the node stops here.
@@ -427,12 +429,6 @@ class Driver:
         if not self._halted:
             self.halt()
             self._on_halt(error)
-
-    def _handle(self, event: Input) -> None:
-        wanted = self.replica.step(self._clock.seconds(), event)
-        if self.on_step is not None:
-            self.on_step(event, wanted)
-        self._carry_out(wanted)
 
     def _carry_out(self, wanted: Iterable[effects.Effect]) -> None:
         for effect in wanted:
@@ -537,14 +533,16 @@ class Driver:
         :raises TypeError, ValueError: as :meth:`submit`, or there are not as many labels as payloads.
         """
         payloads, labels = arguments.many_data("payloads", payloads), arguments.labels(labels)
-        mode, timeout_s = arguments.mode(mode), arguments.seconds("the timeout", timeout_s)
-        names = self.applications.names
-        unknown = sorted({label.rm for label in labels}.difference(names))
-        if unknown:
-            raise ValueError(f"no resource manager is named {unknown[0]!r}; there are: {', '.join(names)}")
-        labelled = sum(label.count for label in labels)
-        if labelled != len(payloads):
-            raise ValueError(f"there are labels of {labelled} transactions for {len(payloads)} payloads")
+        return self.hand_in(payloads, labels, arguments.mode(mode), arguments.seconds("the timeout", timeout_s), sink)
+
+    def hand_in(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
+    ) -> int:
+        """As :meth:`submit_many`, of what is known to have these types, as what was read off the wire.
+
+        :raises ValueError: an unknown resource manager, a payload above ``limits.payload``, labels that do not fit.
+        """
+        self.applications.check(labels, len(payloads))
         limit, largest = self.config.limits.payload, max(map(len, payloads))
         if largest > limit:
             raise ValueError(f"a payload of {largest} bytes is above limits.payload, {limit} bytes")
@@ -593,7 +591,6 @@ class Driver:
         self.applications.prepare(effect.flight, done)
 
     def _apply(self, effect: effects.Apply) -> None:
-        self._store.hasten()
         performed = self.applications.apply(effect.entry, effect.dead)
         flight = effect.entry.flight
         if flight is None or effect.dead:

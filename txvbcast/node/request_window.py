@@ -23,9 +23,11 @@ from bisect import bisect_right, insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
+from operator import attrgetter
 from weakref import ref
 
 import attrs
+import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown
@@ -46,8 +48,7 @@ ROW_ANSWERS = 500
 _FORGOTTEN = "it was asked before, and so long ago that what came of it is not remembered"
 
 
-@attrs.define(eq=False)
-class Payloads:
+class Payloads(msgspec.Struct, eq=False, weakref=True):
     """What the transactions of one entry asked for: the payloads, or digests in their stead.
 
     :ivar begin: the place in the entry of the first of them.
@@ -66,8 +67,7 @@ class Payloads:
 _NO_PAYLOADS = Payloads(())
 
 
-@attrs.define(eq=False)
-class RequestRange:
+class RequestRange(msgspec.Struct, eq=False):
     """Requests of one session whose numbers follow each other, side by side in one entry.
 
     :ivar first: the number of the first of ``count``; it stands in the place ``index`` of the entry ``seq``.
@@ -82,7 +82,7 @@ class RequestRange:
     rm: str
     seq: int = 0
     results: Sequence[bytes] | None = None
-    asked: Payloads = _NO_PAYLOADS
+    asked: Payloads = msgspec.field(default_factory=lambda: _NO_PAYLOADS)
 
     @property
     def end(self) -> int:
@@ -127,8 +127,7 @@ class RequestRange:
         return cls(first, count, index, rm, seq, results, Payloads((), digests, index))
 
 
-def _first(piece: RequestRange) -> int:
-    return piece.first
+_first = attrgetter("first")
 
 
 @attrs.define(eq=False)
@@ -175,14 +174,15 @@ class Session:
         self.floor = max(self.floor, floor)
         begin = 1 if self.ranges and not self.ranges[0].first else 0
         end = bisect_right(self.ranges, self.floor, lo=begin, key=_first)
-        if begin < end:
-            last = self.ranges[end - 1]
+        over, self.ranges[begin:end] = self.ranges[begin:end], ()
+        for piece in over:
+            self.count -= piece.count
+        if over and (last := over[-1]).first + last.count > self.floor + 1:
             if last.results is not None:  # else it is new, and in no other session object
-                last = self.ranges[end - 1] = last.copy()
-            last_count = min(last.count, self.floor + 1 - last.first)
-            self.count -= sum(piece.count for piece in self.ranges[begin : end - 1]) + last_count
-            last.drop(last_count)
-            del self.ranges[begin : end if not last.count else end - 1]
+                last = last.copy()
+            last.drop(self.floor + 1 - last.first)
+            self.ranges.insert(begin, last)
+            self.count += last.count
 
     def drop_lowest(self, count: int) -> None:
         """Make room; what is forgotten is not performed again."""

@@ -78,14 +78,19 @@ SNAPSHOTS_SHARE: Final = 0.01
 class StateFiles(Protocol):
     """Where states are kept; what is asked for is done in order."""
 
-    def write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None]) -> None:
-        """Write at ``offset``; what comes at 0 begins the file anew.  ``done`` once it is durable."""
+    def write(
+        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+    ) -> None:
+        """Write at ``offset``; what comes at 0 begins the file anew.  ``done`` once it is durable.
+
+        :param ends: False: more is to follow, and until then anything may stand behind ``data``.
+        """
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         """Read up to ``count`` bytes."""
 
     def keep(self, names: Collection[str]) -> None:
-        """Delete all files but these."""
+        """Give up all files but these."""
 
 
 @attrs.frozen
@@ -331,14 +336,14 @@ class States:
             waiting += packer.pack(some)
             add_span(spans, some.part, begin, size + len(waiting))
             if len(waiting) >= WRITE_BYTES:
-                size, waiting = await self._append(name, size, waiting), bytearray()
+                size, waiting = await self._append(name, size, waiting, ends=False), bytearray()
             else:
                 await self._pause()
-        return Run(head, name, 0, await self._append(name, size, waiting + packer.end()), spans)
+        return Run(head, name, 0, await self._append(name, size, waiting + packer.end(), ends=True), spans)
 
-    async def _append(self, name: str, size: int, data: bytearray) -> int:
+    async def _append(self, name: str, size: int, data: bytearray, ends: bool) -> int:
         written: Deferred[None] = Deferred()
-        self._files.write(name, size, data, partial(written.callback, None))
+        self._files.write(name, size, data, partial(written.callback, None), ends)
         await self._wait(written)
         return size + len(data)
 

@@ -10,7 +10,6 @@ import contextlib
 import fcntl
 import mmap
 import os
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
@@ -36,13 +35,11 @@ def _open(path: Path) -> int:
 class Appender:
     """Writes a file from its beginning, over what it holds; the last block is written again with what is added to it.
 
-    :param before_write: called when nothing is left but to wait for the disk.
     :ivar size: how much was added.
     """
 
-    def __init__(self, path: Path, before_write: Callable[[], object]) -> None:
+    def __init__(self, path: Path) -> None:
         self.size = 0
-        self._before_write = before_write
         self._path = path
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
         self._descriptor = _open(path)
@@ -71,7 +68,6 @@ class Appender:
         buffer[:begun] = buffer[end - begun : end]
 
     def _write(self, blocks: memoryview, offset: int) -> None:
-        self._before_write()
         try:
             while blocks:
                 written = os.pwritev(self._descriptor, (blocks,), offset)

@@ -14,6 +14,7 @@ from typing import Final
 
 import apsw
 import attrs
+import msgspec
 
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence
@@ -40,8 +41,7 @@ _binding = attrgetter(*_BINDING)
 _NONE_BINDING: Final = _binding(Persist(0))
 
 
-@attrs.define(eq=False)
-class Step:
+class Step(msgspec.Struct):
     """What is written together.
 
     :ivar truncate_from: entries on disk from this one on go, before ``entries`` are added.
@@ -49,9 +49,9 @@ class Step:
     """
 
     truncate_from: int | None = None
-    entries: list[Entry] = attrs.field(factory=list)
-    values: dict[str, int | str] = attrs.field(factory=dict)
-    absences: list[PastAbsence] = attrs.field(factory=list)
+    entries: list[Entry] = []
+    values: dict[str, int | str] = {}
+    absences: list[PastAbsence] = []
 
 
 class Changer:
@@ -60,7 +60,6 @@ class Changer:
     :param connection: to the database at ``path``, which names no open segment.
     :param delete: is given each file that is needed no longer.
     :param forget: told why records of absences cannot be kept.
-    :param before_write: called in each step before it waits for the disk, at least once.
     :ivar lent: entries behind these are read by somebody, and not deleted.
     :ivar open: the segment that is added to.
     """
@@ -71,9 +70,7 @@ class Changer:
         path: Path,
         delete: Callable[[Path], object] = Path.unlink,
         forget: Callable[[str], object] = lambda problem: None,
-        before_write: Callable[[], object] = lambda: None,
     ) -> None:
-        self._before_write = before_write
         self._spares: list[Path] = []
         self.lent: list[int] = []
         self.open: OpenSegment | None = None
@@ -120,14 +117,13 @@ class Changer:
         if only_adds and self.open is not None and self.open.takes(step.entries[0].seq):
             self.open.append(step.entries, self._committed)
             return self._transact(step) if step.absences else 0
-        self._before_write()
         if self._meta.format < database.FORMAT_WITH_SEGMENTS:
             return self._transact(step, rows=step.entries)
         if step.entries or step.truncate_from is not None:
             self.close()
         if step.entries:
             spare = self._spares.pop() if self._spares else None
-            self.open = OpenSegment(self._path.parent, step.entries[0].seq, spare, self._before_write)
+            self.open = OpenSegment(self._path.parent, step.entries[0].seq, spare)
             self.open.append(step.entries, self._committed)
             self.open.sync_name()
         return self._name_segments(step)

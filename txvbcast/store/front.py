@@ -180,21 +180,12 @@ class StoreFront(abc.ABC):
         return waiter
 
     @abc.abstractmethod
-    def hasten(self) -> None:
-        """The caller is about to be busy: the disk may begin with what was asked, before the turn is over."""
-
-    @abc.abstractmethod
     def _begin(self, batch: list[Operation]) -> None:
         """Take over what one turn asked for; ends in :meth:`_answer` or :meth:`_fail`."""
 
     @abc.abstractmethod
     def _stop(self) -> None:
         """No more batches follow; ends in :meth:`_stopped`."""
-
-    @property
-    def _could_begin(self) -> bool:
-        """Whether a write waits for nothing but the end of the turn."""
-        return 0 < self._waiting == len(self._asked) and isinstance(self._asked[0], Write)
 
     def _queue(self, operation: Operation) -> None:
         if self._waiting == OPERATIONS_MAX:

@@ -143,11 +143,14 @@ class MemoryFiles:
         self._asked: deque[Callable[[], None]] = deque()
         self._timer: Timer | None = None
 
-    def write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None]) -> None:
+    def write(
+        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+    ) -> None:
         """Write at ``offset``; what comes at 0 begins the file anew."""
 
         def act() -> None:
-            self._files[name] = (self._files[name][:offset] if offset else b"") + bytes(data)
+            before, behind = self._files[name][:offset] if offset else b"", b"" if ends else b"what was there"
+            self._files[name] = before + bytes(data) + behind
             done()
 
         self._ask(act)
@@ -264,11 +267,6 @@ class MemoryStore(StoreFront):
             self._disk.write(persist)
         for persist in writes[int(whole) :][:1]:
             self._disk.append_torn(persist, part)
-
-    def hasten(self) -> None:
-        """Have an idle disk begin with what was asked in this turn."""
-        if self._could_begin:
-            self._hand_over()
 
     def _begin(self, batch: list[Operation]) -> None:
         self._backlog.extend(batch)

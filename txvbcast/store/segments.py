@@ -12,7 +12,7 @@ import os
 import secrets
 import struct
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from functools import lru_cache
 from pathlib import Path
 from typing import Final
@@ -76,12 +76,11 @@ class OpenSegment:
     """A new one, which counts once the database names it.
 
     :param spare: a file to use for it.  What that holds has another mark, and counts for nothing.
-    :param before_write: called when nothing is left but to wait for the disk.
     :ivar last: the last entry in it.
     :ivar files: notices that somebody deletes it.
     """
 
-    def __init__(self, data_dir: Path, first: int, spare: Path | None, before_write: Callable[[], object]) -> None:
+    def __init__(self, data_dir: Path, first: int, spare: Path | None) -> None:
         self.segment = Segment(first, secrets.token_bytes(_MARK_BYTES))
         self.path = self.segment.path(data_dir)
         self.last = first - 1
@@ -89,7 +88,7 @@ class OpenSegment:
         self.path.parent.mkdir(mode=0o700, exist_ok=True)
         if spare is not None:
             spare.rename(self.path)
-        self._file = blocks.Appender(self.path, before_write)
+        self._file = blocks.Appender(self.path)
         self.files = Files([self.path])
 
     def takes(self, seq: int) -> bool:

@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import queue
 import threading
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol, TypeVar
 
 import apsw
 import attrs
@@ -31,14 +30,15 @@ from txvbcast.store.deleting import Deleter
 from txvbcast.store.directory import DirectoryLock, Files, make_directory
 from txvbcast.store.entries import read_log_in_pieces
 from txvbcast.store.front import Answer, Operation, Read, StoreFront, Write
+from txvbcast.store.mailbox import Mailbox, ReactorMailbox
 from txvbcast.store.reader import Reader
 from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, read_all
 from txvbcast.wire.messages import Entry
 
 log = Logger()
 
-#: The reactor waits no longer for the thread to begin a write.
-HASTEN_S_MAX = 0.002
+T = TypeVar("T")
+
 #: Whoever closes the store waits no longer for a disk that stands still: a process that has to end ends.
 CLOSE_S_MAX = 30.0
 
@@ -51,6 +51,12 @@ class Reactor(Clock, Protocol):
 
     def callFromThread(self, call: Callable[..., object], /, *args: object) -> object:
         """Call in the thread of the reactor; may be called from any thread."""
+
+    def addReader(self, reader: Any, /) -> object:
+        """Have it read when it has something."""
+
+    def removeReader(self, reader: Any, /) -> object:
+        """No more."""
 
 
 @attrs.frozen(eq=False)
@@ -132,15 +138,16 @@ class SqliteStore(StoreFront):
         self._reading = connections.reading
         self._path = path
         self._files = connections.files
+        self._answers = ReactorMailbox(reactor)
         self._writer = _Writer(
             path,
             connections,
             node_id,
-            answer=partial(reactor.callFromThread, turn.end_with, self._answer),
-            fail=partial(reactor.callFromThread, self._fail),
-            tell=partial(reactor.callFromThread, turn.end_with, self._tell),
-            forget=partial(reactor.callFromThread, self._forget),
-            stopped=partial(reactor.callFromThread, self._join),
+            answer=partial(self._call_from_thread, self._answer),
+            fail=partial(self._call_from_thread, self._fail),
+            tell=partial(self._call_from_thread, self._tell),
+            forget=partial(self._call_from_thread, self._forget),
+            stopped=partial(self._answers.put, self._join),
         )
         self.states = self._writer.states
         self._state_names = state.state.split()
@@ -198,17 +205,8 @@ class SqliteStore(StoreFront):
             log.warn("{path}: some records of past absences are damaged: {problem}", path=self._path, problem=problem)
         return absences
 
-    def hasten(self) -> None:
-        """Have an idle disk begin with what was asked in this turn, since the caller is about to be busy.
-
-        Its thread needs the interpreter to begin, and would not get it before the caller is done.
-        """
-        if self._could_begin:
-            waiter = threading.Lock()
-            waiter.acquire()
-            self._writer.waiter = waiter
-            self._hand_over()
-            waiter.acquire(timeout=HASTEN_S_MAX)
+    def _call_from_thread(self, call: Callable[[T], None], argument: T) -> None:
+        self._answers.put(partial(call, argument))
 
     def _begin(self, batch: list[Operation]) -> None:
         self._writer.batches.put(batch)
@@ -226,6 +224,8 @@ class SqliteStore(StoreFront):
             self._giving_up.cancel()
         # The thread has made this call as its last act, so there is nothing to wait for.
         self._thread.join()
+        self._writer.batches.close()
+        self._answers.close()
         self._lock.release()
         self._stopped()
 
@@ -236,7 +236,6 @@ class _Writer:
     :ivar batches: in order; None is the last.  Bounded by the front's OPERATIONS_MAX.
     :ivar transactions: how many were committed.
     :ivar work: the number of the one under way, with the copying that may follow it; 0 for none.
-    :ivar waiter: released when the disk has begun with its next transaction.
     :ivar states: the files beside the database.
     """
 
@@ -251,17 +250,16 @@ class _Writer:
         forget: Callable[[str], object],
         stopped: Callable[[], object],
     ) -> None:
-        self.batches: queue.SimpleQueue[list[Operation] | None] = queue.SimpleQueue()
+        self.batches: Mailbox[list[Operation] | None] = Mailbox()
         self.transactions = 0
         self.work = 0
-        self.waiter: threading.Lock | None = None
         self._path = path
         self._connections = connections
         self._writing = connections.writing
         self._reader = Reader(path, connections.reading, answer, self._break)
         self._deleter = Deleter(self._break)
         self.states = StateFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, tell, self._break)
-        self.changer = Changer(connections.writing, path, self._deleter.delete, forget, self._let_go)
+        self.changer = Changer(connections.writing, path, self._deleter.delete, forget)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._answer = answer
         self._fail = fail
@@ -282,13 +280,11 @@ class _Writer:
     def _take_waiting(self) -> list[Operation]:
         """Wait until there is something, then take all there is."""
         waiting: list[Operation] = []
-        batch = self.batches.get()
-        while batch is not None:
-            waiting += batch
-            if self.batches.empty():
-                return waiting
-            batch = self.batches.get()
-        self._stopping = True
+        for batch in self.batches.take():
+            if batch is None:
+                self._stopping = True
+            else:
+                waiting += batch
         return waiting
 
     def _perform(self, waiting: list[Operation]) -> None:
@@ -323,11 +319,6 @@ class _Writer:
             database.confirm(self._writing)
         self._was_in_database = pages > 0
         self.work = 0
-
-    def _let_go(self) -> None:
-        waiter, self.waiter = self.waiter, None
-        if waiter is not None:
-            waiter.release()
 
     def _unless_broken(self, act: Callable[..., None], *args: object) -> None:
         try:

@@ -10,6 +10,7 @@ import os
 import queue
 import threading
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +24,9 @@ from txvbcast.store.front import Answer
 DIRECTORY_NAME = "states"
 #: How much is read at once at start.
 _PIECE_BYTES = 1 << 20
+#: One file of such a size that is needed no longer is written over by the next large run: to free its space and to take
+#: other space keeps a disk busy, and commits wait.
+SPARE_BYTES = range(1 << 20, 64 << 20)
 
 
 class StateFiles:
@@ -44,20 +48,26 @@ class StateFiles:
         self._delete = delete
         self._answer = answer
         self._fail = fail
+        self._spare: Path | None = None
         self._asked: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-states", daemon=True)
         self._thread.start()
 
-    def write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None]) -> None:
-        """Write ``data`` at ``offset``; what comes at 0 begins the file anew.  ``done`` once it is durable."""
-        self._asked.put(partial(self._write, name, offset, data, done))
+    def write(
+        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+    ) -> None:
+        """Write ``data`` at ``offset``; what comes at 0 begins the file anew.  ``done`` once it is durable.
+
+        :param ends: False: more is to follow, and until then anything may stand behind ``data``.
+        """
+        self._asked.put(partial(self._write, name, offset, data, done, ends))
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         """Read up to ``count`` bytes."""
         self._asked.put(partial(self._read, name, offset, count, done))
 
     def keep(self, names: Collection[str]) -> None:
-        """Delete all files but these."""
+        """Give up all files but these."""
         self._asked.put(partial(self._keep, frozenset(names)))
 
     def stop(self) -> None:
@@ -74,26 +84,39 @@ class StateFiles:
 
     def _keep(self, names: Collection[str]) -> None:
         for path in others(self._directory, names):
-            self._delete(path)
+            if self._spare is None and _may_be_spare(path):
+                self._spare = path
+            elif path != self._spare:
+                self._delete(path)
 
-    def _write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None]) -> None:
+    def _write(self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool) -> None:
         path = self._directory / name
         if not offset:
-            self._directory.mkdir(mode=0o700, exist_ok=True)
-            sync_directory(self._directory.parent)
-        flags = os.O_WRONLY | os.O_CLOEXEC | (0 if offset else os.O_CREAT | os.O_TRUNC)
-        descriptor = os.open(path, flags, 0o600)
+            self._begin(path, is_large=not ends)
+        descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC | (0 if offset else os.O_CREAT), 0o600)
         try:
             view, at = memoryview(data), offset
             while view:
                 written = os.pwrite(descriptor, view, at)
                 view, at = view[written:], at + written
+            if ends and os.fstat(descriptor).st_size > at:
+                os.ftruncate(descriptor, at)
             os.fdatasync(descriptor)
         finally:
             os.close(descriptor)
         if not offset:
             sync_directory(self._directory)
         self._answer([done])
+
+    def _begin(self, path: Path, is_large: bool) -> None:
+        self._directory.mkdir(mode=0o700, exist_ok=True)
+        sync_directory(self._directory.parent)
+        if self._spare is not None and (is_large or self._spare == path):
+            spare, self._spare = self._spare, None
+            if _may_be_spare(spare):  # by now, too
+                spare.rename(path)
+            else:
+                self._delete(spare)
 
     def _read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
         descriptor = os.open(self._directory / name, os.O_RDONLY | os.O_CLOEXEC)
@@ -102,6 +125,14 @@ class StateFiles:
         finally:
             os.close(descriptor)
         self._answer([partial(done, data)])
+
+
+def _may_be_spare(path: Path) -> bool:
+    """Whether it is worth keeping, and no copy of the directory shares it."""
+    with suppress(FileNotFoundError):
+        found = path.lstat()
+        return found.st_size in SPARE_BYTES and found.st_nlink == 1
+    return False
 
 
 def read_all(directory: Path, names: Collection[str]) -> Iterator[tuple[str, Iterator[bytes]]]:

@@ -114,9 +114,6 @@ class HeldDisk:
         """Read, later or now."""
         self._ask(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
 
-    def hasten(self) -> None:
-        """Nothing waits for the end of a turn here."""
-
     def remember(self, record: PastAbsence) -> None:
         """Records of absences take no part in the protocol."""
 

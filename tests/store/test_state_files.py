@@ -1,0 +1,64 @@
+"""The files of states: one that is needed no longer is written over."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from txvbcast.store.state_files import SPARE_BYTES, StateFiles
+
+OLD = b"o" * SPARE_BYTES.start
+
+
+class SpareTests(unittest.SynchronousTestCase):
+    """There are two large files, and a small one."""
+
+    def setUp(self) -> None:
+        self.directory = Path(self.mktemp())
+        self.directory.mkdir()
+        for name, content in (("a", OLD), ("b", OLD), ("small", b"o")):
+            (self.directory / name).write_bytes(content)
+        self.inode = (self.directory / "a").stat().st_ino
+        self.failures: list[Exception] = []
+        self.files = StateFiles(self.directory, Path.unlink, lambda answers: None, self.failures.append)
+
+    def held(self) -> dict[str, bytes]:
+        """When all is done."""
+        self.files.stop()
+        self.assertEqual(self.failures, [])
+        return {path.name: path.read_bytes() for path in self.directory.iterdir()}
+
+    def write_large(self) -> None:
+        self.files.write("new", 0, b"first ", print, ends=False)
+        self.files.write("new", 6, b"last", print)
+
+    def test_written_over(self) -> None:
+        """Nothing is left of what it held."""
+        self.files.keep(["b"])
+        self.write_large()
+        self.assertEqual(self.held(), {"b": OLD, "new": b"first last"})
+        self.assertEqual((self.directory / "new").stat().st_ino, self.inode)
+
+    def test_one_is_kept(self) -> None:
+        """Also through later changes, and a small run does not take it."""
+        self.files.keep([])
+        self.files.write("new", 0, b"all", print)
+        self.files.keep(["new"])
+        self.assertEqual(self.held(), {"a": OLD, "new": b"all"})
+
+    def test_name_is_used_again(self) -> None:
+        """Then that file is spare no longer."""
+        self.files.keep([])
+        self.files.write("a", 0, OLD, print)
+        self.write_large()
+        self.assertEqual(self.held(), {"a": OLD, "new": b"first last"})
+
+    def test_copy_shares_it(self) -> None:
+        """One that was made of hard links stays as it is, whenever it was made."""
+        copy = Path(self.mktemp())
+        self.files.keep([])
+        self.files._asked.put(lambda: os.link(self.directory / "a", copy))
+        self.write_large()
+        self.assertEqual((self.held(), copy.read_bytes()), ({"new": b"first last"}, OLD))
