@@ -220,6 +220,30 @@ class WatchTests(ServicesCase):
         revisions = [event.kv.mod_revision for answer in answers for event in answer.events]
         self.assertEqual(revisions, [2, 2, 3, 4])
 
+    def test_watches_of_one_key(self) -> None:
+        """They share what is sent where they can, and each is told in its own manner, under its own id."""
+        self.ask(served.PUT, key=b"a", value=b"2")
+        manners = ({"watch_id": 5}, {"watch_id": 6}, {"prev_kv": True}, {"filters": [0]}, {"start_revision": 4})
+        streams = [self.watch(key=b"a", **manner) for manner in manners]
+        for value in (b"3", b"4", b"5"):
+            self.ask(served.PUT, key=b"a", value=value)
+        told = [
+            [
+                (answer.watch_id, event.kv.value, event.prev_kv.value)
+                for answer in self.client.heard(served.WATCH, stream)
+                for event in answer.events
+            ]
+            for stream in streams
+        ]
+        expected = [
+            [(5, b"3", b""), (5, b"4", b""), (5, b"5", b"")],
+            [(6, b"3", b""), (6, b"4", b""), (6, b"5", b"")],
+            [(0, b"3", b"2"), (0, b"4", b"3"), (0, b"5", b"4")],
+            [],
+            [(0, b"4", b""), (0, b"5", b"")],
+        ]
+        self.assertEqual(told, expected)
+
     def test_unknown_filter(self) -> None:
         """It leaves out nothing."""
         stream = self.watch(key=b"a", filters=[7])

@@ -94,7 +94,7 @@ class Stream(Protocol):
         """The client leaves too much unread: keep further messages back until :meth:`StreamReceiver.ready`."""
 
     def send(self, message: Any, /) -> None:
-        """Send a message.  Nothing happens once the stream is over."""
+        """Send a message as it is now.  Nothing happens once the stream is over."""
 
     def end(self, error: CallError | None = None, /) -> None:
         """End the stream behind all that was sent: well, or with an error.  Calls :meth:`StreamReceiver.lost`."""

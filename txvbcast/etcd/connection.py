@@ -87,7 +87,7 @@ class Http2Connection(Protocol):
     def dataReceived(self, data: bytes) -> None:
         """Twisted's: bytes, cut anyhow."""
         if not self._is_closing:
-            self._shared.turn.end_with_if_quiet(self._read, data)
+            self._read(data)
 
     def _read(self, data: bytes) -> None:
         try:

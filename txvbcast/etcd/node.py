@@ -9,14 +9,15 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.core import epochs
-from txvbcast.errors import Committed, NoQuorum, Overloaded, SubmissionError
+from txvbcast.errors import NoQuorum, Overloaded, SubmissionError
 from txvbcast.etcd.calls import CallError, Code, invalid
+from txvbcast.etcd.commands import Commands, Submitting
 from txvbcast.etcd.messages import ResponseHeader
 from txvbcast.node.user_changes import UserChanges
 from txvbcast.security.access import Access, Open, Visitor
 from txvbcast.wire.kv_operations import Command, Result, Transaction, decode_outcome, encode_command
 from txvbcast.wire.kv_values import Change
-from txvbcast.wire.messages import LeaseTime, Mode
+from txvbcast.wire.messages import LeaseTime
 
 #: So long a request waits for a master and a quorum.
 REQUEST_S: Final = 7.0
@@ -93,15 +94,12 @@ class Leases(Protocol):
         """How long one has still to run."""
 
 
-class Driver(Protocol):
+class Driver(Submitting, Protocol):
     """The node at work."""
 
     @property
     def replica(self) -> Any:
         """What it knows of the cluster."""
-
-    def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = ..., /) -> Deferred[Committed]:
-        """Have every member perform a transaction."""
 
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
         """Fires once this node has applied everything that was committed at the time of the call."""
@@ -122,6 +120,7 @@ class Node:
     :ivar access: who may what.
     :ivar users: changes that; None: this node has no users.
     :ivar by_password: finds out who logs in by a name and a password, given the address, too; None: ``users`` do.
+    :ivar later: calls a function at the end of the present turn of the event loop.
     """
 
     driver: Driver
@@ -133,6 +132,12 @@ class Node:
     access: Access = attrs.field(factory=Open)
     users: UserChanges | None = None
     by_password: Callable[[str, str, str], Awaitable[Visitor]] | None = None
+    later: Callable[[Callable[[], None]], None] = lambda call: call()
+    _commands: Commands = attrs.field(init=False)
+
+    @_commands.default
+    def _make_commands(self) -> Commands:
+        return Commands(self.driver, self.kv.name, REQUEST_S, self.later)
 
     @property
     def store(self) -> Any:
@@ -172,7 +177,7 @@ class Node:
         try:
             if not self.driver.replica.master:  # the node would refuse it at once, and there may be one soon
                 await self.driver.read_barrier(REQUEST_S)
-            committed = await self.driver.submit(self.kv.name, encode_command(command), Mode.BROADCAST, REQUEST_S)
+            outcome = await self._commands.submit(encode_command(command))
         except Overloaded as error:
             raise TOO_MANY from error
         except NoQuorum as error:
@@ -181,7 +186,7 @@ class Node:
             raise TIMED_OUT from error
         except ValueError as error:
             raise TOO_LARGE from error
-        result = decode_outcome(committed.result)
+        result = decode_outcome(outcome)
         if result.revision > self.store.revision:  # another node has handed it in, and this one is behind
             await self.be_current()
         return result

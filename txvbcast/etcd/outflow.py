@@ -90,9 +90,7 @@ class Outflow:
     def answer(self, stream: OutStream, head: bytes, data: bytes, last: bytes) -> None:
         """Send a whole answer: the block of its head, its data, and the frame that ends it."""
         stream_id = stream.stream_id
-        size = len(data)
-        if size <= min(self.window_bytes, stream.window_bytes, FRAME_BYTES_MAX) and not self.is_full:
-            self.window_bytes -= size
+        if self._takes_at_once(stream, len(data)):
             stream.last = last
             self.write(frame(HEADERS, END_HEADERS, stream_id, head) + frame(DATA, 0, stream_id, data) + last)
             stream.on_sent()
@@ -102,6 +100,9 @@ class Outflow:
 
     def send(self, stream: OutStream, data: bytes, last: bytes = b"") -> None:
         """Send data, and the frame that ends the stream, as soon as the client takes them."""
+        if data and not last and self._takes_at_once(stream, len(data)):
+            self.write(frame(DATA, 0, stream.stream_id, data))
+            return
         stream.last = last
         if data:
             stream.unsent.append(memoryview(data))
@@ -112,6 +113,14 @@ class Outflow:
         elif stream.window_bytes > 0:
             self._ready[stream] = None
             self._push()
+
+    def _takes_at_once(self, stream: OutStream, size: int) -> bool:
+        """Whether so much may leave as one frame now; if so, the windows have counted it."""
+        if self.is_full or stream.unsent or size > min(self.window_bytes, stream.window_bytes, FRAME_BYTES_MAX):
+            return False
+        self.window_bytes -= size
+        stream.window_bytes -= size
+        return True
 
     def drop(self, stream: OutStream) -> None:
         """Nobody listens on this stream any more."""

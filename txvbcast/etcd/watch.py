@@ -11,6 +11,7 @@ from itertools import repeat
 from typing import Any, Final
 
 import attrs
+import msgspec
 from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.errors import Forbidden
@@ -48,32 +49,29 @@ DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many watches on one stream")
 
 
-@attrs.define(eq=False)
-class Watch:
-    """One of a stream.
+class Manner(msgspec.Struct, frozen=True):
+    """What a watch is told of a change, and how.
 
-    :ivar place: how many of all changes it has been told of; None: of all that there are.
-    :ivar from_revision: earlier changes do not concern it.
+    :ivar from_revision: earlier changes do not concern it; 0 once those are past, whenever it has begun.
     :ivar left_out: the types of events that it does not want.
-    :ivar told_s: when it was told something last.
-    :ivar let_go: it is not to be ended any more when its client may not read these keys.
-    :ivar is_catching_up: it goes on in the next turn.
     """
 
-    id: int
-    span: Span
-    stream: WatchStream
     from_revision: int
     has_before: bool
-    wants_progress: bool
     is_fragmented: bool
     left_out: frozenset[int]
-    told_s: float
-    let_go: Callable[[], None]
-    place: int | None = None
-    is_catching_up: bool = False
 
-    def events(self, changes: Sequence[Change], compacted: int) -> list[Any]:
+    def answers(self, changes: Sequence[Change], node: Node) -> list[Any]:
+        """The messages that tell of these changes, without the id of a watch."""
+        events = self._events(changes, node.store.compacted_at)
+        if not events:
+            return []
+        *parts, last = _fragments(events) if self.is_fragmented else (events,)
+        header = node.header()
+        fragments = [WatchResponse(header=header, fragment=True, events=part) for part in parts]
+        return [*fragments, WatchResponse(header=header, events=last)]
+
+    def _events(self, changes: Sequence[Change], compacted: int) -> list[Any]:
         """What it is told of these changes of its keys.
 
         Of revision ``compacted`` only what the keys held then is left: no deletions, and nothing from before.
@@ -86,6 +84,27 @@ class Watch:
             and _type_of(change) not in self.left_out
             and (change.after.count or change.after.modified > compacted)
         ]
+
+
+@attrs.define(eq=False)
+class Watch:
+    """One of a stream.
+
+    :ivar place: how many of all changes it has been told of; None: of all that there are.
+    :ivar told_s: when it was told something last.
+    :ivar let_go: it is not to be ended any more when its client may not read these keys.
+    :ivar is_catching_up: it goes on in the next turn.
+    """
+
+    id: int
+    span: Span
+    stream: WatchStream
+    manner: Manner
+    wants_progress: bool
+    told_s: float
+    let_go: Callable[[], None]
+    place: int | None = None
+    is_catching_up: bool = False
 
 
 def _type_of(change: Change) -> EventType:
@@ -149,14 +168,22 @@ class WatchService:
         for change in history.since(begin):
             for group in self.watches.groups(key_of(change.name)):
                 concerned.setdefault(id(group), (group, []))[1].append(change)
-        found: dict[Watch, list[Change]] = {}
         for group, changes in concerned.values():
-            found.update(dict.fromkeys(group, changes))
-        for watch, changes in found.items():
-            if watch.place is None and watch.stream.is_full:
+            self._tell(tuple(group), changes, begin)
+
+    def _tell(self, watches: Sequence[Watch], changes: Sequence[Change], begin: int) -> None:
+        """Those who watch in one manner share the messages."""
+        answers: dict[Manner, list[Any]] = {}
+        for watch in watches:
+            if watch.place is not None:
+                continue
+            if watch.stream.is_full:
                 watch.place = begin
-            elif watch.place is None:
-                watch.stream.tell(watch, changes)
+                continue
+            found = answers.get(watch.manner)
+            if found is None:
+                found = answers[watch.manner] = watch.manner.answers(changes, self.node)
+            watch.stream.tell(watch, found)
 
 
 class WatchStream:
@@ -212,18 +239,13 @@ class WatchStream:
             return
         self._taken.add(watch_id)
         store, now_s = self._node.store, self._service.clock.seconds()
-        watch = Watch(
-            id=watch_id,
-            span=span,
-            stream=self,
+        manner = Manner(
             from_revision=request.start_revision or store.revision + 1,
             has_before=request.prev_kv,
-            wants_progress=request.progress_notify,
             is_fragmented=request.fragment,
             left_out=frozenset(_FILTERS[each] for each in request.filters if each in _FILTERS),
-            told_s=now_s,
-            let_go=let_go,
         )
+        watch = Watch(watch_id, span, self, manner, request.progress_notify, now_s, let_go)
         self._send(watch_id, created=True)
         if request.start_revision and request.start_revision < store.watched_from or request.start_revision < 0:
             answer = WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.watched_from)
@@ -234,8 +256,8 @@ class WatchStream:
             return
         self._watches[watch_id] = watch
         self._service.add(watch)
-        if watch.from_revision <= store.revision:
-            watch.place = store.history.place_behind(watch.from_revision - 1)
+        if manner.from_revision <= store.revision:
+            watch.place = store.history.place_behind(manner.from_revision - 1)
             self._catch_up(watch)
 
     def _deny(self, watch_id: int) -> None:
@@ -259,16 +281,16 @@ class WatchStream:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def tell(self, watch: Watch, changes: Sequence[Change]) -> None:
-        """Its keys have changed."""
-        events = watch.events(changes, self._node.store.compacted_at)
-        if not events:
+    def tell(self, watch: Watch, answers: Sequence[Any]) -> None:
+        """Its keys have changed, as these messages say."""
+        if not answers:
             return
         watch.told_s = self._service.clock.seconds()
-        *parts, last = _fragments(events) if watch.is_fragmented else (events,)
-        for part in parts:
-            self._send(watch.id, fragment=True, events=part)
-        self._send(watch.id, events=last)
+        if watch.manner.from_revision:
+            watch.manner = msgspec.structs.replace(watch.manner, from_revision=0)
+        for answer in answers:
+            answer.watch_id = watch.id
+            self._stream.send(answer)
 
     def fall_behind(self, watch: Watch, place: int) -> None:
         """More has happened since ``place`` than can be told now, or is known."""
@@ -286,7 +308,8 @@ class WatchStream:
             return
         some = tuple(_some(history.since(watch.place)))
         watch.place += len(some)
-        self.tell(watch, [change for change in some if watch.span.has(key_of(change.name))])
+        changes = [change for change in some if watch.span.has(key_of(change.name))]
+        self.tell(watch, watch.manner.answers(changes, self._node))
         if watch.place >= history.end:
             watch.place = None
             self._tell_progress()
