@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from collections.abc import Sequence
 
 import msgspec
@@ -150,6 +151,14 @@ class Changes(Case):
             self.assertEqual(kept, list(range(kept[0], 102)))
             self.assertTrue(20 <= len(kept) < 30, kept)
             self.assertEqual(kv.store.compacted, kept[0] - 1)
+
+    def test_no_collection_goes_through_it(self) -> None:
+        """That would hold the node up for as long as the history is; the same after a start."""
+        self.patch(history, "PART_CHANGES", 5)
+        self.perform(*[put_payload(f"{number}", b"v") for number in range(20)])
+        for kv in (self.kv, self.again()):
+            columns = [column for part in kv.store.history.parts for column in (part.names, part.after, part.before)]
+            self.assertEqual([gc.is_tracked(each) for each in (*columns, kv.store.changes._names)], [False] * 16)
 
     def test_same_parts_after_a_start(self) -> None:
         """Nodes compare what they have on disk, so one that was restarted has to begin new parts where others do."""

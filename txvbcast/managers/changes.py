@@ -8,6 +8,7 @@ from weakref import ref
 
 import attrs
 
+from txvbcast.managers.untracked import untrack
 from txvbcast.wire.kv_values import Value
 
 
@@ -35,6 +36,7 @@ class Changes:
         self.since = since
         self._values = values
         self._names: list[str] = []
+        untrack(self._names)
         self._hidden: set[str] = set()  # they have changed, and their rows do not tell it
         self._read: list[ref[Listing]] = []  # of those who are still given the rows of earlier calls
         self._over: dict[str, Value | None] = {}  # of one who has read all; to let go of it in one go would take long
@@ -67,6 +69,7 @@ class Changes:
         """
         names, hidden = self._names, self._hidden
         self._names, self._hidden, self.since = [], set(), seq
+        untrack(self._names)
         listing = Listing()
         self._read = [*filter(lambda reference: reference() is not None, self._read), ref(listing)]
         return self._rows(names, hidden, listing)

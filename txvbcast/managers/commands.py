@@ -67,20 +67,19 @@ def perform(store: Store, command: Command, seq: int, epoch: int) -> Result:
     return Result(store.revision, done=done)
 
 
-@attrs.define(eq=False)
 class Performer:
     """One command at work.
 
     :ivar revision: that of what it changes.
     """
 
-    store: Store
-    seq: int
-    epoch: int
-    revision: int = attrs.field(init=False)
+    __slots__ = ("epoch", "revision", "seq", "store")
 
-    def __attrs_post_init__(self) -> None:
-        self.revision = self.store.revision + 1
+    def __init__(self, store: Store, seq: int, epoch: int) -> None:
+        self.store = store
+        self.seq = seq
+        self.epoch = epoch
+        self.revision = store.revision + 1
 
     # --- keys -----------------------------------------------------------------------------------
 
@@ -95,7 +94,8 @@ class Performer:
         chosen = _Chosen(steps, held)
         planned = [steps[place] for place in chosen.places(0, len(steps))]
         for step in planned:
-            self.check_write(step)
+            self.check_kept(step)
+            self.check_lease(step)
         for step in planned:
             self.check_read(step)
         place, done = self.store.history.end, self._do(chosen, 0, len(steps))
@@ -104,8 +104,10 @@ class Performer:
     def step(self, step: Step) -> Done:
         """A single one; if both its lease and its key are missing, it is refused for the lease, as in etcd."""
         self.check_lease(step)
-        self.check_write(step)
-        return self._do(_Chosen((step,), [False]), 0, 1)[0]
+        self.check_kept(step)
+        place = self.store.history.end
+        count = self._change(step)
+        return Done(place, self.store.revision, count)
 
     def holds(self, compare: Compare) -> bool:
         """Whether it does for every key of its span."""
@@ -115,16 +117,13 @@ class Performer:
             return compare.target is not Target.VALUE and holds(0, compare.operand)
         return all(holds(fact(value), compare.operand) for value in found)
 
-    def check_write(self, step: Step) -> None:
-        """See that what a step writes can be written.
+    def check_kept(self, step: Step) -> None:
+        """See that a key is there whose value or lease a step keeps.
 
-        :raises Refusal: it cannot.
+        :raises Refusal: it is not.
         """
-        if not isinstance(step, SetKey):
-            return
-        if (step.value is None or step.lease is None) and name_of(step.key) not in self.store.values:
+        if isinstance(step, SetKey) and None in (step.value, step.lease) and name_of(step.key) not in self.store.values:
             raise Refusal(Failure.NO_SUCH_KEY)
-        self.check_lease(step)
 
     def check_lease(self, step: Step) -> None:
         """See that the lease of what a step writes is there.

@@ -17,6 +17,7 @@ import msgspec
 from zope.interface import implementer
 
 from txvbcast.interfaces import ITable
+from txvbcast.managers.untracked import untrack
 from txvbcast.wire.kv_values import Change, Value
 
 #: Changes that are kept, at least; and bytes of keys and values, at most.
@@ -41,6 +42,9 @@ class Part(msgspec.Struct, array_like=True):
     after: list[Value] = msgspec.field(default_factory=list)
     before: list[Value | None] = msgspec.field(default_factory=list)
     size_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        untrack(self.names, self.after, self.before)
 
     @property
     def end(self) -> int:

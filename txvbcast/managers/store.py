@@ -157,7 +157,7 @@ class Store:
 
     def _remember(self, name: str, after: Value, before: Value | None) -> None:
         self._note_change(name, before)
-        for listing in self.listings:
+        for listing in self.listings or ():  # to begin to go through a WeakSet takes long
             listing.before.setdefault(name, before)
         if not self.revision:
             return
