@@ -81,6 +81,7 @@ inactivity: {margin: 2, max: 2h, at_once: 2}
 quorum: {planned_floor: 2, last_man_standing: yes}
 master: {handback: false, handback_delay: 0s}
 queue: {max_bytes: 64MiB, max_age: 1.5h}
+state_every: 32MiB
 resource_managers:
   - name: orders
     plugin: ledger
@@ -152,6 +153,7 @@ class AcceptedTests(unittest.TestCase):
         self.assertEqual(protocol.limits, limits)
         self.assertEqual(protocol.estimates_s, {"migrate_out": 5.0, "freeze": 0.25})
         self.assertEqual(config.queue, QueueConfig(max_bytes=64 << 20, max_age_s=5400.0))
+        self.assertEqual(protocol.state_bytes, 32 << 20)
         folder = Path("/etc/vbcast")
         files = SecurityConfig(folder / "ca.pem", Path("/etc/ssl/node2.pem"), folder / "keys/node2.pem")
         self.assertEqual((config.insecure, config.security), (True, files))
@@ -263,6 +265,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "list for a duration": (added("queue: {max_age: []}"), 13, "queue.max_age: expected a duration with its unit,"),
     "decimal size": (added("queue: {max_bytes: 5MB}"), 13, "queue.max_bytes: '5MB' has the unknown unit 'MB': write"),
     "unknown size": (added("queue: {max_bytes: 5x}"), 13, "'5x' has the unknown unit 'x': expected a size, such as"),
+    "states all the time": (added("state_every: 0"), 13, "state_every: expected at least 1, got 0"),
     "half a byte": (added("queue: {max_bytes: 1.5}"), 13, "queue.max_bytes: '1.5' is not a whole number of bytes"),
     "negative size": (added("queue: {max_bytes: -1}"), 13, "queue.max_bytes: '-1' is negative"),
     "endless size": (added("queue: {max_bytes: 5000TiB}"), 13, "queue.max_bytes: '5000TiB' is more than 1024TiB"),

@@ -22,7 +22,7 @@ insecure: true
 
 #: Parts of the tree that are looked into, and what no key of the file says.
 WITHIN = {"protocol": ProtocolConfig, "protocol.limits": LimitsConfig, "log": LogConfig}
-NOT_IN_THE_FILE = {"file", "protocol.queue", "protocol.state_bytes"}
+NOT_IN_THE_FILE = {"file", "protocol.queue"}
 
 
 class ReloadingTests(unittest.SynchronousTestCase):

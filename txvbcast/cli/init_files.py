@@ -321,6 +321,9 @@ data_dir: {data_dir}
 #  max_bytes: 1GiB
 #  max_age: 24h
 
+# After so much in the log the state goes to disk; the same on all nodes.
+#state_every: 64MiB
+
 # So long leases stand still, at most, while a member is away by announcement.
 #leases:
 #  hold_max: 1m

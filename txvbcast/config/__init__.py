@@ -12,6 +12,7 @@ from txvbcast.config.settings import (
     LOG_LEVELS,
     LOG_PARTS,
     LOG_STREAMS,
+    STATE_BYTES,
     TIMEOUT_INTERVALS,
     Address,
     Config,
@@ -60,6 +61,7 @@ __all__ = [
     "QueueConfig",
     "QuorumConfig",
     "ResponseTimeoutConfig",
+    "STATE_BYTES",
     "SecurityConfig",
     "TIMEOUT_INTERVALS",
 ]

@@ -25,6 +25,7 @@ from txvbcast.config import (
     LOG_LEVELS,
     LOG_PARTS,
     LOG_STREAMS,
+    STATE_BYTES,
     TIMEOUT_INTERVALS,
     Config,
     HeartbeatConfig,
@@ -197,6 +198,7 @@ _FILE: Final = section(
         "quorum": Key(section({"planned_floor": Key(WHOLE), "last_man_standing": Key(TRUTH)})),
         "master": Key(section({"handback": Key(TRUTH), "handback_delay": Key(_DURATION, "handback_delay_s")})),
         "queue": Key(section({"max_bytes": Key(_SIZE), "max_age": Key(_DURATION, "max_age_s")})),
+        "state_every": Key(_SIZE),
         "leases": Key(section({"hold_max": Key(_DURATION, "hold_max_s")})),
         "resource_managers": Key(
             list_of(
@@ -323,6 +325,7 @@ def _protocol(
         master=MasterConfig(**values.get("master", {})),
         limits=_limits(**values.get("limits", {})),
         estimates_s=values.get("estimates", {}),
+        state_bytes=values.get("state_every", STATE_BYTES),
     )
 
 

@@ -217,6 +217,9 @@ class LogConfig:
         return self.levels.get("core") == "debug"
 
 
+#: So much is ordered between two states, unless ``state_every`` says otherwise.
+STATE_BYTES: Final = 64 << 20
+
 #: What a node has when ``resource_managers`` is not given.
 DEFAULT_RESOURCE_MANAGERS: Final = (PluginConfig(name="kv", plugin="kv"),)
 
@@ -239,7 +242,7 @@ class ProtocolConfig:
     limits: LimitsConfig = LimitsConfig()
     estimates_s: Mapping[str, float] = attrs.field(factory=dict)
     queue: QueueConfig = QueueConfig()
-    state_bytes: int = 64 << 20
+    state_bytes: int = STATE_BYTES
     witness: bool = False
 
 

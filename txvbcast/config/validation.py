@@ -179,6 +179,7 @@ def _bounds(config: Config) -> Iterator[Problem]:
         ("limits.flights", limits.flights),
         ("limits.clients", limits.clients),
         ("queue.max_bytes", config.queue.max_bytes),
+        ("state_every", config.protocol.state_bytes),
     ):
         if bound < 1:
             yield Problem(path, f"expected at least 1, got {bound}")

@@ -12,6 +12,7 @@ import attrs
 
 from txvbcast.config import (
     HEARTBEAT_PRESETS,
+    STATE_BYTES,
     LimitsConfig,
     MasterConfig,
     ProtocolConfig,
@@ -24,8 +25,6 @@ from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.network import Conditions
 from txvbcast.wire.messages import Mode
 
-#: As every real node has it.
-STATE_BYTES = ProtocolConfig(1, ()).state_bytes
 #: Kinds of fault that are drawn apart.
 MEMBER_FAULTS = frozenset({"joined", "left"})
 #: Transactions a second that clusters of so many nodes and more are spared: each costs messages squared.

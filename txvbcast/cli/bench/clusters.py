@@ -247,13 +247,16 @@ class Peer:
 
 
 @contextlib.contextmanager
-def local_nodes(count: int = NODES, program: Path | None = None, closed: bool = False) -> Iterator[LocalNodes]:
+def local_nodes(
+    count: int = NODES, program: Path | None = None, closed: bool = False, settings: str = ""
+) -> Iterator[LocalNodes]:
     """The nodes of a cluster that lives as long as the block; its files stay only if something goes wrong.
 
     SIGTERM and SIGHUP end the block as Ctrl-C does, and the cluster with it.
 
     :param program: the directory that holds another version of the package txvbcast.
     :param closed: the nodes demand certificates.
+    :param settings: lines that are added to the configuration of each.
     :raises Failed: it does not start, or what is done with it fails.
     """
     try:
@@ -261,6 +264,8 @@ def local_nodes(count: int = NODES, program: Path | None = None, closed: bool = 
             directory = Path(tempfile.mkdtemp(prefix="vbcast-bench-"))
             undo.callback(shutil.rmtree, directory)
             cluster = LocalCluster(directory, count, name="bench", program=program, closed=closed)
+            for node in cluster.nodes.values():
+                node.config.write_text(node.config.read_text("utf-8") + settings, "utf-8")
             undo.pop_all()
     except OSError as error:
         raise Failed("unreachable", f"a cluster cannot be made on this machine: {error}") from error

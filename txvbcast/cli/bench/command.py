@@ -13,6 +13,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "copy": ("txvbcast.cli.bench.copying", "copy"),
     "floods": ("txvbcast.cli.bench.floods", "floods"),
     "growth": ("txvbcast.cli.bench.growth", "growth"),
+    "states": ("txvbcast.cli.bench.states", "states"),
     "joining": ("txvbcast.cli.bench.joining", "joining"),
     "programs": ("txvbcast.cli.bench.programs", "programs"),
     "targets": ("txvbcast.cli.bench.targets", "targets"),

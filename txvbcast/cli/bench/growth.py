@@ -91,7 +91,6 @@ def _measure(
         result = load.result()
     done = before + result.total
     memory = [machine.memory_bytes(pid) or 0 for pid in nodes.processes().values()]
-    steps = [_longest_step_ms(node.status()) for node in nodes.cluster.nodes.values()]
     return Stage(
         transactions=done,
         committed_per_s=result.answered / seconds,
@@ -99,7 +98,7 @@ def _measure(
         disk_bytes=most.size_bytes,
         memory_bytes=max(memory),
         start_s=_start_anew(nodes) if is_first and before >= settled else None,
-        longest_step_ms=max([step for step in steps if step is not None], default=None),
+        longest_step_ms=longest_step_ms(nodes),
     )
 
 
@@ -125,9 +124,10 @@ class _MostOnDisk:
             self.size_bytes = max(self.size_bytes, *map(_size_of, self._directories))
 
 
-def _longest_step_ms(document: dict[str, Any] | None) -> float | None:
-    state = (document or {}).get("state_on_disk")
-    return state.get("longest_step_ms") if isinstance(state, dict) else None
+def longest_step_ms(nodes: LocalNodes) -> float | None:
+    """For which states have held up one of them, in one piece; None: they do not say."""
+    states = [(node.status() or {}).get("state_on_disk") or {} for node in nodes.cluster.nodes.values()]
+    return max([state["longest_step_ms"] for state in states if "longest_step_ms" in state], default=None)
 
 
 def _size_of(directory: Path) -> int:
