@@ -128,7 +128,7 @@ class WhileOthersWrite(BackupsCase):
         self.assertEqual((title.seq, title.members), (seq, (1, 2)))
         self.assertEqual([each.seq for each in contents if isinstance(each, Entry)][-1:], [seq])
         self.fill(cluster, "later", 60)
-        cluster.wait("only the latest state is left", lambda: self.states(node.data_dir) == self.latest(node.data_dir))
+        cluster.wait("only the latest state is left, and a file for the next", lambda: self.is_tidy(node.data_dir))
         cluster.wait("the entries are deleted", lambda: self.first_entry(node.data_dir) > seq)
 
     def fill(self, cluster: LocalCluster, name: str, count: int) -> None:
@@ -136,13 +136,11 @@ class WhileOthersWrite(BackupsCase):
         for number in range(count):
             cluster[1].api.send("PUT", f"/v1/kv/{name}{number}", body=b"%d" % number * (256 << 10))
 
-    def states(self, data_dir: Path) -> set[str]:
-        """The files that are there."""
-        return {path.name for path in (data_dir / "states").iterdir()}
-
-    def latest(self, data_dir: Path) -> set[str]:
-        """Those that a start would read."""
-        return set(str(inspect(data_dir)["state"]).split())
+    def is_tidy(self, data_dir: Path) -> bool:
+        """Whether the files are those that a start would read, and at most one that is to be written over."""
+        there = {path.name for path in (data_dir / "states").iterdir()}
+        latest = set(str(inspect(data_dir)["state"]).split())
+        return latest <= there and len(there - latest) <= 1
 
     def first_entry(self, data_dir: Path) -> int:
         """The first one that is on disk, kept or not."""

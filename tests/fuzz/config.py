@@ -81,6 +81,7 @@ def written(config: Config) -> str:
             "handback_delay": _duration(protocol.master.handback_delay_s),
         },
         "queue": {"max_bytes": config.queue.max_bytes, "max_age": _duration(config.queue.max_age_s)},
+        "state_every": protocol.state_bytes,
         "resource_managers": [_plugin(plugin) for plugin in config.resource_managers],
         "adapters": [_adapter(plugin) for plugin in config.adapters],
         "hooks": [_hook(hook) for hook in config.hooks],

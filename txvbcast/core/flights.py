@@ -10,7 +10,6 @@ from functools import cache
 from typing import Any, Protocol
 
 import attrs
-import msgspec
 from automat import TypeMachine, TypeMachineBuilder
 
 from txvbcast.core import shares
@@ -68,7 +67,8 @@ class CoordinatorInputs(Protocol):
         """Nothing is left of it."""
 
 
-class CoordinatorCore(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class CoordinatorCore:
     """A flight that this node coordinates.
 
     :ivar unanswered: the shares of the clients that still wait, each with its first place in the flight, rising.
@@ -87,8 +87,8 @@ class CoordinatorCore(msgspec.Struct, eq=False):
     deadline_s: float
     proposed_s: float
     master: int = 0
-    waiting: set[int] = set()
-    refusals: dict[int, tuple[int, str]] = {}
+    waiting: set[int] = attrs.field(factory=set)
+    refusals: dict[int, tuple[int, str]] = attrs.field(factory=dict)
     phase: str = "decided"
     seq: int = 0
     told_all: bool = False
@@ -270,7 +270,8 @@ CoordinatorMachine, _DECIDED = _coordinator_machine()
 _remember_transitions(CoordinatorMachine)
 
 
-class CoordinatedFlight(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class CoordinatedFlight:
     """A flight that this node proposed: the machine and what it keeps."""
 
     core: CoordinatorCore

@@ -33,7 +33,8 @@ from txvbcast.wire.messages import (
 FORWARD_LEVEL = 2
 
 
-class Batch(msgspec.Struct, eq=False):
+@attrs.define(eq=False)
+class Batch:
     """Transactions of clients that want the same and travel together.
 
     :ivar unanswered: whose they are.
@@ -128,9 +129,9 @@ class Forwarding:
                 named.append((first, msgspec.structs.replace(share, in_doubt=True)))
             else:
                 unnamed.append((first, share))
-        self.under_way[name] = (to, msgspec.structs.replace(batch, unanswered=unnamed))
+        self.under_way[name] = (to, attrs.evolve(batch, unanswered=unnamed))
         self._give_up(name, "the link to the node that submits it for this one is lost")
-        return msgspec.structs.replace(batch, unanswered=named)
+        return attrs.evolve(batch, unanswered=named)
 
     def on_tick(self) -> None:
         """Look at every deadline."""

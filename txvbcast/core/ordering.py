@@ -200,7 +200,9 @@ class MasterTerm:
     def on_news_due(self) -> None:
         """The timer NEWS has fired."""
         news_at, self.news_at = self.news_at, None
-        if news_at is not None and self.told_committed > news_at:
+        if news_at is None:
+            return  # an earlier term has set it
+        if self.told_committed > news_at:
             self._hold_news()
         elif self.journal.committed > self.told_committed:
             self._hold_news()

@@ -16,7 +16,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core import effects, inputs
-from txvbcast.core.context import TICK, TURN
+from txvbcast.core.context import NEWS, TICK, TURN
 from txvbcast.core.effects import Persist, ReadLog, Share
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import members_of
@@ -276,9 +276,17 @@ class Step:
                 self._answer_all()
 
     def tick(self, late_s: float = 0.0) -> None:
-        """The next tick comes."""
+        """The next tick comes, and before it what is due sooner."""
+        while self._holds_news() and not late_s:
+            self.do(inputs.TimerFired(NEWS))
         self.now_s += TICK_S + late_s
+        if self._holds_news():
+            self._inputs.append(inputs.TimerFired(NEWS))
         self.do(inputs.TimerFired(TICK))
+
+    def _holds_news(self) -> bool:
+        term = self.replica.term
+        return term is not None and term.news_at is not None
 
     def sync(self) -> None:
         """The disk answers everything that it was asked for so far."""

@@ -25,6 +25,7 @@ inactivity: {margin: 2, max: 2h, at_once: 2}
 quorum: {planned_floor: 2, last_man_standing: yes}
 master: {handback: false, handback_delay: 0s}
 queue: {max_bytes: 64MiB, max_age: 1.5h}
+state_every: 32MiB
 resource_managers:
   - name: orders
     plugin: ledger
