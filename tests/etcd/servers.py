@@ -14,6 +14,7 @@ from twisted.trial import unittest
 
 from tests.blackbox.machine import is_reference
 from tests.etcd.over_json import JsonConnection
+from tests.etcd.requests import Document
 from txvbcast.cli.bench import peers
 from txvbcast.cli.local import LocalCluster, LocalNode
 from txvbcast.config import LimitsConfig
@@ -66,6 +67,7 @@ def txvbcast(directory: Path, lost: int = 0) -> Iterator[list[str]]:
     cluster = LocalCluster(directory)
     try:
         cluster.start()
+        _wait_until_leases_run(cluster)
         left = list(cluster.nodes.values())[: 3 - lost]
         for node in list(cluster.nodes.values())[3 - lost :]:
             node.kill()
@@ -74,6 +76,20 @@ def txvbcast(directory: Path, lost: int = 0) -> Iterator[list[str]]:
         yield [etcd_address(node) for node in left]
     finally:
         cluster.stop()
+
+
+def _wait_until_leases_run(cluster: LocalCluster) -> None:
+    """Until the master has looked at leases once: those from before get more time, and are listed behind later ones."""
+    lease = {"ID": "1"}
+    with contextlib.closing(JsonConnection(etcd_address(cluster[1]))) as connection:
+
+        def ask(path: str, **body: object) -> Document:
+            connection.send(path, {**lease, **body})
+            return connection.receive().document
+
+        ask("lease/grant", TTL=1000)
+        cluster.wait("the time of a lease runs", lambda: 0 < int(ask("lease/timetolive").get("TTL", 0)) < 1000)
+        ask("lease/revoke")
 
 
 def _has_no_master(node: LocalNode) -> bool:

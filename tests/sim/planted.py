@@ -1187,7 +1187,7 @@ def answers_left_out_of_the_state() -> Iterator[None]:
         yield
 
 
-@planted(0, 3, ground="states one after the other")
+@planted(0, 3, 15, ground="states one after the other")
 def log_dropped_before_the_state_is_kept() -> Iterator[None]:
     """Entries go when everybody has them, whether a state on disk stands for them or not."""
     on_tick = Compaction.on_tick
