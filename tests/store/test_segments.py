@@ -88,6 +88,15 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual((self.acked, len(self.files())), ([1, 2, 3], 1))
         self.assertEqual(await self.log(), (entry(1), entry(2, number=2)))
 
+    async def test_dropped_behind_entries(self) -> None:
+        """In the same turn: the open segment stays, or the disk would fill with half used files."""
+        store, _ = self.open()
+        await self.written(store, 1, entries=entries(1, 2))
+        self.persist(store, 2, entries=entries(3, 3), committed=2)
+        await self.written(store, 3, begin=1)
+        await store.close()
+        self.assertEqual((self.acked, len(self.files()), await self.log()), ([1, 2, 3], 1, entries(2, 3)))
+
     async def test_through_the_cache(self) -> None:
         """On a file system that has no way past it."""
         with mock.patch.object(blocks, "fcntl") as module:

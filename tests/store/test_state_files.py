@@ -1,12 +1,16 @@
-"""The files of states: one that is needed no longer is written over."""
+"""The files of states: they go past the kernel's cache, and one that is needed no longer is written over."""
 
 from __future__ import annotations
 
+import fcntl
 import os
+import random
 from pathlib import Path
+from unittest import mock
 
 from twisted.trial import unittest
 
+from txvbcast.store.blocks import BLOCK_BYTES, PIECE_BYTES
 from txvbcast.store.state_files import SPARE_BYTES, StateFiles
 
 OLD = b"o" * SPARE_BYTES.start
@@ -40,6 +44,20 @@ class SpareTests(unittest.SynchronousTestCase):
         self.write_large()
         self.assertEqual(self.held(), {"b": OLD, "new": b"first last"})
         self.assertEqual((self.directory / "new").stat().st_ino, self.inode)
+
+    def test_pieces_of_any_size(self) -> None:
+        """Whole blocks ask for the way past the cache; what is read afterwards is what was written."""
+        sizes = (BLOCK_BYTES, 2 * PIECE_BYTES + BLOCK_BYTES, 1, BLOCK_BYTES, BLOCK_BYTES - 1, PIECE_BYTES, 7)
+        data, offset = random.Random(1).randbytes(sum(sizes)), 0
+        self.files.keep(["b"])
+        with mock.patch.object(fcntl, "fcntl", wraps=fcntl.fcntl) as asked:
+            for size in sizes:
+                self.files.write("new", offset, data[offset : offset + size], print, ends=size == 7)
+                offset += size
+            self.assertEqual(self.held(), {"b": OLD, "new": data})
+        has_way = BLOCK_BYTES % self.directory.stat().st_blksize == 0
+        flags = [call.args[2] & os.O_DIRECT for call in asked.call_args_list if call.args[1] == fcntl.F_SETFL]
+        self.assertEqual(flags, [os.O_DIRECT] * 3 * has_way)
 
     def test_one_is_kept(self) -> None:
         """Also through later changes, and a small run does not take it."""

@@ -336,7 +336,9 @@ class States:
             waiting += packer.pack(some)
             add_span(spans, some.part, begin, size + len(waiting))
             if len(waiting) >= WRITE_BYTES:
-                size, waiting = await self._append(name, size, waiting, ends=False), bytearray()
+                count = len(waiting) - len(waiting) % WRITE_BYTES
+                rest, waiting[count:] = waiting[count:], b""
+                size, waiting = await self._append(name, size, waiting, ends=False), rest
             else:
                 await self._pause()
         return Run(head, name, 0, await self._append(name, size, waiting + packer.end(), ends=True), spans)

@@ -20,16 +20,38 @@ BUFFER_BYTES: Final = 4 << 20
 #: which the next ones replace: as many as the file has bytes, up to AHEAD_BYTES.
 SMALL_BYTES: Final = 64 << 10
 AHEAD_BYTES: Final = 256 << 10
+#: So much is written at a time to a file for which no commit waits.
+PIECE_BYTES: Final = 256 << 10
 #: So much is read at a time, at least.
 READ_BYTES: Final = 32 << 10
 
 
-def _open(path: Path) -> int:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
+def _pass_cache(descriptor: int) -> None:
     with contextlib.suppress(OSError):  # this file system has no way past the cache
         if BLOCK_BYTES % os.fstat(descriptor).st_blksize == 0:
-            fcntl.fcntl(descriptor, fcntl.F_SETFL, os.O_DSYNC | getattr(os, "O_DIRECT", 0))
-    return descriptor
+            fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | getattr(os, "O_DIRECT", 0))
+
+
+def _write(descriptor: int, data: memoryview, offset: int) -> None:
+    while data:
+        written = os.pwritev(descriptor, (data,), offset)
+        data, offset = data[written:], offset + written
+
+
+class Writer:
+    """Writes anywhere in files; only whole blocks go past the cache."""
+
+    def __init__(self) -> None:
+        self._buffer = memoryview(mmap.mmap(-1, PIECE_BYTES))
+
+    def write(self, descriptor: int, data: bytes | bytearray, offset: int) -> None:
+        """Write to a file that is opened for this alone."""
+        if offset % BLOCK_BYTES == len(data) % BLOCK_BYTES == 0:
+            _pass_cache(descriptor)
+        for begin in range(0, len(data), PIECE_BYTES):
+            piece = memoryview(data)[begin : begin + PIECE_BYTES]
+            self._buffer[: len(piece)] = piece
+            _write(descriptor, self._buffer[: len(piece)], offset + begin)
 
 
 class Appender:
@@ -42,7 +64,8 @@ class Appender:
         self.size = 0
         self._path = path
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
-        self._descriptor = _open(path)
+        self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
+        _pass_cache(self._descriptor)
         self._file_bytes = os.fstat(self._descriptor).st_size
 
     def append(self, data: bytes) -> None:
@@ -69,9 +92,7 @@ class Appender:
 
     def _write(self, blocks: memoryview, offset: int) -> None:
         try:
-            while blocks:
-                written = os.pwritev(self._descriptor, (blocks,), offset)
-                blocks, offset = blocks[written:], offset + written
+            _write(self._descriptor, blocks, offset)
         except OSError as error:
             error.filename = self._path
             raise

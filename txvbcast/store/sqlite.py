@@ -293,8 +293,8 @@ class _Writer:
         reads: list[Read] = []
         for item in waiting:
             if isinstance(item, Write):
-                if step.values and not step.entries and item.persist.entries and self.changer.open is not None:
-                    self._take(step, answers)  # together they would need a new segment, as at each change of master
+                if answers and bool(step.entries) != bool(item.persist.entries) and self.changer.open is not None:
+                    self._take(step, answers)  # together they would leave the open segment half used
                     step, answers = Step(), []
                 self.changer.add(step, item.persist)
                 answers.append(partial(item.done, item.persist.token))

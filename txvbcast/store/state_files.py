@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from txvbcast.errors import StoreError
+from txvbcast.store import blocks
 from txvbcast.store.database import explain
 from txvbcast.store.deleting import others
 from txvbcast.store.directory import sync_directory
@@ -49,6 +50,7 @@ class StateFiles:
         self._answer = answer
         self._fail = fail
         self._spare: Path | None = None
+        self._writer = blocks.Writer()
         self._asked: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-states", daemon=True)
         self._thread.start()
@@ -95,12 +97,9 @@ class StateFiles:
             self._begin(path, is_large=not ends)
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC | (0 if offset else os.O_CREAT), 0o600)
         try:
-            view, at = memoryview(data), offset
-            while view:
-                written = os.pwrite(descriptor, view, at)
-                view, at = view[written:], at + written
-            if ends and os.fstat(descriptor).st_size > at:
-                os.ftruncate(descriptor, at)
+            self._writer.write(descriptor, data, offset)
+            if ends and os.fstat(descriptor).st_size > offset + len(data):
+                os.ftruncate(descriptor, offset + len(data))
             os.fdatasync(descriptor)
         finally:
             os.close(descriptor)
