@@ -7,6 +7,7 @@ from collections import Counter
 from twisted.trial import unittest
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
+from txvbcast.core.compaction import ENTRY_BYTES
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Entries, Message, StatePiece
@@ -57,6 +58,19 @@ class Bounded(StatesCase):
         self.assertEqual(performed, world.nodes[1].recorder.performed)
         self.assertEqual(len(performed), 200)
         world.check()
+
+    def test_length(self) -> None:
+        """Between one and two times what lies between two states, however long it goes on."""
+        world, between = self.world(), STATE_BYTES // (1000 + ENTRY_BYTES)
+        self.write(world, between)
+        lengths = []
+        for _ in range(40):
+            self.write(world, 3)
+            world.run(0.5)
+            journal = world.nodes[1].driver.replica.journal
+            lengths.append(journal.tail - journal.begin)
+        self.assertGreaterEqual(min(lengths), between)
+        self.assertLessEqual(max(lengths), 2 * between + 2)
 
     def test_absent_member(self) -> None:
         """For a member that is away the log stays."""

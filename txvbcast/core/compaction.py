@@ -69,16 +69,19 @@ class Compaction:
         return size // self.context.config.state_bytes
 
     def on_kept(self, seq: int) -> None:
-        """A state is on disk; of what came before it some stays, so that a short crash costs no member a state."""
+        """A state is on disk."""
         self.kept = max(self.kept, seq)
         if self.journal.marks and self.journal.marks[-1].seq > self.kept:  # one was left out while this one was made
             self.context.out.append(Cut(self.journal.prefix()))
 
     def on_tick(self) -> None:
-        """Drop what is neither needed here nor owed to a member, once every member can be sent a state."""
+        """Drop what is neither needed here nor owed to a member, once every member can be sent a state.
+
+        What came before the latest mark stays, so that a short crash costs no member a state.
+        """
         if self.journal.committed_table.level < STATES_LEVEL:
             return
-        behind = [mark for mark in self.journal.marks if mark.seq <= self.kept][:-1]
+        behind = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.kept]
         upto = max([mark.seq for mark in behind if self._may_go(mark)], default=0)
         if upto > self.journal.begin:
             self.journal.drop(upto)

@@ -153,10 +153,14 @@ def _start_anew(nodes: LocalNodes) -> float:
 
 
 def _grown(stages: list[Stage]) -> dict[str, float | None]:
-    """The last stage by the first one that had settled."""
-    first = next((stage for stage in stages if stage.start_s is not None), stages[-1])
-    names = ("disk_bytes", "memory_bytes", "start_s")
-    return {name: ratio(getattr(stages[-1], name), getattr(first, name)) for name in names}
+    """The most that was taken later, by what was taken at the first million; and the last start by the first."""
+    later = [stage for stage in stages if stage.transactions >= SETTLED] or stages[-1:]
+    starts_s = [stage.start_s for stage in stages if stage.start_s is not None]
+    return {
+        "disk_bytes": ratio(max(stage.disk_bytes for stage in later), later[0].disk_bytes),
+        "memory_bytes": ratio(max(stage.memory_bytes for stage in later), later[0].memory_bytes),
+        "start_s": ratio(starts_s[-1], starts_s[0]),
+    }
 
 
 def _show(stages: list[Stage], grown: dict[str, float | None]) -> None:
