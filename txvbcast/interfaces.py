@@ -190,7 +190,7 @@ class ITable(Interface):
 
     row_type = Attribute("As that of the manager's own rows.")
 
-    def changed_rows() -> dict[str, Row | None]:
+    def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None]]:
         """As that of the manager."""
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:

@@ -156,7 +156,7 @@ class Restore(BackupCase):
             (bytes(damaged), "was damaged, at byte "),
             (b"", "it is cut off"),
             (b"PK\x03\x04" * 10, "it is no backup of txvbcast"),
-            (self.data.replace(b"backup 1\n", b"backup 12\n", 1), "use the newer program"),
+            (self.data.replace(b"backup 2\n", b"backup 12\n", 1), "use the newer program"),
         ]
         for data, says in cases:
             await self.refused(self.file(data, "wrong"), str(self.new), says=says)

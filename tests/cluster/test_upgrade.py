@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import io
+import json
 import shutil
 import subprocess
 import zipfile
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 import attrs
 from twisted.trial import unittest
@@ -18,13 +20,15 @@ from tests.cluster.running import ROOT, ClusterCase
 from txvbcast.cli.failures import Failed
 from txvbcast.cli.local import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
-from txvbcast.store.sqlite import dump
+from txvbcast.store.sqlite import dump, inspect
 from txvbcast.wire.messages import LEVEL, UNSET
 
 #: The last commit whose programs understand level 1 alone.
 EARLIER = "639538e"
 #: One whose programs understand level 4: the members may change, but not the users.
 WITH_MEMBERS = "0688527"
+#: One whose programs understand level 6: their states have the history in full.
+WITH_SEGMENTS = "d898c36"
 
 
 def unpack_earlier(directory: Path, commit: str = EARLIER) -> None:
@@ -133,6 +137,44 @@ class UsersAfterUpgrade(ClusterCase):
     def users(self, node_id: int) -> Any:
         """All of them."""
         return self.cluster[node_id].api.get("/v1/users").document()["users"]
+
+
+class HistoryAfterUpgrade(ClusterCase):
+    """A cluster of level 6 that makes states all the time."""
+
+    closed = False
+
+    def check_cluster(self) -> None:
+        """What must hold where the beginning of the log is gone."""
+        self._wait_everywhere()
+        self._check_stores_equal()
+        self._check_for_defects()
+
+    def test_one_after_another(self) -> None:
+        """The earlier program reads the states of this one until the level rises; no change of the history is lost."""
+        code = Path(self.mktemp()).absolute()
+        unpack_earlier(code, WITH_SEGMENTS)
+        earlier = dict(self.make(program=code).nodes)
+        new = {node_id: attrs.evolve(node, program=None) for node_id, node in earlier.items()}
+        for node in earlier.values():
+            node.config.write_text(node.config.read_text() + "\nstate_every: 40KiB\n")
+        self.run_cluster()
+        for node in (new[3], earlier[3], new[3], new[2], new[1]):
+            self.exchange(node)
+        self.wait_until("the new level is there", lambda: (new[3].status() or {}).get("level") == LEVEL)
+        self.exchange(new[2])
+        self.exchange(new[3])
+        self.cluster.wait_settled()
+        histories = [self.history(node) for node in new.values()]
+        self.assertEqual(histories[1:], histories[:1] * 2)
+        self.assertGreaterEqual(len(histories[0]), 7 * 100)
+        self.assertEqual(inspect(new[3].data_dir)["format"], FORMAT)
+
+    def history(self, node: LocalNode) -> list[object]:
+        """All changes that it knows of."""
+        with urlopen(f"{node.api.url}/v1/kv?watch=1&from=1&follow=0", timeout=TIMEOUT_S) as stream:
+            events = [json.loads(line[5:]) for line in stream if line.startswith(b"data:")]
+        return [change for event in events for change in event["changes"]]
 
 
 class DisksFromBefore(UpgradeCase):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice
+from itertools import islice, pairwise
 from sys import getrefcount
 
 from hypothesis import given
@@ -12,15 +12,18 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from txvbcast.interfaces import Run
+from txvbcast.managers import changes
 from txvbcast.managers.kv import KeyValueManager
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_values import Value
 from txvbcast.wire.messages import LEVEL, Mode
 
-#: A key to put or to delete, how many rows of each state that is being read are read next, or another state.
+#: Keys to put or to delete in one entry, how many rows are read next of each state, or another state.
 STEPS = st.lists(
     st.one_of(
-        st.tuples(st.sampled_from(["put", "delete"]), st.sampled_from("abcd")),
+        st.tuples(
+            st.just("write"), st.lists(st.tuples(st.booleans(), st.sampled_from("abcd")), min_size=1, max_size=4)
+        ),
         st.tuples(st.just("read"), st.integers(1, 3)),
         st.tuples(st.sampled_from(["take", "begin revisions"]), st.none()),
     ),
@@ -35,17 +38,17 @@ class ChangesTests(unittest.TestCase):
     @given(STEPS, st.booleans())
     def test_as_of_the_call(self, steps: list[tuple[str, object]], has_revisions: bool) -> None:
         """Whatever is written while somebody reads; members of other versions hand over, and compare, the same rows."""
+        self.patch(changes, "STEP_ROWS", 2)
         kv, written = KeyValueManager(), set[str]()
         if has_revisions:
             kv.on_level(LEVEL, 1)
         readers: list[tuple[Iterator[tuple[str, Value | None]], dict[str, Value | None], dict[str, Value | None]]] = []
         for seq, (what, subject) in enumerate([*steps, ("take", None), ("read", None)], 2):
-            if what in ("put", "delete"):
-                name = kv.store.name(str(subject))
-                payload = put_payload(str(subject), b"%d" % seq) if what == "put" else delete_payload(str(subject))
-                if what == "put" or name in kv.store.values:
-                    written.add(name)
-                kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", seq, range(1), (payload,), (), 1))
+            if isinstance(subject, list):
+                put = {kv.store.name(key) for is_put, key in subject if is_put}
+                written |= put | {kv.store.name(key) for _, key in subject} & kv.store.values.keys()
+                payloads = [put_payload(key, b"%d" % seq) if is_put else delete_payload(key) for is_put, key in subject]
+                kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", seq, range(len(payloads)), payloads, (), 1))
             elif what == "begin revisions":
                 names = set(kv.store.values)
                 kv.on_level(LEVEL, seq)
@@ -72,3 +75,18 @@ class ChangesTests(unittest.TestCase):
         held = getrefcount(row)
         del reader
         self.assertEqual(getrefcount(row), held - 1)
+
+    def test_kept_in_vain(self) -> None:
+        """What was written behind a reader goes a little with each entry."""
+        kv, puts = KeyValueManager(), [put_payload(str(key), b"") for key in range(1000)]
+        kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", 1, range(1000), puts, (), 1))
+        reader = kv.changed_rows()
+        rows = [row for _, row in islice(reader, 1000)]
+        kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.2", 2, range(1000), puts, (), 1))
+        self.assertEqual(list(reader), [])
+        held = [sum(map(getrefcount, rows))]
+        for seq in range(3, 3 + changes.DICTIONARIES):
+            kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.3", seq, range(1), puts[:1], (), 1))
+            held.append(sum(map(getrefcount, rows)))
+        self.assertEqual(held[0] - held[-1], 1000)
+        self.assertLess(max(before - after for before, after in pairwise(held)), 100)

@@ -35,7 +35,7 @@ from txvbcast.wire.kv_operations import (
     decode_outcome,
     encode_command,
 )
-from txvbcast.wire.messages import MEMBERS_LEVEL, Mode
+from txvbcast.wire.messages import LEVEL, MEMBERS_LEVEL, Mode
 
 EPOCH = 65537
 #: Keys that meet: prefixes of each other, no text, with the first and the last byte.
@@ -49,7 +49,7 @@ class Case(unittest.TestCase):
     def setUp(self) -> None:
         self.kv = KeyValueManager()
         self.seq = 1
-        self.kv.on_level(MEMBERS_LEVEL, 1)
+        self.kv.on_level(LEVEL, 1)
 
     def perform(self, *payloads: bytes, epoch: int = EPOCH) -> Sequence[bytes]:
         """An entry of the log."""
@@ -69,7 +69,7 @@ class Case(unittest.TestCase):
         """Another one that goes on from what this one would put on disk."""
         new = KeyValueManager()
         for title, table in new.tables.items():
-            changed = self.kv.tables[title].changed_rows()
+            changed = dict(self.kv.tables[title].changed_rows())
             packed = msgspec.msgpack.encode({name: row for name, row in changed.items() if row is not None})
             table.restore_rows(msgspec.msgpack.decode(packed, type=dict[str, table.row_type]), self.seq)
         new.restore_rows({name: row for name, row in self.kv.changed_rows() if row is not None}, self.seq)
@@ -213,10 +213,11 @@ class Changes(Case):
             self.assertEqual(len(entries), 2)
 
     def test_entries_that_change_nothing(self) -> None:
-        """They begin no part, whatever their size."""
+        """They begin no part, whatever their size, and count the same after a start."""
         self.patch(history, "PART_BYTES", 10)
         for _ in range(5):
             self.perform(put_payload("k", "v" * 10, if_version=99))
+        self.assertEqual(self.again().store.history.parts, self.kv.store.history.parts)
         self.do(SetKey(b"k", b"v"))
         for kv in (self.kv, self.again()):
             self.assertEqual([(part.first, len(part.names)) for part in kv.store.history.parts], [(0, 1), (1, 0)])

@@ -75,7 +75,7 @@ class Whole(BackupCase):
 
     def test_contents(self) -> None:
         """The same however it is cut, in order."""
-        self.assertTrue(self.data.startswith(b"txvbcast backup 1\n"))
+        self.assertTrue(self.data.startswith(b"txvbcast backup 2\n"))
         for size in (1, 7, 1000, len(self.data)):
             found = list(unpack(self.data[at : at + size] for at in range(0, len(self.data), size)))
             self.assertEqual((found[0], type(found[-1])), (self.title, Complete))
@@ -119,8 +119,15 @@ class Damaged(BackupCase):
     def test_other_files(self) -> None:
         """They are told from damaged ones, and from those of another version."""
         self.check_refused(b"\x1f\x8b" + self.data, "it is no backup of txvbcast")
-        newer = self.data.replace(b"backup 1\n", b"backup 2\n")
-        self.check_refused(newer, "a backup of version 2", "reads version 1", "use the newer program")
+        newer = self.data.replace(b"backup 2\n", b"backup 3\n")
+        self.check_refused(newer, "a backup of version 3", "reads up to version 2", "use the newer program")
+
+    def test_version_1(self) -> None:
+        """It is read as it is; one that only says so was damaged."""
+        log = [pack_frame(LogPiece(piece))[0] for piece in pieces(6, 10)]
+        earlier = again(b"txvbcast backup 1\n", pack_frame(self.title)[0], self.state, *log)
+        self.assertEqual(list(unpack([earlier]))[:-1], list(unpack([self.data]))[:-1])
+        self.check_refused(self.data.replace(b"backup 2\n", b"backup 1\n"), "SHA-256")
 
     def test_parts_missing(self) -> None:
         """Runs and entries follow each other, and end where the title says."""

@@ -28,7 +28,7 @@ from txvbcast.node.state_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, U
 from txvbcast.node.states import KeySet, States
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.messages import LEVEL, Entry, Label, Run, StatePiece
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, LEVEL, Entry, Label, Run, StatePiece
 
 
 def prefix(seq: int) -> Prefix:
@@ -140,6 +140,39 @@ class Making(StatesCase):
         self.assertEqual((again.kv.applied_seq, tuple(again.kv.items()), again.sum.value), kept)
         self.assertEqual(again.applications.outcome(f"s#{kept[0]}"), node.applications.outcome(f"s#{kept[0]}"))
         self.assertIsInstance(again.applications.outcome(f"s#{kept[0]}"), Committed)
+
+    @examples(60)
+    @given(st.randoms(use_true_random=False), st.integers(0, 6))
+    def test_same_history_again(self, chance: random.Random, rises: int) -> None:
+        """Through runs, merges and starts, with parts from before the level that lets them be brief and from behind."""
+        self.patch(history, "CHANGES", 30)
+        self.patch(history, "PART_CHANGES", 4)
+        node, plain, seq = Node(self.clock, {}), Node(self.clock, {}), 1
+        for number in range(6):
+            for each in (node, plain) if number in (0, rises) else ():
+                each.applications.on_level(BRIEF_HISTORY_LEVEL - (number != rises), seq)
+            for _ in range(chance.choice([1, 5, 40])):
+                seq, key = seq + 1, str(chance.randrange(8))
+                payload = put_payload(key, b"%d" % seq) if chance.random() < 0.7 else delete_payload(key)
+                node.apply(seq, payload)
+                plain.apply(seq, payload)
+            node.states.cut(prefix(seq))
+            node.settle()
+            again = node.again()
+            self.assertEqual(again.kv.store.history.parts, plain.kv.store.history.parts)
+            self.assertEqual(again.kv.store.history.is_brief, number >= rises)
+            node = chance.choice([node, again])
+
+    def test_each_value_once(self) -> None:
+        """Programs of earlier levels want each change with the value before it and the one behind it."""
+        for level, expected in ((BRIEF_HISTORY_LEVEL - 1, 20), (BRIEF_HISTORY_LEVEL, 10)):
+            node = Node(self.clock, {})
+            node.applications.on_level(level, 1)
+            for seq in range(2, 12):
+                node.apply(seq, put_payload("k", b"a value"))
+            node.states.cut(prefix(11))
+            node.settle()
+            self.assertEqual(node.files[node.names].count(b"a value"), expected)
 
     def test_outdated_runs(self) -> None:
         """Where all keys and the history are new, little stays of earlier runs, and the latest is not written again."""

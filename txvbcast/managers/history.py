@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import attrs
 import msgspec
+from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import ITable
@@ -75,7 +76,28 @@ class Part(msgspec.Struct, array_like=True):
         return map(Change, self.names[begin:], self.after[begin:], self.before[begin:])
 
 
-_decode = msgspec.msgpack.Decoder(Part).decode
+class _OnDisk(msgspec.Struct, array_like=True):
+    """A part in a state.  None in ``after``: what the key held before its next change, or holds now."""
+
+    first: int
+    names: list[str]
+    after: list[Value | None]
+    before: list[Value | None]
+    size_bytes: int
+
+
+def _handed_over(parts: dict[str, Part | None], is_brief: bool) -> Iterator[tuple[str, Part | _OnDisk | None]]:
+    """The oldest first: each is let go of about when the history drops it."""
+    for name in list(parts):
+        part = parts.pop(name)
+        if part is None or not is_brief:
+            yield name, part
+        else:
+            deleted = [None if value.count else value for value in part.after]
+            yield name, _OnDisk(part.first, part.names, deleted, part.before, part.size_bytes)
+
+
+_decode = msgspec.msgpack.Decoder(_OnDisk).decode
 _modified = attrgetter("modified")
 _version = attrgetter("version")
 _first = attrgetter("first")
@@ -87,10 +109,13 @@ class History:
     """All parts that are kept, the last of which grows.
 
     Changes are numbered, from 0: a **place** is how many there had been before.
+
+    :ivar is_brief: whether states may leave out values that follow from the rest.
     """
 
     row_type = msgspec.Raw  # most parts on disk were dropped in a later state, and are not read
     parts: list[Part] = attrs.field(factory=lambda: [Part(0)])
+    is_brief: bool = False
     _changed: dict[str, Part | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
 
@@ -187,17 +212,30 @@ class History:
         """Whether :meth:`changed_rows` would give every part."""
         return str(self.begin) in self._changed
 
-    def changed_rows(self) -> dict[str, Any]:
+    def changed_rows(self) -> Iterator[tuple[str, Any]]:
         """The parts that have grown since the last call."""
         changed, self._changed = self._changed, {}
         part = self.latest
-        if part.names:
+        if part.names or part.size_bytes:  # entries count that have changed nothing
             changed[str(part.first)] = Part(part.first, part.names[:], part.after[:], part.before[:], part.size_bytes)
-        return changed
+        return _handed_over(changed, self.is_brief)
 
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
-        """Go on with these parts."""
-        self.parts = sorted(map(_decode, rows.values()), key=_first) or [Part(0)]
+        """Go on with these parts, once :meth:`complete` was called."""
+        parts = [Part(*astuple(_decode(row))) for row in rows.values()]
+        self.parts = sorted(parts, key=_first) or [Part(0)]
         if self.latest.is_full:  # an empty part is not on disk
             self.parts.append(Part(self.end))
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])
+
+    def complete(self, values: Mapping[str, Value]) -> None:
+        """Fill in what a state has left out.
+
+        :param values: what the keys hold behind the last change.
+        """
+        later: dict[str, Value | None] = {}
+        for part in reversed(self.parts):
+            after = part.after
+            for place, name in reversed(list(enumerate(part.names))):
+                after[place] = after[place] or later.get(name) or values[name]
+                later[name] = part.before[place]

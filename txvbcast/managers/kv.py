@@ -41,7 +41,7 @@ from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
 from txvbcast.wire.kv_operations import Command, Result, Transaction, encode_outcome
 from txvbcast.wire.kv_values import Value
-from txvbcast.wire.messages import MEMBERS_LEVEL
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL
 
 _MALFORMED = "the payload is not an operation of the key-value store"
 
@@ -155,8 +155,9 @@ class KeyValueManager:
     def _perform(self, payloads: Sequence[bytes], seq: int, epoch: int) -> list[bytes]:
         store = self.store
         values, part, revision = store.values, store.history.latest, store.revision
-        unchanged_up_to, note_change = store.changes.since, store.changes.note
-        add_name, add_after, add_before = part.names.append, part.after.append, part.before.append
+        unchanged_up_to, hidden = store.changes.since, store.changes.hidden
+        names, after, before = part.names, part.after, part.before
+        unchanged: dict[str, Value | None] = {}  # until now
         listings = [listing.before for listing in store.listings] if store.listings else ()
         added = replaced_bytes = 0
         results: list[bytes] = []
@@ -176,10 +177,10 @@ class KeyValueManager:
                 results.append(encode_result(False, found, found, reason))
                 continue
             if listings:
-                for before in listings:
-                    before.setdefault(name, row)
-            if found <= unchanged_up_to:
-                note_change(name, row)
+                for shown in listings:
+                    shown.setdefault(name, row)
+            if found <= unchanged_up_to and name not in hidden:
+                unchanged[name] = row
             # As Store.write does it, which would take half as long again: most transactions are of this kind.
             if not revision:
                 added += row is None
@@ -196,13 +197,15 @@ class KeyValueManager:
                     store.let_go(name, row)
             values[name] = value
             if revision:
-                add_name(name)
-                add_after(value)
-                add_before(row)
+                names.append(name)
+                after.append(value)
+                before.append(row)
             result = alike.get(found)
             if result is None:
                 result = alike[found] = encode_result(True, seq, found)
             results.append(result)
+        if unchanged:
+            store.changes.note(unchanged)
         store.revision = revision
         store.order.added += added
         store.on_performed(seq, sum(map(len, payloads)) + replaced_bytes + CHANGE_BYTES * len(payloads))
@@ -261,9 +264,11 @@ class KeyValueManager:
         self.applied_seq = seq
 
     def on_level(self, level: int, seq: int) -> None:
-        """Changes are counted once every member does so."""
+        """Changes are counted, and kept briefly on disk, once every member does so."""
         if level >= MEMBERS_LEVEL:
             self.store.begin_revisions(seq)
+        if level >= BRIEF_HISTORY_LEVEL:
+            self.store.begin_brief_history()
 
     # --- inside ---
 

@@ -15,11 +15,21 @@ import attrs
 from zope.interface import implementer
 
 from txvbcast.interfaces import ITable
-from txvbcast.managers.changes import Changes, Listing
+from txvbcast.managers.changes import Changes
 from txvbcast.managers.history import CHANGE_BYTES, History
 from txvbcast.managers.key_order import KeyOrder
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, behind, first_text, key_of, name_of, name_of_text, text_of
 from txvbcast.wire.kv_values import Value
+
+
+@attrs.define(eq=False)
+class Listing:
+    """One that somebody still reads.
+
+    :ivar before: what has been written since the moment that it shows, as it was then; None: it was not there.
+    """
+
+    before: dict[str, Value | None] = attrs.field(factory=dict)
 
 
 @implementer(ITable)
@@ -82,6 +92,8 @@ class Store:
         self.order = KeyOrder(rows)
         self.listings.clear()  # they go on with what was
         self.revision = self._counters.now.get("revision", 0)
+        self.history.is_brief = "brief" in self._counters.now
+        self.history.complete(rows)
         self.held = {int(lease): set() for lease in self.leases.now}
         for name, value in rows.items() if self.held else ():
             if value.lease:
@@ -100,10 +112,14 @@ class Store:
             name, value = name_of_text(text), self.values.pop(text)
             self._note_change(text, value)
             self._note_change(name, None)
-            self.changes.hide(text)
-            self.changes.hide(name)
+            self.changes.hidden |= {text, name}
             self.values[name] = value
             self.order.added += 1
+
+    def begin_brief_history(self) -> None:
+        """From now on every member reads states that leave out what follows from the rest."""
+        self.history.is_brief = True
+        self._counters.put("brief", 1)
 
     def compact(self, revision: int) -> None:
         """Nobody is to read an earlier one."""
@@ -134,11 +150,13 @@ class Store:
         row = self.values.pop(name)
         self.let_go(name, row)
         self._remember(name, Value(b"", seq, 0, revision, 0), row)
-        self.changes.hide(name)
+        self.changes.hidden.add(name)
 
     def on_performed(self, seq: int, size_bytes: int) -> None:
         """Transactions of that entry were performed, in which there were so many bytes."""
         self.performed = seq
+        if self.changes.kept_in_vain:
+            self.changes.kept_in_vain.pop()
         if self.revision:
             self._counters.put("revision", self.revision)
             part = self.history.latest
@@ -152,8 +170,8 @@ class Store:
             self.held[row.lease].discard(name)
 
     def _note_change(self, name: str, row: Value | None) -> None:
-        if row is None or row.version <= self.changes.since:
-            self.changes.note(name, row)
+        if (row is None or row.version <= self.changes.since) and name not in self.changes.hidden:
+            self.changes.note({name: row})
 
     def _remember(self, name: str, after: Value, before: Value | None) -> None:
         self._note_change(name, before)

@@ -197,10 +197,14 @@ class Applications:
         return tuple(sorted(self._missing - {NOBODY}))
 
     def cut(self) -> tuple[Part, ...]:
-        """The state as it is now, or what of it has changed; nothing if a manager cannot say what it is."""
+        """The state as it is now, or what of it has changed; nothing if a manager cannot say what it is.
+
+        The managers' own rows come behind their tables: right after a cut they are busy noting what changes.
+        """
         parts = [self._changed(name) if name in self._incremental else self._snapshot(name) for name in self.names]
-        parts += [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
-        return () if self._stateless else (*filter(None, parts), Part(WINDOW, True, self._window.rows(), most=1))
+        tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
+        window = Part(WINDOW, True, self._window.rows(), most=1)
+        return () if self._stateless else (*tables, *filter(None, parts), window)
 
     def _changed(self, name: str) -> Part | None:
         held = self._held_at_start[name]

@@ -20,8 +20,10 @@ from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import Entry
 
-VERSION: Final = 1
+#: In version 1 a state was one that programs below level 7 read, too.
+VERSION: Final = 2
 FIRST_LINE: Final = b"txvbcast backup %d\n" % VERSION
+_FIRST_LINES: Final = (b"txvbcast backup 1\n", FIRST_LINE)
 _FIRST_LINE_OF_ANY = re.compile(rb"txvbcast backup ([0-9]{1,9})\n")
 
 
@@ -134,14 +136,14 @@ class _Unpacking:
 
     def _read_first_line(self) -> None:
         line = self._take(len(FIRST_LINE))
-        if line == FIRST_LINE:
+        if line in _FIRST_LINES:
             self._pass(line)
             return
-        if FIRST_LINE.startswith(line):
+        if any(known.startswith(line) for known in _FIRST_LINES):
             raise self._damaged("it is cut off")
         other = _FIRST_LINE_OF_ANY.match(line + b"\n")
         if other is not None:
-            reads = f"this program reads version {VERSION}; use the newer program"
+            reads = f"this program reads up to version {VERSION}; use the newer program"
             raise StoreError(f"it is a backup of version {int(other[1])}, and {reads}")
         raise StoreError("it is no backup of txvbcast, or its first line was damaged")
 

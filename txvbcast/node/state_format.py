@@ -137,7 +137,7 @@ def pack_rows(
                 gone.append(item[0])
                 continue
             body += pair[1:]  # a map has key and row as a pair has them, behind its first byte
-            if len(body) >= FRAME_BYTES:
+            if len(body) + len(pair) > FRAME_BYTES:  # another like it would not fit
                 break
         if not pairs:
             return

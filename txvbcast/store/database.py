@@ -30,7 +30,7 @@ from txvbcast.errors import DiskFull, StoreError
 from txvbcast.store import records, segments
 from txvbcast.store.directory import START_ANEW, Files, doubt_about, signs_of, sync_directory, sync_file
 from txvbcast.wire.codec import encode_entry
-from txvbcast.wire.messages import MEMBERS_LEVEL, NEW_DISK, SEGMENTS_LEVEL, U64_MAX, USERS_LEVEL
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL, NEW_DISK, SEGMENTS_LEVEL, U64_MAX, USERS_LEVEL
 
 T = TypeVar("T")
 
@@ -41,7 +41,7 @@ UNFINISHED_NAME = "restoring"
 CONDEMNED_NAME = "condemned"
 
 #: The highest that this program reads.  All have the same tables.  The log begins with its first entry up to format 2.
-FORMAT = 6
+FORMAT = 7
 #: Of a new database.  The log of format 1 has no ``members``: programs of level 1 can read that, and refuse this one.
 FORMAT_WITH_MEMBERS = 2
 #: The log may begin later.
@@ -52,6 +52,8 @@ FORMAT_WITH_ADDRESSES = 4
 FORMAT_WITH_USERS = 5
 #: Segments follow the rows of the log.
 FORMAT_WITH_SEGMENTS = 6
+#: The history in a state leaves out what follows from the rest.
+FORMAT_WITH_BRIEF_HISTORY = 7
 
 #: Of a new database. What 64 clients have under way together fills one or two of them: with smaller ones more time goes
 #: into calls of the system, with larger ones a single transaction writes too much.
@@ -372,6 +374,8 @@ def write_log(connection: apsw.Connection, write: Persist) -> int:
 
 def needed_format(write: Persist) -> int:
     """The least format of a database in which there is what ``write`` adds."""
+    if write.level >= BRIEF_HISTORY_LEVEL:
+        return FORMAT_WITH_BRIEF_HISTORY
     if write.level >= SEGMENTS_LEVEL:
         return FORMAT_WITH_SEGMENTS
     if write.level >= USERS_LEVEL:

@@ -20,7 +20,7 @@ SELF = "self"
 #: How the ids of disks begin that programs of level 2 and above have made; those of level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest set of log entries that this program understands, see "Levels" in ``docs/disks.md``.
-LEVEL = 6
+LEVEL = 7
 #: From this level on a member may be sent a state, so entries need not be kept for ever.
 STATES_LEVEL = 3
 #: From this level on the log says who the members are, and they may change.
@@ -29,6 +29,8 @@ MEMBERS_LEVEL = 4
 USERS_LEVEL = 5
 #: From this level on nodes keep the log in files beside their databases.
 SEGMENTS_LEVEL = 6
+#: From this level on states have each value of a key-value store's history once.
+BRIEF_HISTORY_LEVEL = 7
 
 
 class Mode(enum.Enum):
