@@ -49,7 +49,7 @@ CONTESTS = attrs.evolve(
 RARE = {
     CoverageMark.MASTER_GRANTS_CLAIM: (MOVES, 27),
     CoverageMark.GRANTER_MOVED_ON: (CONTESTS, 32),
-    CoverageMark.STATE_NOT_NEEDED: (GROUNDS["states one after the other"], 26),
+    CoverageMark.STATE_NOT_NEEDED: (GROUNDS["states one after the other"], 34),
 }
 #: One run of these in some dozens has it.
 RARE_MAX = 400

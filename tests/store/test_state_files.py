@@ -54,7 +54,7 @@ class SpareTests(unittest.SynchronousTestCase):
             for size in sizes:
                 self.files.write("new", offset, data[offset : offset + size], print, ends=size == 7)
                 offset += size
-            self.assertEqual(self.held(), {"b": OLD, "new": data})
+            self.assertTrue(self.held() == {"b": OLD, "new": data})  # to say where they differ would take minutes
         has_way = BLOCK_BYTES % self.directory.stat().st_blksize == 0
         flags = [call.args[2] & os.O_DIRECT for call in asked.call_args_list if call.args[1] == fcntl.F_SETFL]
         self.assertEqual(flags, [os.O_DIRECT] * 3 * has_way)
