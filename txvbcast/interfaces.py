@@ -170,11 +170,11 @@ class IIncrementalResourceManager(IResourceManager):
         "Python's garbage collection nothing. Later versions may add fields with defaults to a Struct."
     )
 
-    def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None]]:
+    def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None] | None]:
         """What has changed since the last call, at first since the beginning; None for a row that is gone.
 
         A dictionary is the node's from now on.  An iterator gives each row once, as it was at the call; the node reads
-        it while it performs further transactions.
+        it while it performs further transactions.  One that needs long for the next row gives None in between.
         """
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:
@@ -190,7 +190,7 @@ class ITable(Interface):
 
     row_type = Attribute("As that of the manager's own rows.")
 
-    def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None]]:
+    def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None] | None]:
         """As that of the manager."""
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:

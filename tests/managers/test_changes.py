@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import islice, pairwise
+from itertools import islice
 from sys import getrefcount
 
 from hypothesis import given
@@ -12,6 +12,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from txvbcast.interfaces import Run
+from txvbcast.key_set import FORGOTTEN_KEYS
 from txvbcast.managers import changes
 from txvbcast.managers.kv import KeyValueManager
 from txvbcast.wire.kv import delete_payload, put_payload
@@ -38,7 +39,7 @@ class ChangesTests(unittest.TestCase):
     @given(STEPS, st.booleans())
     def test_as_of_the_call(self, steps: list[tuple[str, object]], has_revisions: bool) -> None:
         """Whatever is written while somebody reads; members of other versions hand over, and compare, the same rows."""
-        self.patch(changes, "STEP_ROWS", 2)
+        self.patch(changes, "STEP_KEYS", 2)
         kv, written = KeyValueManager(), set[str]()
         if has_revisions:
             kv.on_level(LEVEL, 1)
@@ -56,7 +57,9 @@ class ChangesTests(unittest.TestCase):
             elif what == "take":
                 if kv.all_rows_changed:
                     self.assertLessEqual(kv.store.values.keys(), written)
-                readers.append((kv.changed_rows(), {name: kv.store.values.get(name) for name in written}, {}))
+                readers.append(
+                    (filter(None, kv.changed_rows()), {name: kv.store.values.get(name) for name in written}, {})
+                )
                 written.clear()
             else:
                 for reader, _, found in readers:
@@ -76,17 +79,14 @@ class ChangesTests(unittest.TestCase):
         del reader
         self.assertEqual(getrefcount(row), held - 1)
 
-    def test_kept_in_vain(self) -> None:
-        """What was written behind a reader goes a little with each entry."""
-        kv, puts = KeyValueManager(), [put_payload(str(key), b"") for key in range(1000)]
-        kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", 1, range(1000), puts, (), 1))
-        reader = kv.changed_rows()
-        rows = [row for _, row in islice(reader, 1000)]
-        kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.2", 2, range(1000), puts, (), 1))
-        self.assertEqual(list(reader), [])
-        held = [sum(map(getrefcount, rows))]
-        for seq in range(3, 3 + changes.DICTIONARIES):
-            kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.3", seq, range(1), puts[:1], (), 1))
-            held.append(sum(map(getrefcount, rows)))
-        self.assertEqual(held[0] - held[-1], 1000)
-        self.assertLess(max(before - after for before, after in pairwise(held)), 100)
+    def test_pauses(self) -> None:
+        """Where many keys are passed over, or let go of, the reader may do something else in between."""
+        puts = [put_payload(str(key), b"") for key in range(9001)]
+        for seq, written, pauses in ((2, puts[1:], 9000 // changes.STEP_KEYS), (4, puts, 9000 // FORGOTTEN_KEYS)):
+            kv = KeyValueManager()
+            kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", seq - 1, range(9001), puts, (), 1))
+            reader = kv.changed_rows()
+            kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.2", seq, range(len(written)), written, (), 1))
+            given = list(reader)
+            self.assertEqual([row.version for _, row in filter(None, given)], [seq - 1] * 9001)
+            self.assertEqual(given.count(None), pauses)

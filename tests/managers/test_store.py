@@ -158,7 +158,7 @@ class Changes(Case):
         self.perform(*[put_payload(f"{number}", b"v") for number in range(20)])
         for kv in (self.kv, self.again()):
             columns = [column for part in kv.store.history.parts for column in (part.names, part.after, part.before)]
-            self.assertEqual([gc.is_tracked(each) for each in (*columns, kv.store.changes._names)], [False] * 16)
+            self.assertEqual([gc.is_tracked(each) for each in (*columns, kv.store.changes.period.names)], [False] * 16)
 
     def test_same_parts_after_a_start(self) -> None:
         """Nodes compare what they have on disk, so one that was restarted has to begin new parts where others do."""

@@ -20,12 +20,13 @@ from txvbcast.core.prefix import Prefix, Seen
 from txvbcast.core.table import Member
 from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
+from txvbcast.key_set import KeySet
 from txvbcast.managers import history
 from txvbcast.managers.kv import KeyValueManager
 from txvbcast.node import states
 from txvbcast.node.applications import Applications
 from txvbcast.node.state_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
-from txvbcast.node.states import KeySet, States
+from txvbcast.node.states import States
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, LEVEL, Entry, Label, Run, StatePiece

@@ -155,7 +155,7 @@ class KeyValueManager:
     def _perform(self, payloads: Sequence[bytes], seq: int, epoch: int) -> list[bytes]:
         store = self.store
         values, part, revision = store.values, store.history.latest, store.revision
-        unchanged_up_to, hidden = store.changes.since, store.changes.hidden
+        unchanged_up_to, hidden = store.changes.period.since, store.changes.period.hidden
         names, after, before = part.names, part.after, part.before
         unchanged: dict[str, Value | None] = {}  # until now
         listings = [listing.before for listing in store.listings] if store.listings else ()
@@ -254,7 +254,7 @@ class KeyValueManager:
         """Whether :meth:`changed_rows` would give every key."""
         return self.store.changes.are_all
 
-    def changed_rows(self) -> Iterator[tuple[str, Value | None]]:
+    def changed_rows(self) -> Iterator[tuple[str, Value | None] | None]:
         """The keys that were written since the last call."""
         return self.store.changes.take(self.store.performed)
 

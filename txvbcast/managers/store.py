@@ -112,7 +112,7 @@ class Store:
             name, value = name_of_text(text), self.values.pop(text)
             self._note_change(text, value)
             self._note_change(name, None)
-            self.changes.hidden |= {text, name}
+            self.changes.period.hidden |= {text, name}
             self.values[name] = value
             self.order.added += 1
 
@@ -150,13 +150,11 @@ class Store:
         row = self.values.pop(name)
         self.let_go(name, row)
         self._remember(name, Value(b"", seq, 0, revision, 0), row)
-        self.changes.hidden.add(name)
+        self.changes.period.hidden.add(name)
 
     def on_performed(self, seq: int, size_bytes: int) -> None:
         """Transactions of that entry were performed, in which there were so many bytes."""
         self.performed = seq
-        if self.changes.kept_in_vain:
-            self.changes.kept_in_vain.pop()
         if self.revision:
             self._counters.put("revision", self.revision)
             part = self.history.latest
@@ -170,7 +168,8 @@ class Store:
             self.held[row.lease].discard(name)
 
     def _note_change(self, name: str, row: Value | None) -> None:
-        if (row is None or row.version <= self.changes.since) and name not in self.changes.hidden:
+        period = self.changes.period
+        if (row is None or row.version <= period.since) and name not in period.hidden:
             self.changes.note({name: row})
 
     def _remember(self, name: str, after: Value, before: Value | None) -> None:

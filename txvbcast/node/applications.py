@@ -47,6 +47,7 @@ _UNLABELLED = "the flight does not say whose they are, or nothing that makes sen
 
 _Prepare = Callable[[Tx], PrepareAnswer]
 _Perform = Callable[[Run], list[bytes]]
+_Item = tuple[str, Row | None] | None
 _BYTES_ALONE = {bytes}
 
 
@@ -90,13 +91,13 @@ class Part:
 
     name: str
     whole: bool
-    rows: Iterable[tuple[str, Row | None]]
+    rows: Iterable[_Item]
     most: int = FRAME_ROWS
     fields: str = ""
     is_compared: bool = False
 
 
-def _taken(rows: dict[str, Row | None] | Iterator[tuple[str, Row | None]]) -> Iterator[tuple[str, Row | None]]:
+def _taken(rows: dict[str, Row | None] | Iterator[_Item]) -> Iterator[_Item]:
     """The rows one by one: to let go of all of them in one go would take long."""
     if not isinstance(rows, dict):
         return rows
@@ -199,7 +200,7 @@ class Applications:
     def cut(self) -> tuple[Part, ...]:
         """The state as it is now, or what of it has changed; nothing if a manager cannot say what it is.
 
-        The managers' own rows come behind their tables: right after a cut they are busy noting what changes.
+        The managers' own rows come behind their tables: by then a busy store has many at hand, without a search.
         """
         parts = [self._changed(name) if name in self._incremental else self._snapshot(name) for name in self.names]
         tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]

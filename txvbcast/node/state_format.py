@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, Generic, NoReturn, TypeVar, Union
 
 import attrs
@@ -119,19 +119,22 @@ class Packer:
 
 def pack_rows(
     part: str,
-    items: Iterable[tuple[str, Row | None]],
+    items: Iterable[tuple[str, Row | None] | None],
     most: int = FRAME_ROWS,
     count: Callable[[list[bytes]], None] = lambda pairs: None,
 ) -> Iterator[Rows]:
     """The rows of a part in frames, none of which takes long to pack, whatever sizes follow each other.
 
+    :param items: None among them ends a frame, which may be empty.
     :param most: so many rows at a time.
     :param count: is shown all of them, some at a time, each packed together with its key.
     """
     items, encode = iter(items), _encoder.encode
-    while True:
+    for first in items:
         pairs, gone, body = list[bytes](), list[str](), bytearray()
-        for item in islice(items, most):
+        for item in chain((first,), islice(items, most - 1)):
+            if item is None:
+                break
             pairs.append(pair := encode(item))
             if item[1] is None:
                 gone.append(item[0])
@@ -139,8 +142,6 @@ def pack_rows(
             body += pair[1:]  # a map has key and row as a pair has them, behind its first byte
             if len(body) + len(pair) > FRAME_BYTES:  # another like it would not fit
                 break
-        if not pairs:
-            return
         count(pairs)
         yield Rows(part, msgspec.Raw(_MAP.pack(0xDE, len(pairs) - len(gone)) + body), tuple(gone))
 

@@ -26,6 +26,7 @@ from txvbcast.core.effects import Persist, ReadState
 from txvbcast.core.inputs import Input, StateKept, StateLoaded, StateRead, StateTaken
 from txvbcast.core.prefix import Prefix, State
 from txvbcast.errors import StoreError
+from txvbcast.key_set import KeySet
 from txvbcast.node.applications import Applications, Part
 from txvbcast.node.state_format import (
     FRAMES,
@@ -59,10 +60,6 @@ READ_BYTES: Final = 256 << 10
 MERGE_TIMES: Final = 2
 #: Runs are written anew by themselves when so much of them is in parts that the latest run has as a whole.
 OUTDATED_SHARE: Final = 0.75
-#: In how many sets keys are remembered.
-KEY_SETS: Final = 256
-#: So many keys are let go of at a time.
-FORGOTTEN_KEYS: Final = 2000
 #: Of a state that a member is sent.
 PIECE_BYTES: Final = 128 << 10
 #: A state that a member is sent is kept for so long after its last question.
@@ -168,27 +165,6 @@ class Summing:
     def result(self, head: Head) -> StateSum | None:
         """Of the run; None if there were none."""
         return StateSum(head.since, head.prefix.seq, self.rows, self.checksum) if self.count else None
-
-
-class KeySet:
-    """Many keys, in many sets: a large one takes long to grow, and to go."""
-
-    def __init__(self) -> None:
-        self.sets: list[set[str]] = [set() for _ in range(KEY_SETS)]
-
-    def add(self, keys: Iterable[str]) -> None:
-        """Have these, too."""
-        for key in keys:
-            self.sets[hash(key) % KEY_SETS].add(key)
-
-    def forget(self, count: int) -> None:
-        """At least so many of them, if there are."""
-        while self.sets and count > 0:
-            count -= len(self.sets.pop())
-
-    def without(self, keys: Iterable[str]) -> tuple[str, ...]:
-        """Those of ``keys`` that are not here."""
-        return tuple([key for key in keys if key not in self.sets[hash(key) % KEY_SETS]])
 
 
 class States:
@@ -394,7 +370,7 @@ class States:
             await self._keep(runs, await self._merge(runs, seen))
             for known in seen.values():
                 while known.sets:
-                    known.forget(FORGOTTEN_KEYS)
+                    known.forget_some()
                     await self._pause()
         self._merging = None
 
