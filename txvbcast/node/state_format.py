@@ -24,7 +24,7 @@ VERSION: Final = 1
 WINDOW: Final = ""
 #: Rows are packed in frames of about so many bytes, and no more than so many rows.
 FRAME_BYTES: Final = 64 << 10
-FRAME_ROWS: Final = 150
+FRAME_ROWS: Final = 200
 #: A longer frame is damaged: a row holds a value, and a snapshot is cut in pieces.
 FRAME_BYTES_MAX: Final = 1 << 30
 

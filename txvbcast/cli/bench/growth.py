@@ -23,7 +23,7 @@ from txvbcast.cli.tables import console, table
 
 TRANSACTIONS = 10_000_000
 KEYS = 100_000
-#: What begins behind these may not grow: every key is there, and states were made.
+#: From these on nothing may grow: every key is there, and states were made.
 SETTLED = 1_000_000
 #: How often it is looked what the nodes take on disk.
 LOOK_S = 0.2
@@ -55,16 +55,17 @@ class Stage:
 @click.option("--keys", type=click.IntRange(1), metavar="N", default=KEYS, show_default=True, help="Which they write.")
 @payload_option(PAYLOAD_BYTES)
 @beside_option("Nodes of another version")
-@seconds_option(5.0)
+@seconds_option(3.0)
 @json_command
 def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, seconds: float, as_json: bool) -> int:
     """Keep a cluster of three at full load, and see whether it takes more and more.
 
-    After every --seconds of load a row says how much disk and memory the node takes that takes most. After the first
-    one that began behind a million transactions, and at the end, a node is started anew: with the state that it has on
-    disk, and the log behind that.
+    After every --seconds of load a row says how much disk and memory the node takes that takes most. From a million
+    transactions on, a node is started anew then: with the state that it has on disk, and the log behind that.
 
-    The exit code is 1 if disk, memory or the time to start have grown by more than a fifth since the first million.
+    The exit code is 1 if disk, memory or the time to start have grown by more than a fifth since the first million. A
+    start takes longer the further the log is behind its last state, so the later half of them is held against the
+    earlier one.
     """
     conditions = {**on_this_machine(), "payload_bytes": payload_bytes, "keys": keys, "outstanding": MOST}
     stages: list[Stage] = []
@@ -72,18 +73,14 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
         while not stages or stages[-1].transactions < transactions:
             before = stages[-1].transactions if stages else 0
             progress(f"{before} of {transactions} transactions are done")
-            is_first = not any(stage.start_s for stage in stages)
-            stages.append(_measure(nodes, before, keys, payload_bytes, seconds, min(SETTLED, transactions), is_first))
-        stages[-1] = attrs.evolve(stages[-1], start_s=_start_anew(nodes))
-    grown = _grown(stages)
+            stages.append(_measure(nodes, before, keys, payload_bytes, seconds, min(SETTLED, transactions)))
+    grown = grown_by(stages)
     document = {"stages": [attrs.asdict(stage) for stage in stages], "grown": grown}
     write_report(as_json, conditions, document, lambda: _show(stages, grown))
     return Exit.DONE if all(value is None or value <= 1.2 for value in grown.values()) else Exit.REFUSED
 
 
-def _measure(
-    nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int, is_first: bool
-) -> Stage:
+def _measure(nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int) -> Stage:
     nodes.wait_for_rest()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
     with _MostOnDisk(nodes) as most, Load(spec) as load:
@@ -97,8 +94,8 @@ def _measure(
         p99_ms=result.quantile_ms(0.99),
         disk_bytes=most.size_bytes,
         memory_bytes=max(memory),
-        start_s=_start_anew(nodes) if is_first and before >= settled else None,
         longest_step_ms=longest_step_ms(nodes),
+        start_s=_start_anew(nodes) if done >= settled else None,
     )
 
 
@@ -152,14 +149,14 @@ def _start_anew(nodes: LocalNodes) -> float:
     return took_s
 
 
-def _grown(stages: list[Stage]) -> dict[str, float | None]:
-    """The most that was taken later, by what was taken at the first million; and the last start by the first."""
-    later = [stage for stage in stages if stage.transactions >= SETTLED] or stages[-1:]
-    starts_s = [stage.start_s for stage in stages if stage.start_s is not None]
+def grown_by(stages: list[Stage]) -> dict[str, float | None]:
+    """The most that was taken, by what was taken at the first million; and the later starts by the earlier ones."""
+    settled = [stage for stage in stages if stage.start_s is not None]
+    starts_s, half = [stage.start_s or 0.0 for stage in settled], (len(settled) + 1) // 2
     return {
-        "disk_bytes": ratio(max(stage.disk_bytes for stage in later), later[0].disk_bytes),
-        "memory_bytes": ratio(max(stage.memory_bytes for stage in later), later[0].memory_bytes),
-        "start_s": ratio(starts_s[-1], starts_s[0]),
+        "disk_bytes": ratio(max(stage.disk_bytes for stage in settled), settled[0].disk_bytes),
+        "memory_bytes": ratio(max(stage.memory_bytes for stage in settled), settled[0].memory_bytes),
+        "start_s": ratio(sum(starts_s[-half:]), sum(starts_s[:half])),
     }
 
 
