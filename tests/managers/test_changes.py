@@ -23,7 +23,7 @@ from txvbcast.wire.messages import LEVEL, Mode
 STEPS = st.lists(
     st.one_of(
         st.tuples(
-            st.just("write"), st.lists(st.tuples(st.booleans(), st.sampled_from("abcd")), min_size=1, max_size=4)
+            st.just("write"), st.lists(st.tuples(st.booleans(), st.sampled_from("abc\0")), min_size=1, max_size=4)
         ),
         st.tuples(st.just("read"), st.integers(1, 3)),
         st.tuples(st.sampled_from(["take", "begin revisions"]), st.none()),
