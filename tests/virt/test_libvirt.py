@@ -448,9 +448,9 @@ class LookTests(AdapterCase):
         self.assertEqual(self.said(), [("end", "suspend", "done")])
 
     def test_job_that_has_ended(self) -> None:
-        """It is listed while what was saved is written to the disk, and begins no second change."""
+        """It is listed for a moment more, and begins no second change.  It ends the same if no look falls into that."""
         made, job = self.make(), {"type": 2, "operation": 2}
-        for type_, outcome in ((3, "done"), (4, "failed"), (5, "cancelled")):
+        for type_, outcome in ((3, "done"), (4, "cancelled"), (5, "cancelled")):
             self.look(made, self.guest(paused=True, job=job))
             ended = self.guest(paused=True, job={**job, "type": type_})
             self.assertEqual(self.look(made, ended), [("end", "snapshot", outcome)])

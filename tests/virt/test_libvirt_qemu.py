@@ -135,12 +135,13 @@ class MigrationTests(DaemonCase):
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "failed")])
 
     async def test_destination_dies(self) -> None:
-        source = await self.listen(self.source)
+        """Looks go on meanwhile, so that most often one finds the job that has failed before libvirt forgets it."""
+        source = await self.listen(self.source, interval="50ms")
         destination = await self.listen(self.destination)
         await self.create(self.source, memory_mib=3000)
         moving = deferToThread(migrate, self.source, self.destination, 1)
         await gatherResults([source.until_said("update"), destination.until_said("begin")])
-        self.destination.kill()
+        await deferToThread(self.destination.kill)
         await self.assertFailure(moving, libvirt.libvirtError)
         await gatherResults([source.until_said("end"), destination.until_said("lost")])
         self.assertEqual(self.of_guest(source), [("begin", "migrate_out"), ("end", "migrate_out", "cancelled")])

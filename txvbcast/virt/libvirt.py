@@ -188,12 +188,8 @@ _TUNABLES = {"cputune.": "vcpu", "blkdeviotune.": "storage"}
 
 #: Kinds that last as long as a job of libvirt does.
 _OF_JOBS = ("migrate_out", "snapshot")
-#: How a job has ended that still has statistics: what was saved is being written to the disk, say.
-_ENDED_JOBS = {
-    libvirt.VIR_DOMAIN_JOB_COMPLETED: "done",
-    libvirt.VIR_DOMAIN_JOB_FAILED: "failed",
-    libvirt.VIR_DOMAIN_JOB_CANCELLED: "cancelled",
-}
+#: Jobs that have ended and still have statistics: what was saved is being written to the disk, say.
+_ENDED_JOBS = (libvirt.VIR_DOMAIN_JOB_COMPLETED, libvirt.VIR_DOMAIN_JOB_FAILED, libvirt.VIR_DOMAIN_JOB_CANCELLED)
 #: Kinds that stop a guest, or keep its host busy.
 PAUSES = ("migrate_out", "migrate_in", "snapshot", "suspend")
 #: Kinds of which libvirt tells only that they have happened: they end when it has been quiet about them.
@@ -405,8 +401,10 @@ class LibvirtAdapter:
         """How a change has ended that a look does not find."""
         if kind not in _OF_JOBS:
             return "done"
-        # libvirt does not tell why a job has ended of which it does not say that it is completed
-        return "failed" if guest.left_behind else _ENDED_JOBS.get((guest.job or {}).get("type", 0), "cancelled")
+        if guest.left_behind:
+            return "failed"
+        # A job is listed as failed only for a moment: its outcome must not depend on whether a look falls into that.
+        return "done" if (guest.job or {}).get("type") == libvirt.VIR_DOMAIN_JOB_COMPLETED else "cancelled"
 
     def _changes_of(self, guest: Guest, subject: Subject) -> dict[str, dict[str, object]]:
         """The facts of each change that a guest is in, as far as a look can see."""
