@@ -66,6 +66,20 @@ class SpareTests(unittest.SynchronousTestCase):
         self.files.keep(["new"])
         self.assertEqual(self.held(), {"a": OLD, "new": b"all"})
 
+    def test_too_late(self) -> None:
+        """A large run has begun without it; the next one takes what this one leaves over."""
+        self.files.write("new", 0, b"first ", print, ends=False)
+        self.files.keep(["b", "new"])
+        self.files.write("new", 6, b"last", print)
+        self.files.keep(["new"])
+        self.assertEqual(sorted(self.held()), ["b", "new"])
+
+    def test_run_that_is_given_up(self) -> None:
+        """It will never end, and is in nobody's way."""
+        self.files.write("new", 0, b"first ", print, ends=False)
+        self.files.keep(["b"])
+        self.assertEqual(sorted(self.held()), ["a", "b"])
+
     def test_name_is_used_again(self) -> None:
         """Then that file is spare no longer."""
         self.files.keep([])

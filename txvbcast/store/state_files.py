@@ -26,7 +26,7 @@ DIRECTORY_NAME = "states"
 #: How much is read at once at start.
 _PIECE_BYTES = 1 << 20
 #: One file of such a size that is needed no longer is written over by the next large run: to free its space and to take
-#: other space keeps a disk busy, and commits wait.
+#: other space keeps a disk busy, and commits wait.  None is kept while a large run is written: that leaves one over.
 SPARE_BYTES = range(1 << 20, 64 << 20)
 
 
@@ -50,6 +50,7 @@ class StateFiles:
         self._answer = answer
         self._fail = fail
         self._spare: Path | None = None
+        self._growing: set[str] = set()
         self._writer = blocks.Writer()
         self._asked: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-states", daemon=True)
@@ -85,8 +86,9 @@ class StateFiles:
                 self._fail(explain(self._directory, error))
 
     def _keep(self, names: Collection[str]) -> None:
+        self._growing.intersection_update(names)
         for path in others(self._directory, names):
-            if self._spare is None and _may_be_spare(path):
+            if self._spare is None and not self._growing and _may_be_spare(path):
                 self._spare = path
             elif path != self._spare:
                 self._delete(path)
@@ -95,6 +97,10 @@ class StateFiles:
         path = self._directory / name
         if not offset:
             self._begin(path, is_large=not ends)
+        if ends:
+            self._growing.discard(name)
+        else:
+            self._growing.add(name)
         descriptor = os.open(path, os.O_WRONLY | os.O_CLOEXEC | (0 if offset else os.O_CREAT), 0o600)
         try:
             self._writer.write(descriptor, data, offset)
