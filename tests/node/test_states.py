@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -96,6 +97,14 @@ class Node:
         """Until there is nothing more to do."""
         while self.clock.getDelayedCalls():
             self.clock.advance(0.001)
+
+    def settle_or_crash(self) -> None:
+        """The same, and a next life begins with each state that the database names meanwhile."""
+        names = self.names
+        while self.clock.getDelayedCalls():
+            self.clock.advance(0.001)
+            if self.names != names:
+                names = self.again().names
 
     def again(self, rm: Sum | None = None) -> Node:
         """The next life, which begins with what is on disk."""
@@ -193,6 +202,27 @@ class Making(StatesCase):
         store = node.again().kv.store
         self.assertEqual((store.values, store.compacted_at), (node.kv.store.values, 1))
         self.assertEqual(store.history.parts, node.kv.store.history.parts)
+
+    def test_life_that_ends_before_a_merge(self) -> None:
+        """What is outdated goes while the next state is made, so that the disk never has three."""
+        self.patch(history, "CHANGES", 4)
+        self.patch(history, "PART_CHANGES", 2)
+
+        def make_state(node: Node, last: int) -> None:
+            for seq in range(last - 9, last + 1):
+                node.apply(seq, put_payload(f"key{seq % 5}", b"%d" % seq * 200_000))
+            node.states.cut(prefix(last))
+            while f"{last - 10}-{last}-" not in node.names:
+                self.assertEqual(node.failures, [])
+                self.clock.advance(0.001)
+
+        self.node.kv.on_level(LEVEL, 1)
+        make_state(self.node, 10)
+        make_state(self.node, 20)
+        self.node.states.stop()
+        first, _ = self.node.names.split()
+        make_state(self.node.again(), 30)
+        self.assertNotIn(first, list(self.node.files))
 
     def test_large_rows_behind_small_ones(self) -> None:
         """No frame has more than one row too many."""
@@ -413,6 +443,52 @@ class Sending(StatesCase):
             other.settle()
             before, other = other, other.again()
             self.assertEqual(tuple(other.kv.items()), tuple(before.kv.items()))
+
+    @examples(150)
+    @given(st.randoms(use_true_random=False))
+    def test_sent_before_it_was_merged(self, chance: random.Random) -> None:
+        """Whichever of its runs are merged later: a start can begin with every state that the database has named."""
+        self.node, self.other = Node(self.clock, {}), Node(self.clock, {})
+
+        def make_state(node: Node, seq: int) -> None:
+            keys = chance.choice(["a", "b", "ab", "abc"])
+            for place, key in enumerate(keys):
+                node.apply(seq - 3 + place, put_payload(key, b"v" * chance.choice([1, 2000, 10_000])))
+            node.states.cut(prefix(seq))
+            node.settle_or_crash()
+
+        with mock.patch.object(states, "_to_merge", return_value=()):
+            for seq in range(10, 10 * chance.randint(2, 6), 10):
+                make_state(self.node, seq)
+        taken = self.take()
+        assert taken.state is not None
+        self.other.states.install()
+        self.other.names = taken.state.files
+        for seq in (100, 110, 120):
+            make_state(self.other, seq)
+        self.assertEqual(self.other.failures, [])
+        self.assertEqual(tuple(self.other.again().kv.items()), tuple(self.other.kv.items()))
+
+    def test_outdated_in_the_middle_of_its_file(self) -> None:
+        """Of three runs that came, the second is all history that the third replaces; that one is merged first."""
+        self.patch(history, "CHANGES", 4)
+        self.patch(history, "PART_CHANGES", 2)
+        self.node, seq = Node(self.clock, {}), 1
+        self.node.kv.on_level(LEVEL, seq)
+        runs = [("stays", 500_000), ("a", 50_000)], [("a", 1)], [("a", 1)] * 8
+        with mock.patch.object(states, "_to_merge", return_value=()):
+            for puts in runs:
+                for key, size in puts:
+                    seq += 1
+                    self.node.apply(seq, put_payload(key, b"v" * size))
+                self.node.states.cut(prefix(seq))
+                self.node.settle()
+        self.take()
+        self.other.states.install()
+        self.other.apply(seq + 1, put_payload("b", b"v" * 10_000))
+        self.other.states.cut(prefix(seq + 1))
+        self.other.settle_or_crash()
+        self.assertTrue(self.other.again().kv.store.values == self.other.kv.store.values)
 
     def test_goes_on(self) -> None:
         """Over another link it goes on from where it was."""

@@ -292,14 +292,14 @@ class States:
             )
 
     async def _make(self, head: Head, parts: Sequence[Part]) -> None:
+        self._begin_merging()  # what an earlier life has left
         adding = Summing()
         run = await self._write(head, _packed(parts, adding), head.prefix.seq)
         await self._keep((), run)
         self._making = None
         self._made += 1
         self._step(StateKept(head.prefix.seq, adding.result(head)))
-        if self._merging is None and _to_merge(self._latest.runs):
-            self._merging = self._do(self._merge_all())
+        self._begin_merging()
 
     async def _write(self, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int) -> Run:
         """Write a run of the state as of that seq to a file of its own, with pauses."""
@@ -362,6 +362,10 @@ class States:
         self._files.keep(names | self._unfinished | ({self._incoming.file} if self._incoming is not None else set()))
 
     # --- merging runs ----------------------------------------------------------------------
+
+    def _begin_merging(self) -> None:
+        if self._merging is None and self._latest.runs and _to_merge(self._latest.runs):
+            self._merging = self._do(self._merge_all())
 
     async def _merge_all(self) -> None:
         """Until there is nothing to merge."""
@@ -556,7 +560,13 @@ def _to_merge(runs: Sequence[Run]) -> Sequence[Run]:
     """Those that are to be made one now.  A large latest run is left alone if the next is likely to outdate it."""
     latest = runs[-1]
     will_go = latest.size > WRITE_BYTES and _outdated((latest, latest))
-    return _outdated(runs) or _outgrown(runs[:-1] if will_go else runs)
+    choices = _outdated(runs), _outgrown(runs[:-1] if will_go else runs)
+    return next((some for some in choices if some and _frees_last_file(some, runs)), ())
+
+
+def _frees_last_file(some: Sequence[Run], runs: Sequence[Run]) -> bool:
+    """A start reads all of a file that was sent: while that stays, no merged run may end before it does."""
+    return all(run in some for run in runs if run.file == some[-1].file)
 
 
 def _outdated(runs: Sequence[Run]) -> Sequence[Run]:
