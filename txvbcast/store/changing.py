@@ -26,7 +26,7 @@ from txvbcast.wire.messages import Entry
 
 #: So many files of segments that count no longer are kept for the next ones: to write over a file takes less than to
 #: make one, and to delete one may hold up the disk.
-SPARES_MAX: Final = 5
+SPARES_MAX: Final = 10
 #: With each transaction so many rows are deleted that are kept no longer, and so many more for each that it adds.
 DROPPED_MIN: Final = 8
 DROPPED_FOR_EACH: Final = 4

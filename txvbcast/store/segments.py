@@ -31,7 +31,7 @@ from txvbcast.wire.messages import Entry
 DIRECTORY_NAME: Final = "segments"
 #: A segment is full with so much in it, or up to a sixteenth less: nodes write the same, and begin another one at
 #: different times.
-SEGMENT_BYTES: Final = 16 << 20
+SEGMENT_BYTES: Final = 8 << 20
 
 _MARK_BYTES: Final = 8
 _FIELDS = struct.Struct(f"!{_MARK_BYTES}sQIIQI")
