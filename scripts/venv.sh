@@ -5,6 +5,7 @@
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd) || return 1
 python="$root/.venv/bin/python"
 stamp="$root/.venv/installed"
+unset PYTHONDONTWRITEBYTECODE  # or each node that is started compiles the whole program anew, as no installed one does
 
 # The distribution's own interpreter comes first: it is what hosts run, and it can be a good deal faster than one that
 # was compiled with the defaults (docs/performance.md).
