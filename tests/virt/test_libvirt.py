@@ -8,9 +8,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import yaml
 from twisted.internet import reactor
@@ -592,9 +590,13 @@ class ConnectionTests(LibvirtCase):
         self.reactor.advance(adapter.LEAVE_S)
         return stopped
 
+    def socket_path(self) -> str:
+        """Where nothing is yet.  It is short enough for a socket, wherever the tests are."""
+        return f"/tmp/lv{threading.get_native_id()}-{id(self)}"
+
     def serve(self, protocol: type[Protocol]) -> str:
         """The URI of a server on a socket of the test's own."""
-        path = f"/tmp/lv{threading.get_native_id()}-{id(self)}"
+        path = self.socket_path()
         port = reactor.listenUNIX(path, Factory.forProtocol(protocol))
         self.addCleanup(port.stopListening)
         return f"qemu+unix:///session?socket={path}"
@@ -612,7 +614,7 @@ class ConnectionTests(LibvirtCase):
         self.reactor.advance(BACK_OFF_S_MAX)
 
     async def test_nobody_there(self) -> None:
-        uri = f"qemu+unix:///session?socket={quote(str(Path(self.mktemp()).absolute()))}"
+        uri = f"qemu+unix:///session?socket={self.socket_path()}"
         self.listen(uri)
         problems = await self.problems(3)
         self.assertEqual(len(set(problems)), 1)
