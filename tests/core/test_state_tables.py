@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 from collections import Counter
 from itertools import product
@@ -14,7 +13,7 @@ from itertools import product
 from automat import NoTransition
 from twisted.trial import unittest
 
-from tests import ROOT
+from tests import ROOT, patience
 from txvbcast.core.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, StateTable, page
 
 PAGE = ROOT / "docs" / "states.md"
@@ -95,14 +94,13 @@ class PageTests(unittest.TestCase):
     def test_same_under_any_hash_seed(self) -> None:
         """Automat keeps transitions in sets; the page may not show their order."""
         for seed in ("0", "1"):
-            made = subprocess.run(
+            made = patience.run(
                 [sys.executable, "-c", "from txvbcast.core.state_tables import page; print(page(), end='')"],
+                60,
                 env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONIOENCODING": "utf-8"},
                 cwd=ROOT,
-                capture_output=True,
-                timeout=60,
-                check=True,
             )
+            self.assertEqual(made.returncode, 0, made.stderr)
             self.assertEqual(made.stdout.decode(), page(), f"PYTHONHASHSEED={seed}")
 
     def test_of_each_kind_one(self) -> None:

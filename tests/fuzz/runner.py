@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import platform
 import re
-import signal
 import subprocess
 import sys
 import tempfile
-import threading
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
@@ -17,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from tests import ROOT
+from tests import ROOT, patience
 from tests.fuzz import CORPUS, INPUT_BYTES_MAX
 
 #: Where inputs that broke something are kept.
@@ -130,13 +127,11 @@ def fuzz(
 
 
 def followed(child: subprocess.Popen[str], timeout_s: float, told: Callable[[Progress], None]) -> Outcome:
-    """Read what the child, a process group of its own, prints until it ends, or its time does."""
+    """Read what the child prints until it ends, or its time does."""
     assert child.stdout is not None
     progress, found = Progress(0, 0, 0), None
     said: deque[str] = deque(maxlen=SAID_LINES_MAX)
-    watchdog = threading.Timer(timeout_s, os.killpg, (child.pid, signal.SIGKILL))
-    watchdog.start()
-    try:
+    with patience.killed_after(child, timeout_s):
         for line in child.stdout:
             if status := _STATUS.match(line):
                 progress = Progress(*map(int, status.group("runs", "coverage", "corpus")))
@@ -149,8 +144,6 @@ def followed(child: subprocess.Popen[str], timeout_s: float, told: Callable[[Pro
             elif not _CHATTER.match(line):
                 said.append(line)
         status_code = child.wait()
-    finally:
-        watchdog.cancel()
     return Outcome(progress, found, "".join(said), status_code)
 
 

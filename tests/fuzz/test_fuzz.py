@@ -17,7 +17,7 @@ from unittest import mock
 from packaging.requirements import Requirement
 from twisted.trial import unittest
 
-from tests import fuzz
+from tests import fuzz, patience
 from tests.fuzz import CORPUS, TARGETS, client_frames, datagrams, frames, growing, http2, runner, samples
 from tests.fuzz.planted import DEFECTS, Defect
 from tests.thorough import THOROUGH
@@ -205,7 +205,7 @@ class CommandTests(FuzzCase):
     def run_command(self, *words: str) -> tuple[int, str]:
         """The exit status, and all that was printed."""
         command = [sys.executable, "-m", "tests.fuzz", *words]
-        ran = subprocess.run(command, cwd=runner.ROOT, capture_output=True, text=True, timeout=300)
+        ran = patience.run(command, 300, cwd=runner.ROOT, text=True)
         return ran.returncode, ran.stdout + ran.stderr
 
     def test_short(self) -> None:
