@@ -33,6 +33,7 @@ from txvbcast.wire.messages import (
     Flight,
     FlightId,
     Grant,
+    Handoff,
     Heartbeat,
     Inactive,
     Message,
@@ -317,6 +318,23 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual((self.replica.mastership.core.role, self.replica.journal.promised), ("probing", FIRST))
         self.receive(3, ProbeReply(FIRST, nonce, lost=True))
         self.assertEqual(self.replica.mastership.core.role, "claiming")
+
+    def test_successor_has_not_lost_the_master(self) -> None:
+        """The master has handed over and ended, and the third node asks while the successor's disk takes its promise.
+
+        Found with real processes: that one claimed a higher epoch.  Only a successor that gives up has lost the master.
+        """
+        self.replica.step(0.0, PeerUp(3, Identity(1, "disk-3")))
+        self.receive(1, Start(FIRST, 0, (), 0))
+        epoch = epochs.pair(2, 2)
+        self.replica.step(0.0, Received(1, Handoff(epoch, Grant(epoch, FIRST, 0, 0, (1, 2, 3), (), "disk-1"))))
+        self.assertEqual(self.replica.mastership.core.role, "claiming")
+        (reply,) = self.sent(self.replica.step(0.0, Received(3, Probe(FIRST, 7))), ProbeReply)
+        self.assertFalse(reply.lost)
+        for tick in range(1, 41):
+            self.replica.step(0.05 * tick, TimerFired(TICK))
+        (reply,) = self.sent(self.replica.step(2.0, Received(3, Probe(FIRST, 8))), ProbeReply)
+        self.assertTrue(reply.lost)
 
     def test_normal_although_an_entry_was_dropped(self) -> None:
         """A node that was told that it catches up, by a log that is dropped then, is normal as the next log says.

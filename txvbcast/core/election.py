@@ -200,11 +200,17 @@ class Election:
         self._answer_probe(peer, probe.nonce)
 
     def _answer_probe(self, peer: int, nonce: int) -> None:
-        lost = not self.hears_master()
+        lost = not self.hears_master() and not self._takes_over
         if not lost:
             self._asked[peer] = nonce
         hindrance = self.disks.hindrance(self.context.links) if lost and self.journal.tail else ""
         self.context.send(peer, ProbeReply(self.journal.promised, nonce, lost, hindrance or UNSET))
+
+    @property
+    def _takes_over(self) -> bool:
+        """Whether the master has named this node its successor, of which the others may not have heard yet."""
+        candidacy = self.mastership.core.candidacy
+        return candidacy is not None and candidacy.why is ClaimWhy.HANDOVER
 
     def on_probe_reply(self, peer: int, reply: ProbeReply) -> None:
         """A node has, or has not, lost the master."""
