@@ -20,16 +20,22 @@ LOOK_S: Final = 0.2
 
 
 def run(command: Sequence[str], seconds: float, **options: Any) -> subprocess.CompletedProcess[Any]:
-    """Run a command and take what it prints; its status is -9 if its time was over."""
+    """Run a command and take what it prints, as :func:`communicate` does."""
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as child:
         stdout, stderr = communicate(child, seconds)
     return subprocess.CompletedProcess(command, child.returncode, stdout, stderr)
 
 
 def communicate(child: subprocess.Popen[Any], seconds: float) -> tuple[Any, Any]:
-    """What a child prints until it ends, or its time does."""
+    """What a child prints until it ends.
+
+    :raises subprocess.TimeoutExpired: it had to be killed.
+    """
     with killed_after(child, seconds):
-        return child.communicate()
+        stdout, stderr = child.communicate()
+    if child.returncode == -signal.SIGKILL:
+        raise subprocess.TimeoutExpired(child.args, seconds, stdout, stderr)
+    return stdout, stderr
 
 
 @contextlib.contextmanager

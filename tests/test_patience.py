@@ -28,9 +28,8 @@ class PatienceTests(unittest.TestCase):
     def test_endless(self) -> None:
         """Whether it sleeps or computes; and what it has started ends, too, or its output would not."""
         for command in (["sleep", "1000"], busy(1000)):
-            ran = patience.run(["sh", "-c", '"$@"; echo done', "sh", *command], 0.3)
-            self.assertEqual(ran.returncode, -9)
-            self.assertNotIn(b"done", ran.stdout)
+            with self.assertRaises(subprocess.TimeoutExpired):
+                patience.run(["sh", "-c", '"$@"; echo done', "sh", *command], 0.3)
 
     def test_to_wait_for_a_processor_does_not_count(self) -> None:
         """It gets a tenth of one, and so needs twice its bound."""
