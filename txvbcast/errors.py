@@ -93,6 +93,13 @@ class StoreError(VbcastError):
     """A data directory that cannot be opened, is in use, or belongs to another node."""
 
 
+class CorruptStore(StoreError):
+    """A file of the data directory is corrupt, truncated, missing, or older than the other files.
+
+    The directory may have lost acknowledged entries or promises, so the node must not vote with it.
+    """
+
+
 class DiskFull(StoreError):
     """The disk under a data directory has no room left."""
 
@@ -132,6 +139,7 @@ __all__ = [
     "Aborted",
     "Committed",
     "ConfigError",
+    "CorruptStore",
     "DiskFull",
     "Forbidden",
     "LocalProtocolError",

@@ -137,9 +137,9 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         """What another write follows was whole, and is not taken for the end; nor is the first write."""
         file = await self.crashed(1, 3, 4)
         self.check_flips(file, self.ends()[:3])
-        self.refusal("entry 3 of the log was damaged", "restore a backup")
+        self.refusal("entry 3 of the log was damaged", "restore a backup", corrupt=True)
         file.write_bytes(b"")
-        self.refusal("damaged from entry 1 on")
+        self.refusal("damaged from entry 1 on", corrupt=True)
         self.assertRaises(StoreError, verify, self.data_dir)
 
     async def test_damaged_after_a_stop(self) -> None:
@@ -166,9 +166,9 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         file.unlink()
         self.assertIn(f"{file} was deleted or moved", store.lost())
         await store.close()
-        self.refusal(file.name, "No such file", "restore a backup")
+        self.refusal(file.name, "No such file", "restore a backup", corrupt=True)
         self.path.unlink()
-        self.refusal("segments is there: the log was lost")
+        self.refusal("segments is there: the log was lost", corrupt=True)
 
     async def test_behind_rows(self) -> None:
         """The log of an earlier format goes on in segments; its rows give their space back when they are dropped."""

@@ -30,7 +30,7 @@ from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
-from txvbcast.errors import LocalProtocolError, StoreError
+from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
 from txvbcast.store import checkpoints, database, directory, front, sqlite
 from txvbcast.store.front import StoreFront
@@ -620,12 +620,13 @@ class SqliteCase(unittest.TestCase):
         with contextlib.closing(database.connect(self.path, "rwc")) as connection:
             connection.execute(statement, values)
 
-    def refusal(self, *words: str) -> None:
+    def refusal(self, *words: str, corrupt: bool = False) -> None:
         """Opening is refused; the text names the directory and these words, and the lock is free again."""
         for _ in range(2):
-            text = str(self.assertRaises(StoreError, self.open))
+            error = self.assertRaises(StoreError, self.open)
+            self.assertEqual(isinstance(error, CorruptStore), corrupt, error)
             for word in (str(self.data_dir), *words):
-                self.assertIn(word, text)
+                self.assertIn(word, str(error))
 
 
 class SqliteStoreTests(SqliteCase, StoreContract):
@@ -908,6 +909,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         store.read(1, 3, 10**6, self.found.append)
         await self.until(lambda: self.failures)
         await store.close()
+        self.assertIsInstance(self.failures[0], CorruptStore)
         self.assertIn(f"{self.path}: entry 2 of the log", str(self.failures[0]))
         self.assertEqual(self.found, [])
 
@@ -1264,7 +1266,7 @@ class SqliteRefusals(SqliteCase):
         """Something else has the name of the database."""
         self.data_dir.mkdir(parents=True)
         self.path.write_bytes(b"Dear diary, " * 1000)
-        self.refusal(str(self.path), "not a database", "move it away")
+        self.refusal(str(self.path), "not a database", "move it away", corrupt=True)
 
     async def test_empty_database(self) -> None:
         """An opening that was killed at its very beginning leaves an empty file: a new store."""
@@ -1304,20 +1306,20 @@ class SqliteRefusals(SqliteCase):
         """A promise that was altered or is gone is not believed."""
         await self.fill(1)
         self.execute("UPDATE meta SET value = value + 1 WHERE key = 'promised_epoch'")
-        self.refusal("the value of promised_epoch was damaged", "restore a backup")
+        self.refusal("the value of promised_epoch was damaged", "restore a backup", corrupt=True)
         self.execute("DELETE FROM meta WHERE key = 'promised_epoch'")
-        self.refusal("the value of promised_epoch is missing", "restore a backup")
+        self.refusal("the value of promised_epoch is missing", "restore a backup", corrupt=True)
         self.execute("UPDATE meta SET value = CAST(x'ff' AS TEXT) WHERE key = 'disk_id'")
-        self.refusal("damaged", "restore a backup")
+        self.refusal("damaged", "restore a backup", corrupt=True)
 
     async def test_gap(self) -> None:
         """Entries are missing, in the middle or at the beginning."""
         await self.fill(5)
         self.execute("DELETE FROM log WHERE seq = 3")
-        self.refusal("entry 3 of the log is missing", "restore a backup")
+        self.refusal("entry 3 of the log is missing", "restore a backup", corrupt=True)
         self.assertIn("entry 3 of the log", str(self.assertRaises(StoreError, list, dump(self.data_dir))))
         self.execute("DELETE FROM log WHERE seq < 3")
-        self.refusal("entry 1 of the log is missing")
+        self.refusal("entry 1 of the log is missing", corrupt=True)
 
     async def test_flipped_byte(self) -> None:
         """A byte of a payload that changed on the disk is found; the error names the entry."""
@@ -1351,7 +1353,7 @@ class SqliteRefusals(SqliteCase):
         """The database file lost its end."""
         await self.fill(100)
         os.truncate(self.path, self.path.stat().st_size // 2)
-        self.refusal(str(self.path), "malformed", "restore a backup")
+        self.refusal(str(self.path), "malformed", "restore a backup", corrupt=True)
 
     async def test_database_lost(self) -> None:
         """Only the write-ahead log is left: SQLite would begin anew, as if nothing had been promised."""
@@ -1362,7 +1364,7 @@ class SqliteRefusals(SqliteCase):
         self.assertIn("the log was lost", str(self.assertRaises(StoreError, inspect, self.data_dir)))
         self.assertEqual(wal.read_bytes(), b"frames", "to look changes nothing")
         self.path.unlink()
-        self.refusal("the log was lost", "move the data directory away", "vbcast new-disk")
+        self.refusal("the log was lost", "move the data directory away", "vbcast new-disk", corrupt=True)
 
     async def test_held(self) -> None:
         """Another program writes to the database or reads it for long."""

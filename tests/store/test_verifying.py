@@ -17,7 +17,7 @@ from tests.store.samples import CLUSTER, NODE, entry
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.config.file import load
 from txvbcast.core.effects import Persist
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.backup_format import pack
 from txvbcast.store import database, verifying
 from txvbcast.store.database import DATABASE_NAME, connect
@@ -74,6 +74,18 @@ class WriteAheadLog(VerifyCase):
         wal.write_bytes(bytes([whole[0] ^ 1]) + whole[1:])
         (self.data_dir / DATABASE_NAME).write_bytes(b"")  # as long as nothing was copied there
         self.check_found("-wal was damaged, at byte 0")
+
+    async def test_corrupt_frame_prevents_start(self) -> None:
+        """The start fails before SQLite can discard the later transactions, so the next start fails too."""
+        await self.copy(20)
+        wal = self.data_dir / f"{DATABASE_NAME}-wal"
+        data = bytearray(wal.read_bytes())
+        data[len(data) // 2] ^= 1
+        wal.write_bytes(data)
+        for _ in range(2):
+            error = self.assertRaises(CorruptStore, SqliteStore.open, self.data_dir, NODE, CLUSTER, reactor, self.fail)
+            self.assertIn(f"{wal} was damaged, at byte ", str(error))
+        self.assertEqual(wal.read_bytes(), data)
 
     async def test_running(self) -> None:
         """A node that writes all the time is in order."""

@@ -338,11 +338,11 @@ class Driver:
         try:
             loaded = self._states.load(files)
             if loaded.prefix.seq < stored.begin:
-                raise errors.StoreError(f"the state on disk ends with {loaded.prefix.seq}")
+                raise errors.CorruptStore(f"the state on disk ends with {loaded.prefix.seq}")
         except errors.StoreError as error:
             if stored.begin:
                 remedy = "move the data directory away, then the node gets everything anew from the others"
-                raise errors.StoreError(f"the log begins behind {stored.begin}, and {error}; {remedy}") from error
+                raise type(error)(f"the log begins behind {stored.begin}, and {error}; {remedy}") from error
             log.warn("the whole log is performed again, since the state on disk is of no use: {why}", why=str(error))
             return 0
         self._step(self._states.begin_with(loaded))

@@ -16,7 +16,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core.prefix import Prefix
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.interfaces import Row
 
 VERSION: Final = 1
@@ -212,8 +212,8 @@ class Unpacker(Generic[F]):
         """:raises StoreError: more should have come."""
         raise self._damaged("it ends too early")
 
-    def _damaged(self, what: str) -> StoreError:
-        return StoreError(f"the state was damaged, at byte {self.position}: {what}")
+    def _damaged(self, what: str) -> CorruptStore:
+        return CorruptStore(f"the state was damaged, at byte {self.position}: {what}")
 
 
 @attrs.define
@@ -315,7 +315,7 @@ def check_order(head: Head, before: int) -> None:
     :raises StoreError: it does not follow what ends with ``before``.
     """
     if head.since != before and not 0 < head.since < before <= head.prefix.seq:
-        raise StoreError(f"the state lacks a part: what has changed since {before}")
+        raise CorruptStore(f"the state lacks a part: what has changed since {before}")
 
 
 def chunks(snapshot: bytes) -> Mapping[str, Row]:

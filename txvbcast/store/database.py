@@ -26,9 +26,10 @@ from zlib_ng.zlib_ng import crc32
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.table import renamed
-from txvbcast.errors import DiskFull, StoreError
+from txvbcast.errors import CorruptStore, DiskFull, StoreError
 from txvbcast.store import records, segments
 from txvbcast.store.directory import START_ANEW, Files, doubt_about, signs_of, sync_directory, sync_file
+from txvbcast.store.wal import check_wal
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL, NEW_DISK, SEGMENTS_LEVEL, U64_MAX, USERS_LEVEL
 
@@ -77,6 +78,7 @@ _ADVICE = {
     "READONLY": "give this user the right to read and write it and its directory",
 }
 _ADVICE_OTHERWISE = "look after that disk, then start again"
+_ERROR_CLASSES = {"FULL": DiskFull, "CORRUPT": CorruptStore, "NOTADB": CorruptStore}
 #: The same word for errors of the system.
 _KINDS = {errno.ENOSPC: "FULL", errno.ENOENT: "CORRUPT", errno.EACCES: "CANTOPEN", errno.EPERM: "CANTOPEN"}
 
@@ -126,8 +128,7 @@ def explain(path: Path, error: apsw.Error | OSError) -> StoreError:
     else:
         name = name_of(error)
         said, kind = f"{error} ({name})", name.removeprefix("SQLITE_").partition("_")[0]
-    refusal = DiskFull if kind == "FULL" else StoreError
-    return refusal(f"{path}: {said}; {_ADVICE.get(kind, _ADVICE_OTHERWISE)}")
+    return _ERROR_CLASSES.get(kind, StoreError)(f"{path}: {said}; {_ADVICE.get(kind, _ADVICE_OTHERWISE)}")
 
 
 @contextlib.contextmanager
@@ -164,6 +165,7 @@ def open_for_writing(
     _refuse_unfinished(path)
     _refuse_orphans(path)
     with refusals(path), contextlib.ExitStack() as undo:
+        check_wal(path)  # SQLite would silently discard everything after a corrupt frame
         connection = connect(path, "rwc")
         undo.callback(connection.close)
         file = signs_of(path)
@@ -315,10 +317,10 @@ def read_meta(connection: apsw.Connection, path: Path) -> Meta:
     try:
         rows: list[Any] = connection.execute("SELECT key, value, crc FROM meta").fetchall()
     except UnicodeDecodeError as error:
-        raise StoreError(f"{path}: a text in its table meta was damaged: {error}; {START_ANEW}") from error
+        raise CorruptStore(f"{path}: a text in its table meta was damaged: {error}; {START_ANEW}") from error
     for key, value, crc in rows:
         if crc != _meta_crc(key, value):
-            raise StoreError(f"{path}: the value of {key} was damaged; {START_ANEW}")
+            raise CorruptStore(f"{path}: the value of {key} was damaged; {START_ANEW}")
         values[key] = value
     if values.get("format", FORMAT) > FORMAT:
         raise StoreError(
@@ -328,7 +330,7 @@ def read_meta(connection: apsw.Connection, path: Path) -> Meta:
     fields = attrs.fields(Meta)
     missing = [field.name for field in fields if field.default is attrs.NOTHING and field.name not in values]
     if missing:
-        raise StoreError(f"{path}: the value of {', '.join(missing)} is missing; {START_ANEW}")
+        raise CorruptStore(f"{path}: the value of {', '.join(missing)} is missing; {START_ANEW}")
     return Meta(**{field.name: values[field.name] for field in fields if field.name in values})
 
 
@@ -427,10 +429,10 @@ def _refuse_orphans(path: Path) -> None:
     wal = path.with_name(f"{path.name}-wal")
     has_database = path.exists() and path.stat().st_size > 0
     if not has_database and wal.exists() and wal.stat().st_size > 0:
-        raise StoreError(f"{path} is missing or empty, but {wal} is there: the log was lost; {START_ANEW}")
+        raise CorruptStore(f"{path} is missing or empty, but {wal} is there: the log was lost; {START_ANEW}")
     folder = path.with_name(segments.DIRECTORY_NAME)
     if not has_database and folder.is_dir():
-        raise StoreError(f"{path} is missing or empty, but {folder} is there: the log was lost; {START_ANEW}")
+        raise CorruptStore(f"{path} is missing or empty, but {folder} is there: the log was lost; {START_ANEW}")
 
 
 def _has_tables(connection: apsw.Connection, path: Path) -> bool:
@@ -458,7 +460,7 @@ def _refuse_gaps(connection: apsw.Connection, path: Path, begin: int) -> None:
     if first == missing:
         query = "SELECT min(seq) + 1 FROM log WHERE seq > ? AND seq + 1 NOT IN (SELECT seq FROM log)"
         missing = connection.execute(query, (begin,)).get
-    raise StoreError(f"{path}: entry {missing} of the log is missing, though there are later ones; {START_ANEW}")
+    raise CorruptStore(f"{path}: entry {missing} of the log is missing, though there are later ones; {START_ANEW}")
 
 
 def _set_durable(connection: apsw.Connection, path: Path) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import apsw
 
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore
 from txvbcast.store import database, segments
 from txvbcast.store.directory import START_ANEW
 from txvbcast.wire.codec import CorruptEntry, decode_entry
@@ -81,9 +81,9 @@ def _some(path: Path, found: Iterator[_Found], first: int, last: int, bytes_max:
     bytes_read = 0
     for expected, (seq, epoch, body) in zip(range(first, last + 1), found, strict=False):
         if seq != expected:
-            raise StoreError(f"{path}: entry {expected} of the log is missing; {START_ANEW}")
+            raise CorruptStore(f"{path}: entry {expected} of the log is missing; {START_ANEW}")
         if not isinstance(body, bytes):
-            raise StoreError(f"{path}: entry {seq} of the log was damaged: it holds no bytes; {START_ANEW}")
+            raise CorruptStore(f"{path}: entry {seq} of the log was damaged: it holds no bytes; {START_ANEW}")
         bytes_read += len(body)
         if bytes_read <= bytes_max or seq == first:
             yield seq, epoch, body
@@ -95,9 +95,9 @@ def _decode(path: Path, seq: int, epoch: int | None, body: bytes) -> Entry:
     try:
         entry = decode_entry(body)
     except CorruptEntry as error:
-        raise StoreError(f"{path}: entry {seq} of the log: {error}; {START_ANEW}") from error
+        raise CorruptStore(f"{path}: entry {seq} of the log: {error}; {START_ANEW}") from error
     if epoch is not None and (entry.seq, entry.epoch) != (seq, epoch):
-        raise StoreError(
+        raise CorruptStore(
             f"{path}: entry {seq} of the log was damaged: in place of epoch {epoch} "
             f"it holds entry {entry.seq} of epoch {entry.epoch}; {START_ANEW}"
         )

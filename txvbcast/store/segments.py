@@ -21,7 +21,7 @@ import attrs
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore
 from txvbcast.store import blocks
 from txvbcast.store.directory import START_ANEW, Files, sync_directory
 from txvbcast.wire.codec import encode_entry, is_whole_entry
@@ -149,7 +149,7 @@ class Head(msgspec.Struct, frozen=True):
 def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[Head, bytes], None, None]:
     """The encoded entries from ``first`` on.
 
-    :raises StoreError: one was damaged, or is missing.
+    :raises CorruptStore: one was damaged, or is missing.
     """
     path = segment.path(data_dir)
     with contextlib.closing(blocks.Window(path)) as file:
@@ -159,7 +159,7 @@ def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[Head, 
 def last_record(data_dir: Path, segment: Segment) -> Head:
     """The last one that counts of an open segment.
 
-    :raises StoreError: the segment was damaged.
+    :raises CorruptStore: the segment was damaged.
     """
     return _last_write(data_dir, segment)[1]
 
@@ -173,14 +173,14 @@ def _last_write(data_dir: Path, segment: Segment) -> tuple[Head, Head]:
         if head.place + 1 == head.count:
             found = first, head
     if found is None:  # the first write was durable before the segment was named
-        raise StoreError(f"{segment.path(data_dir)}: the log was damaged from entry {segment.first} on; {START_ANEW}")
+        raise CorruptStore(f"{segment.path(data_dir)}: the log was damaged from entry {segment.first} on; {START_ANEW}")
     return found
 
 
 def recover(data_dir: Path, segment: Segment) -> Head:
     """The last record that counts of a segment that was left open; it is durable afterwards.
 
-    :raises StoreError: the segment was damaged.
+    :raises CorruptStore: the segment was damaged.
     """
     first, last = _last_write(data_dir, segment)
     # The last life may have ended with a write that failed: what can be read of it may be in a cache only.
@@ -224,14 +224,14 @@ class _Reading:
     def _look_again(self, offset: int, seq: int) -> tuple[Head, bytes] | None:
         """For a record that may just have been on its way; None: the segment ends before it.
 
-        :raises StoreError: it was whole once, since the database says so, or another write was begun behind it.
+        :raises CorruptStore: it was whole once, since the database says so, or another write was begun behind it.
         """
         later = (head.seq - head.place > seq for head in self._heads(offset, self.file.size))
         was_whole = self.segment.last is not None or any(later)
         self.file.forget(offset)
         record = self._record(offset, seq)
         if record is None and was_whole:
-            raise StoreError(f"{self.path}: entry {seq} of the log was damaged, at byte {offset}; {START_ANEW}")
+            raise CorruptStore(f"{self.path}: entry {seq} of the log was damaged, at byte {offset}; {START_ANEW}")
         return record
 
     def _before(self, wanted: int) -> tuple[int, int]:

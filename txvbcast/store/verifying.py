@@ -9,7 +9,7 @@ from typing import Final
 import apsw
 import attrs
 
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.state_format import FRAMES, Head, Unpacker, check_order
 from txvbcast.store import database, records
 from txvbcast.store.database import Meta
@@ -47,26 +47,26 @@ def verify(data_dir: Path) -> Verified:
             _check_database(connection, path)
             meta, state_seq = _check_state(connection, path)
             if meta.begin > state_seq:
-                raise StoreError(
+                raise CorruptStore(
                     f"{path}: the log begins behind entry {meta.begin}, and the state stands for {state_seq}"
                 )
             seq = _check_log(connection, path, meta.begin)
             database.facts(data_dir)  # the end of the log, as a start would look for it
             if seq < state_seq:
-                raise StoreError(f"{path}: the log ends with entry {seq}, and the state stands for {state_seq}")
+                raise CorruptStore(f"{path}: the log ends with entry {seq}, and the state stands for {state_seq}")
         except UnicodeDecodeError as error:
-            raise StoreError(f"{path}: a text in it was damaged: {error}") from error
+            raise CorruptStore(f"{path}: a text in it was damaged: {error}") from error
     return Verified(meta.cluster_id, meta.node_id, state_seq, seq)
 
 
 def _check_database(connection: apsw.Connection, path: Path) -> None:
     found = connection.execute("PRAGMA integrity_check(1)").get
     if found != "ok":
-        raise StoreError(f"{path}: {found}")
+        raise CorruptStore(f"{path}: {found}")
     if connection.execute("SELECT count(*) FROM sqlite_master WHERE name = 'absences'").get:
         _, problem = records.read(connection)
         if problem:
-            raise StoreError(f"{path}: the record of a past absence was damaged: {problem}")
+            raise CorruptStore(f"{path}: the record of a past absence was damaged: {problem}")
 
 
 def _check_state(connection: apsw.Connection, path: Path) -> tuple[Meta, int]:
@@ -94,7 +94,7 @@ def _read_state(directory: Path, names: list[str]) -> int:
             unpacker.finish()
         except StoreError as error:
             named = str(error).startswith(str(directory))
-            raise error if named else StoreError(f"{directory / name}: {error}") from error
+            raise error if named else type(error)(f"{directory / name}: {error}") from error
     return seq
 
 

@@ -15,7 +15,8 @@ from itertools import count
 from pathlib import Path
 from typing import IO, Final
 
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore
+from txvbcast.store.directory import START_ANEW
 
 _HEADER = struct.Struct(">8I")  # magic, version, page size, checkpoint, two salts, two checksums
 _FRAME = struct.Struct(">6I")  # page, pages of the database if it ends a transaction, two salts, two checksums
@@ -28,14 +29,14 @@ _LOOK_AGAIN_S: Final = 0.05
 def check_wal(database: Path) -> None:
     """Read the write-ahead log of the database, if there is one; its node may run.
 
-    :raises StoreError: it was damaged before its last transaction.
+    :raises CorruptStore: it was damaged before its last transaction.
     """
     path = database.with_name(f"{database.name}-wal")
     found = _first_damage(path)
     if found is not None:
         time.sleep(_LOOK_AGAIN_S)
         if _first_damage(path) == found:
-            raise StoreError(f"{path} was damaged, at byte {found[1]}: what was written behind that is lost")
+            raise CorruptStore(f"{path} was damaged, at byte {found[1]}: later transactions are lost; {START_ANEW}")
 
 
 def _first_damage(path: Path) -> tuple[tuple[int, int], int] | None:

@@ -12,7 +12,7 @@ from typing import Any, Final, Generic, overload
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.errors import LocalProtocolError, RemoteProtocolError, StoreError
+from txvbcast.errors import CorruptStore, LocalProtocolError, RemoteProtocolError
 from txvbcast.wire import bodies
 from txvbcast.wire.bodies import CLIENTS, PEERS, Family, M
 from txvbcast.wire.client_messages import ClientMessage
@@ -35,7 +35,7 @@ _ENTRY_HEADER = struct.Struct("!BI")
 _entry_decoder = msgspec.msgpack.Decoder(Entry)
 
 
-class CorruptEntry(StoreError):
+class CorruptEntry(CorruptStore):
     """The bytes of a stored log entry are not those that were written."""
 
 
