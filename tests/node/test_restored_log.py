@@ -7,14 +7,14 @@ from collections.abc import Iterable, Sequence
 import msgspec
 from twisted.trial import unittest
 
-from tests.core.samples import E2_2, context, entry, flight, journal, standing
+from tests.core.samples import E1_1, E2_2, context, entry, flight, journal, standing
 from txvbcast.core import epochs
 from txvbcast.core.journal import LIFE_BITS, Journal
 from txvbcast.core.prefix import Prefix
 from txvbcast.core.table import RESTORED
 from txvbcast.node.backup_format import Title
 from txvbcast.node.restored_log import RestoredLog
-from txvbcast.wire.messages import LEVEL, Entry, Standing
+from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Standing
 
 #: Of three nodes.  Node 3 is failed and comes back: what it had proposed before is dead, and so is what is there twice.
 LOG = (
@@ -28,6 +28,24 @@ LOG = (
     entry(8, flight(3, 3, (b"dead",)), E2_2),
 )
 LIVE = {1: (b"a",), 2: (b"b",), 5: (b"c", b"d"), 7: (b"e",)}
+
+
+def raise_level(seq: int, level: int) -> Entry:
+    """Build the entry by which a cluster of three nodes reaches a feature level."""
+    rows = tuple(MemberRow(each, "", True, Standing.NORMAL, 0, 0, level) for each in (1, 2, 3))
+    return Entry(seq, E1_1, members=MembersEntry(rows))
+
+
+#: The log of a cluster that was upgraded three times.
+UPGRADED = (entry(1), raise_level(2, 3), entry(3), raise_level(4, 4), entry(5), raise_level(6, 7), entry(7), entry(8))
+LEVELS = {1: 1, 3: 3, 5: 4, 7: 7, 8: 7}
+
+
+def levels(log: Journal, entries: Sequence[Entry]) -> dict[int, int]:
+    """Apply ``entries`` and return the feature level at which each flight is applied, by seq."""
+    log.restore(entries)
+    log.commit(log.tail)
+    return {each.seq: log.applied_table.level for each, _ in log.take_applicable() if each.flight}
 
 
 def performed(log: Journal, entries: Sequence[Entry]) -> dict[int, tuple[bytes, ...]]:
@@ -72,6 +90,37 @@ class RestoredLogTests(unittest.TestCase):
             self.assertEqual({**before, **performed(new, found)}, LIVE, cut)
             new.restore((self.last,))
             self.assertGreater(new.next_life(1), max(seen.incarnation for seen in new.prefix().seen))
+
+    def test_flights_are_applied_at_their_original_level(self) -> None:
+        self.assertEqual(levels(journal(context()), UPGRADED), LEVELS)
+        for nodes in (1, 3, 5):
+            self.assertEqual(levels(journal(context(nodes, nodes)), self.restored(UPGRADED, nodes)), LEVELS)
+
+    def test_node_that_joins_later_reaches_each_level_at_the_same_entry(self) -> None:
+        """Its configuration lists a member that the restored log does not know."""
+        joiner = journal(context(3, 3))
+        self.assertEqual(levels(joiner, (*self.restored(UPGRADED, 2), self.last)), LEVELS)
+        self.assertEqual(joiner.applied_table.level, LEVEL)
+
+    def test_level_rises_at_the_original_entry_after_a_snapshot(self) -> None:
+        old = journal(context())
+        levels(old, UPGRADED[:3])
+        found = self.restored(UPGRADED[3:], 1, old.prefix())
+        assert self.prefix is not None
+        new = journal(context(nodes=1))
+        new.begin_with(self.prefix, 0.0)
+        self.assertEqual(levels(new, found), {5: 4, 7: 7, 8: 7})
+
+    def test_levels_survive_a_backup_of_a_restored_cluster(self) -> None:
+        twice = self.restored(self.restored(UPGRADED, 3), 2)
+        self.assertEqual(levels(journal(context(2, 2)), twice), LEVELS)
+
+    def test_ids_removed_from_the_old_cluster_are_free_in_the_new_one(self) -> None:
+        old = journal(context())
+        performed(old, LOG)
+        self.restored((), 5, msgspec.structs.replace(old.prefix(), removed=(4,)))
+        assert self.prefix is not None
+        self.assertEqual(self.prefix.removed, ())
 
     def test_last_entry(self) -> None:
         """It leaves the disks open, and is of an epoch that a member of the new cluster may have had."""

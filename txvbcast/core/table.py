@@ -242,6 +242,8 @@ def with_members(table: Table, seq: int, entry: MembersEntry) -> Table:
             members = _with(members, after)
         else:
             strangers = _with(strangers, after)
+    if entry.level:
+        members = tuple(attrs.evolve(member, level=entry.level) for member in members)
     records = (*table.records, entry.record) if entry.record else table.records
     return Table(members, tuple(sorted({*table.removed, *gone})), records, strangers)
 

@@ -3,6 +3,9 @@
 It speaks of members, disks and lives that the new cluster does not have, and whether an entry takes effect may rest on
 them.  So that is found out here, as the old cluster did.  In the new log what took effect does so whoever the members
 are, and everything else changes nothing.
+
+Resource managers interpret an operation according to the cluster's feature level.  The restored log therefore raises
+the level at the same entries as the original log did.
 """
 
 from __future__ import annotations
@@ -44,13 +47,17 @@ class RestoredLog:
         self._old.begin_with(prefix, 0.0)
         highest = max((seen.incarnation for seen in prefix.seen), default=0)
         self._life = ((highest >> LIFE_BITS) + 1) << LIFE_BITS
-        return msgspec.structs.replace(prefix, members=())
+        return msgspec.structs.replace(prefix, members=(), removed=())
 
     def follow(self, entry: Entry) -> Entry:
         """The next entry as it is in the new log."""
+        level_before = self._old.applied_table.level
         self._old.restore((entry,))
         self._old.commit(entry.seq)
         ((_, dead),) = self._old.take_applicable()
+        level = self._old.applied_table.level
+        if level > level_before:
+            return Entry(entry.seq, entry.epoch, members=MembersEntry((), level=level))
         if entry.flight is None or dead:
             return Entry(entry.seq, entry.epoch, members=_NOTHING)
         name = FlightId(self._members[0], self._life, entry.seq)
@@ -62,4 +69,4 @@ class RestoredLog:
         rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL) for each in self._members)
         title = self._title
         reason = f"restored from a backup of cluster {title.cluster_name} ({title.cluster_id}) as of seq {title.seq}"
-        return Entry(self._old.tail + 1, epoch, members=MembersEntry(rows, reason=reason))
+        return Entry(self._old.tail + 1, epoch, members=MembersEntry(rows, reason=reason, level=LEVEL))

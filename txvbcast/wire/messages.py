@@ -219,6 +219,8 @@ class MembersEntry(msgspec.Struct, frozen=True):
     :ivar reason: for people and logs.
     :ivar removed: who is a member no longer, and will never be one again; absent: nobody.
     :ivar record: what is to be known of this log for ever; absent: nothing.
+    :ivar level: the feature level of every member from this entry on, including members without a row.  Only a log
+        that was restored from a backup has it, because such a log does not list its members yet.
     """
 
     rows: tuple[MemberRow, ...]
@@ -226,6 +228,7 @@ class MembersEntry(msgspec.Struct, frozen=True):
     reason: str = ""
     removed: tuple[NodeId, ...] | UnsetType = UNSET
     record: str | UnsetType = UNSET
+    level: Positive | UnsetType = UNSET
 
 
 class Entry(msgspec.Struct, frozen=True):
