@@ -108,7 +108,7 @@ class KeyValueManager:
         return self.store.held.get(lease, ())
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Call ``listener`` after every entry that was performed; the result ends that."""
+        """Call ``listener`` after each applied entry and installed snapshot. Return a function that unsubscribes."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
@@ -209,8 +209,7 @@ class KeyValueManager:
         store.revision = revision
         store.order.added += added
         store.on_performed(seq, sum(map(len, payloads)) + replaced_bytes + CHANGE_BYTES * len(payloads))
-        for listener in self._listeners:
-            listener()
+        self._notify()
         return results
 
     def _perform_other(self, operation: Operation | Command | None, seq: int, epoch: int) -> bytes:
@@ -262,6 +261,7 @@ class KeyValueManager:
         """Replace everything by ``rows``; reservations stay until they are decided."""
         self.store.restore_rows(rows, seq)
         self.applied_seq = seq
+        self._notify()
 
     def on_level(self, level: int, seq: int) -> None:
         """Changes are counted, and kept briefly on disk, once every member does so."""
@@ -271,6 +271,10 @@ class KeyValueManager:
             self.store.begin_brief_history()
 
     # --- inside ---
+
+    def _notify(self) -> None:
+        for listener in tuple(self._listeners):  # a listener may unsubscribe
+            listener()
 
     def _release(self, flight: str, index: int) -> None:
         key = self._reservations.pop((flight, index), None)
