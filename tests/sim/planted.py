@@ -1193,7 +1193,7 @@ def log_dropped_before_the_state_is_kept() -> Iterator[None]:
     on_tick = Compaction.on_tick
 
     def hasty(self: Compaction) -> None:
-        self.kept = self.journal.applied
+        self.journal.snapshot_seq = self.journal.applied
         on_tick(self)
 
     with replaced(Compaction, "on_tick", hasty):

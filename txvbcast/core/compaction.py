@@ -30,7 +30,6 @@ ROW_BYTES = 256
 class Compaction:
     """Looks after the length of one node's log.
 
-    :ivar kept: the latest entry that the state on disk stands for; 0: there is none.
     :ivar passed: how many times ``state_bytes`` had been ordered when the last state was made.
     """
 
@@ -40,12 +39,11 @@ class Compaction:
     mastership: Mastership
     server: Server
     copies: Copies
-    kept: int = 0
     passed: int = 0
 
     def on_loaded(self) -> None:
         """The log goes on from a state that is on disk."""
-        self.kept = self.journal.applied
+        self.journal.snapshot_seq = self.journal.applied
         self.passed = self._times
 
     def on_started(self) -> None:
@@ -70,8 +68,9 @@ class Compaction:
 
     def on_kept(self, seq: int) -> None:
         """A state is on disk."""
-        self.kept = max(self.kept, seq)
-        if self.journal.marks and self.journal.marks[-1].seq > self.kept:  # one was left out while this one was made
+        self.journal.snapshot_seq = max(self.journal.snapshot_seq, seq)
+        marks = self.journal.marks
+        if marks and marks[-1].seq > self.journal.snapshot_seq:  # one was left out while this one was made
             self.context.out.append(Cut(self.journal.prefix()))
 
     def on_tick(self) -> None:
@@ -81,7 +80,7 @@ class Compaction:
         """
         if self.journal.committed_table.level < STATES_LEVEL:
             return
-        behind = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.kept]
+        behind = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.journal.snapshot_seq]
         upto = max([mark.seq for mark in behind if self._may_go(mark)], default=0)
         if upto > self.journal.begin:
             self.journal.drop(upto)

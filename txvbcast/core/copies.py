@@ -72,8 +72,8 @@ class Copies:
         if piece.name != self.name and not piece.offset:
             self.name, self.offset = piece.name, 0
         is_next = (piece.name, piece.offset) == (self.name, self.offset)
-        # An older one would leave a gap before the log.
-        if is_next and self.journal.begin <= piece.seq <= self.journal.applied:
+        # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
+        if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= piece.seq <= self.journal.applied:
             self.offset += len(piece.data)
             self.context.out.append(TakeState(piece))
         return True

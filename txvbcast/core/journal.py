@@ -98,6 +98,7 @@ class Journal:
     :ivar stored: the last seq that is durable under ``log_epoch``; -1 while the adoption of it is not.
     :ivar committed, applied: watermarks, ``applied <= committed <= tail``.
     :ivar begin: entries up to this one are kept no longer: a state stands for them.
+    :ivar snapshot_seq: the last entry that the snapshot on disk covers; 0 without a snapshot.
     :ivar marks: places up to which the log may be dropped, rising.
     """
 
@@ -111,6 +112,7 @@ class Journal:
         self.committed = 0
         self.applied = 0
         self.begin = stored.begin
+        self.snapshot_seq = 0
         self.marks: deque[Mark] = deque()
         self._first = 0  # the seq to which the first of ``_bytes`` belongs
         self._bytes = array("Q", [0])

@@ -1,0 +1,35 @@
+"""A witness copies the snapshots of other members."""
+
+from __future__ import annotations
+
+from twisted.trial import unittest
+
+from tests.core.samples import E1_1, config, entry, only, stored
+from txvbcast.core.effects import TakeState
+from txvbcast.core.inputs import Identity, PeerUp, Received, Restored, StateKept
+from txvbcast.core.replica import Replica
+from txvbcast.wire.messages import Start, StatePiece
+
+
+class OlderSnapshotTests(unittest.SynchronousTestCase):
+    """The witness has applied 20 entries and holds a snapshot at seq 15."""
+
+    def setUp(self):
+        known = stored(promised_epoch=E1_1, log_epoch=E1_1, committed=20, last_seq=20)
+        self.replica = Replica(config(node_id=3, witness=True), known)
+        self.replica.step(0.0, Restored(tuple(entry(seq) for seq in range(1, 21)), last=True))
+        self.replica.step(0.0, PeerUp(1, Identity(1, "disk-1")))
+        self.replica.step(0.0, Received(1, Start(E1_1, 0, (), 20)))
+        self.replica.step(0.0, StateKept(15))
+        self.replica.copies.want()
+        self.replica.copies.on_tick()
+
+    def offer(self, seq):
+        piece = StatePiece(E1_1, E1_1, "snapshot", seq, E1_1, 1, 0, b"x")
+        return only(TakeState, self.replica.step(0.0, Received(1, piece)))
+
+    def test_snapshot_older_than_its_own_is_ignored(self):
+        self.assertEqual(self.offer(11), [])
+
+    def test_newer_snapshot_is_taken(self):
+        self.assertEqual(len(self.offer(18)), 1)
