@@ -97,6 +97,8 @@ class Following:
         """The log that this epoch starts with."""
         self._check_origin(start)
         journal = self.journal
+        if start.epoch > journal.log_epoch and journal.contradicts(start.runs, start.last):
+            raise StateDiffers(f"entry {journal.committed} is committed here, but the master has another one or none")
         if journal.log_epoch == start.epoch:
             self.said = (0, 0)  # over an earlier link it may be lost
             self.say_stored()

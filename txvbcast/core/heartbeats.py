@@ -23,7 +23,7 @@ from txvbcast.core.ordering import MasterTerm
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.standing import OwnLife, Peer
 from txvbcast.core.sums import StateSums
-from txvbcast.errors import LocalProtocolError
+from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, QuorumCheck, QuorumCheckReply, Read, Standing
 
 #: What a node says of itself in its replies, by the state of its own life; in any other it is catching up.
@@ -136,7 +136,7 @@ class Heartbeats:
         """Nodes that have committed the same log have the same table; anything else is a defect, and no small one."""
         journal = self.journal
         if journal.committed == message.committed and journal.committed_table.digest != message.table_digest:
-            raise LocalProtocolError(f"the membership table at seq {journal.committed} is not the master's")
+            raise StateDiffers(f"the membership table at seq {journal.committed} is not the master's")
 
     def on_reply(self, peer: int, message: HeartbeatReply) -> None:
         """A member's answer: what it has stored and performed."""

@@ -215,6 +215,11 @@ class Journal:
                 match = min(same_until, end)
         return match
 
+    def contradicts(self, runs: Sequence[Run], last: int) -> bool:
+        """Return whether a log of these ``runs`` that ends at ``last`` lacks the last entry committed here."""
+        epoch = next((run.epoch for run in reversed(runs) if run.first <= self.committed), 0)
+        return last < self.committed or epoch not in (0, self.epoch_at(self.committed))
+
     def where(self, flight: FlightId) -> int | None:
         """The seq of a flight among the entries that are not applied yet."""
         return self._flights.get(flight)
