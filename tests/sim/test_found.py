@@ -86,6 +86,22 @@ class FoundTests(unittest.SynchronousTestCase):
         world.run_until(lambda: read.ended_s > 0, 10.0, "an answer")
         self.assertEqual(read.failed, "")
 
+    def test_writes_that_waited_on_a_frozen_node_commit_when_it_resumes(self) -> None:
+        """They must not be forwarded over the links that the node has just reset."""
+        world = settled(9, 3)
+        changes: list[Change] = []
+        world.nodes[2].driver.absences.begin("snapshot", 5.0).addCallback(changes.append)
+        world.run_until(lambda: bool(changes), 5.0, "the absence is confirmed")
+        world.run(0.5)
+        node = world.nodes[2]
+        node.freeze()
+        world.run(1.5 * world.config.heartbeat.timeout_s)
+        # A real node reads its clients' requests in the reactor turn in which it notices the pause.
+        outcome = world.submit(2, b"k=waited")
+        node.thaw()
+        world.run_until(lambda: outcome.answer is not None, 10.0, "an answer")
+        self.assertEqual(outcome.kind, "committed")
+
     def test_read_before_the_term_is_open(self) -> None:
         """A read that is asked while the master waits for a majority to hold its log is served once one does."""
         world = settled(10, 3)

@@ -426,7 +426,7 @@ class Replica:
         self._reach_woke()
         self.context.out.append(DropDatagrams())
         if loaded or late_s > self.context.config.heartbeat.timeout_s:
-            self.context.out.append(ResetLinks("this node was stopped for a while"))
+            self._reset_links("this node was stopped for a while")
         self.mastership.core.quiet_since_s = self.context.now_s
         self.election.on_master_heard()  # nobody's silence meanwhile counts
         reason = f"this node was stopped for about {late_s:.1f} s: {evidence}"
@@ -438,6 +438,12 @@ class Replica:
         if term is not None and self.mastership.core.role in ("starting", "master"):
             self.election.cancel_plan("this node was stopped meanwhile")
             self.heartbeats.prove(term)
+
+    def _reset_links(self, reason: str) -> None:
+        """Close all links and forget them now: whatever is sent before the network reports the loss would be lost."""
+        self.context.out.append(ResetLinks(reason))
+        for peer in tuple(self.context.links):
+            self._on_peer_down(inputs.PeerDown(peer, reason))
 
     def _on_peers_doubt(self, peer: int, message: messages.Doubt) -> None:
         if message.disk_id == self.context.disk_id:  # else it has another name already
