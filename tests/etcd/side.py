@@ -96,12 +96,25 @@ class Side:
             case Verbatim():
                 self._connection.send_verbatim(request.method, request.path, request.text)
             case OpenWatch():
-                self._bodies = self._translator.to_server(request.bodies)
+                self._bodies = self._comparable(self._translator.to_server(request.bodies), [])
                 stream = self._connection.watch(self._bodies)
                 self.streams[request.number] = WatchStream(stream, self._translator)
             case SendWatch():
-                self._bodies = self._translator.to_server([request.body])
-                self.streams[request.stream].send(self._bodies[0])
+                opened = self.streams[request.stream]
+                watches = [watch.body for watch in opened.watches if watch.is_open]
+                self._bodies = self._comparable(self._translator.to_server([request.body]), watches)
+                for body in self._bodies:
+                    opened.send(body)
+
+    def _comparable(self, bodies: list[Document], watches: list[Document]) -> list[Document]:
+        """Leave out progress requests while a watch of the stream starts at a future revision.
+
+        etcd 3.4.23 answers them. Since 3.4.38 etcd ignores them, and so does txvbcast.
+        """
+        watches = watches + [body["create_request"] for body in bodies if "create_request" in body]
+        if all(int(watch.get("start_revision", 0)) <= self._translator.newest for watch in watches):
+            return bodies
+        return [body for body in bodies if "progress_request" not in body]
 
     def receive(self, request: Request) -> Answer | str | None:
         """The answer, free of what is the server's own; a stream has a log, of which this says only what it lacks."""
@@ -118,6 +131,8 @@ class Side:
             return _without_words(answer)
         if _chooses_lease(request) and not answer.is_error:
             self._translator.lease_granted(request.number, answer.document)
+        if isinstance(request, Call) and request.path == "kv/compaction" and not answer.is_error:
+            self._translator.compacted = int(self._translator.to_server(request.body["revision"]))
         if "leader" in answer.document:
             self._translator.elected(request.number, answer.document)
         return attrs.evolve(answer, document=self._translator.from_server(answer.document))

@@ -197,16 +197,6 @@ class WatchTests(ServicesCase):
         self.client.send(stream, with_prefix(WatchRequest(create_request=request).SerializeToString()), ends=False)
         return stream
 
-    def test_state_of_another_node(self) -> None:
-        """It takes the place of changes that this node has not performed: its watches hear that they lack some."""
-        stream = self.watch(key=b"a")
-        self.client.heard(served.WATCH, stream)
-        history = self.side.store.history
-        history.parts[0].first = 1000
-        self.ask(served.PUT, key=b"b")
-        [end] = self.client.heard(served.WATCH, stream)
-        self.assertEqual((end.canceled, end.compact_revision), (True, self.side.store.watched_from))
-
     def test_id_that_is_used_again(self) -> None:
         """While the watch that had it was still catching up."""
         self.patch(watch, "CHANGES_AT_ONCE", 1)

@@ -23,10 +23,11 @@ class Translator:
 
     :ivar first: its newest revision when the sequence began.
     :ivar newest: the newest that it has told.
+    :ivar compacted: the revision of its latest compaction.
     """
 
     def __init__(self, first: int) -> None:
-        self.first = self.newest = first
+        self.first = self.newest = self.compacted = first
         self._leases: dict[int, str] = {}
         self._leaders: dict[int, Document] = {}
 

@@ -36,11 +36,13 @@ class Watch:
     """One watch.
 
     :ivar body: the request that created it, as the server got it.
+    :ivar compacted: the server's compaction revision when the watch was created.
     :ivar log: everything that was said of it, each event by itself.
     :ivar newest: the revision of the last event, as the server counts.
     """
 
     body: Document
+    compacted: int
     log: list[Any] = attrs.field(factory=list)
     is_open: bool = True
     newest: int = 0
@@ -49,6 +51,10 @@ class Watch:
     def key(self) -> str:
         """In base64: one that lies in its range."""
         return self.body.get("key") or "AA=="
+
+    def is_comparable(self, event: Document) -> bool:
+        """Return False for a deletion at the compaction revision, which etcd drops before 3.4.34 and txvbcast sends."""
+        return event.get("type") != "DELETE" or int(event["kv"]["mod_revision"]) != self.compacted
 
     def is_due(self, put_at: int, deleted_at: int) -> bool:
         """Whether an event is still to come, after :attr:`key` was put and then deleted at these revisions."""
@@ -128,7 +134,7 @@ class WatchStream:
     def _on_answer(self, answer: Document) -> None:
         watch_id = answer.get("watch_id", "0")
         if answer.get("created"):
-            watch = Watch(self._created.pop(0) if self._created else {})
+            watch = Watch(self._created.pop(0) if self._created else {}, self._translator.compacted)
             self.watches.append(watch)
             self._by_id[watch_id] = watch
         known = self._by_id.get(watch_id)
@@ -149,7 +155,7 @@ class WatchStream:
         return watch_id not in self._by_id
 
     def _on_events(self, watch: Watch, events: Sequence[Document]) -> None:
-        watch.log += map(self._translator.from_server, events)
+        watch.log += map(self._translator.from_server, filter(watch.is_comparable, events))
         watch.newest = int(events[-1]["kv"]["mod_revision"])
 
 

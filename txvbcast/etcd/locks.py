@@ -167,19 +167,24 @@ class LockService:
                 for name, row in store.between(prefix, prefix[:-1] + b"0")
                 if row.created < place.created
             ]
-            if name_of(place.key) not in store.values:
+            own = place.created, name_of(place.key)
+            if not self._exists(*own):
                 raise LEASE_LOST
             if not earlier:
                 return
-            await self._gone(max(earlier)[1], name_of(place.key))
+            await self._gone(max(earlier), own)
 
-    def _gone(self, *names: str) -> Deferred[None]:
-        """Fires when one of these keys is no more."""
-        store = self._node.store
+    def _exists(self, created: int, name: str) -> bool:
+        """Compare the creation revision too: one entry or snapshot can delete a key and create it again."""
+        row = self._node.store.values.get(name)
+        return row is not None and row.created == created
+
+    def _gone(self, *keys: tuple[int, str]) -> Deferred[None]:
+        """Fire when one of these keys, each a creation revision and a name, is deleted."""
 
         def look() -> None:
-            if not gone.called and not all(name in store.values for name in names):
-                self._clock.callLater(0.0, unsubscribe)  # the store is just telling all who listen
+            if not gone.called and not all(self._exists(*key) for key in keys):
+                unsubscribe()
                 gone.callback(None)
 
         unsubscribe = self._node.kv.subscribe(look)

@@ -110,15 +110,16 @@ class ServedStream:
         self._sink = sink
         self._receiver: Any = None  # a StreamReceiver, once the service has opened the stream
         self._is_over = False
-        self._was_full = False  # and the service knows
+        self._was_full = False  # the service has seen a full stream and waits for ready()
 
     # --- for the service ---
 
     @property
     def is_full(self) -> bool:
         """The client leaves too much unread."""
-        self._was_full = self._sink.is_full
-        return self._was_full
+        is_full = self._sink.is_full
+        self._was_full |= is_full
+        return is_full
 
     def send(self, message: Any) -> None:
         """Send a message, unless the stream is over."""

@@ -1,7 +1,7 @@
 """etcd's Watch service: every change of some keys, in order, from any revision that is known.
 
 Whoever keeps up is told of changes as they are performed: those who watch the same keys share the work.  A slow reader
-is not cancelled; it goes on from the store's history when it has read what was sent.
+continues from the key history when it has read what was sent, and is cancelled only if that history was compacted.
 """
 
 from __future__ import annotations
@@ -52,18 +52,19 @@ TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many watch
 class Manner(msgspec.Struct, frozen=True):
     """What a watch is told of a change, and how.
 
-    :ivar from_revision: earlier changes do not concern it; 0 once those are past, whenever it has begun.
+    :ivar compacted: the compaction revision if the watch starts there, otherwise 0. As in etcd, the events of that
+        revision have no previous values.
     :ivar left_out: the types of events that it does not want.
     """
 
-    from_revision: int
+    compacted: int
     has_before: bool
     is_fragmented: bool
     left_out: frozenset[int]
 
     def answers(self, changes: Sequence[Change], node: Node) -> list[Any]:
         """The messages that tell of these changes, without the id of a watch."""
-        events = self._events(changes, node.store.compacted_at)
+        events = self._events(changes)
         if not events:
             return []
         *parts, last = _fragments(events) if self.is_fragmented else (events,)
@@ -71,18 +72,12 @@ class Manner(msgspec.Struct, frozen=True):
         fragments = [WatchResponse(header=header, fragment=True, events=part) for part in parts]
         return [*fragments, WatchResponse(header=header, events=last)]
 
-    def _events(self, changes: Sequence[Change], compacted: int) -> list[Any]:
-        """What it is told of these changes of its keys.
-
-        Of revision ``compacted`` only what the keys held then is left: no deletions, and nothing from before.
-        """
+    def _events(self, changes: Sequence[Change]) -> list[Any]:
         befores = _befores(changes) if self.has_before else repeat(None)
         return [
-            _event(change, before if change.after.modified > compacted else None)
+            _event(change, before if change.after.modified > self.compacted else None)
             for change, before in zip(changes, befores, strict=False)
-            if change.after.modified >= self.from_revision
-            and _type_of(change) not in self.left_out
-            and (change.after.count or change.after.modified > compacted)
+            if _type_of(change) not in self.left_out
         ]
 
 
@@ -90,9 +85,11 @@ class Manner(msgspec.Struct, frozen=True):
 class Watch:
     """One of a stream.
 
-    :ivar place: how many of all changes it has been told of; None: of all that there are.
+    :ivar start_revision: the revision that the client asked to start at, or 0 if it did not name one.
+    :ivar next_revision: changes before this revision were sent already, or are not wanted.
     :ivar told_s: when it was told something last.
     :ivar let_go: it is not to be ended any more when its client may not read these keys.
+    :ivar is_behind: the watch reads the key history from ``next_revision`` instead of receiving new changes.
     :ivar is_catching_up: it goes on in the next turn.
     """
 
@@ -100,10 +97,12 @@ class Watch:
     span: Span
     stream: WatchStream
     manner: Manner
+    start_revision: int
+    next_revision: int
     wants_progress: bool
     told_s: float
     let_go: Callable[[], None]
-    place: int | None = None
+    is_behind: bool = False
     is_catching_up: bool = False
 
 
@@ -136,7 +135,8 @@ class WatchService:
         self.node = node
         self.clock = clock
         self.watches: Index[Watch] = Index()
-        self._place = 0
+        self._place = 0  # the history position and the revision up to which changes were dispatched
+        self._revision = 0
         self._listens = False
 
     def methods(self) -> Sequence[Method]:
@@ -147,7 +147,7 @@ class WatchService:
         """Tell it of what comes."""
         if not self._listens:
             self._listens = True
-            self._place = self.node.store.history.end
+            self._place, self._revision = self.node.store.history.end, self.node.store.revision
             self.node.kv.subscribe(self._on_performed)
         self.watches.add(watch.span, watch)
 
@@ -156,33 +156,46 @@ class WatchService:
         self.watches.remove(watch.span, watch)
 
     def _on_performed(self) -> None:
-        history = self.node.store.history
-        begin, self._place = self._place, history.end
+        """Dispatch the changes of one entry, or of all the entries that a snapshot replaces."""
+        store = self.node.store
+        place, self._place = self._place, store.history.end
+        revision, self._revision = self._revision, store.revision
         if not self.watches:
             return
-        if begin < history.begin:  # this node was given the state of another one
+        oldest = store.watched_from
+        if revision + 1 < oldest:
             for watch in tuple(self.watches):
-                watch.stream.fall_behind(watch, begin)
-            return
+                if not watch.is_behind and watch.next_revision < oldest:
+                    watch.stream.cancel_compacted(watch)
+            place = store.history.place_behind(oldest - 1)
+        while place < self._place and (changes := tuple(_some(store.history.since(place)))):
+            place += len(changes)
+            self._dispatch(changes)
+
+    def _dispatch(self, changes: Sequence[Change]) -> None:
         concerned: dict[int, tuple[dict[Watch, None], list[Change]]] = {}
-        for change in history.since(begin):
+        for change in changes:
             for group in self.watches.groups(key_of(change.name)):
                 concerned.setdefault(id(group), (group, []))[1].append(change)
-        for group, changes in concerned.values():
-            self._tell(tuple(group), changes, begin)
+        for group, found in concerned.values():
+            self._tell(tuple(group), found)
 
-    def _tell(self, watches: Sequence[Watch], changes: Sequence[Change], begin: int) -> None:
+    def _tell(self, watches: Sequence[Watch], changes: Sequence[Change]) -> None:
         """Those who watch in one manner share the messages."""
-        answers: dict[Manner, list[Any]] = {}
+        answers: dict[tuple[Manner, int], list[Any]] = {}
+        first, last = changes[0].after.modified, changes[-1].after.modified
         for watch in watches:
-            if watch.place is not None:
+            if watch.is_behind or watch.next_revision > last:
                 continue
+            start = max(watch.next_revision, first)
             if watch.stream.is_full:
-                watch.place = begin
+                watch.next_revision, watch.is_behind = start, True
                 continue
-            found = answers.get(watch.manner)
+            found = answers.get((watch.manner, start))
             if found is None:
-                found = answers[watch.manner] = watch.manner.answers(changes, self.node)
+                wanted = [change for change in changes if change.after.modified >= start]
+                found = answers[watch.manner, start] = watch.manner.answers(wanted, self.node)
+            watch.next_revision = last + 1
             watch.stream.tell(watch, found)
 
 
@@ -239,15 +252,18 @@ class WatchStream:
             return
         self._taken.add(watch_id)
         store, now_s = self._node.store, self._service.clock.seconds()
+        start = request.start_revision
         manner = Manner(
-            from_revision=request.start_revision or store.revision + 1,
+            compacted=start if start == store.compacted_at else 0,
             has_before=request.prev_kv,
             is_fragmented=request.fragment,
             left_out=frozenset(_FILTERS[each] for each in request.filters if each in _FILTERS),
         )
-        watch = Watch(watch_id, span, self, manner, request.progress_notify, now_s, let_go)
+        watch = Watch(
+            watch_id, span, self, manner, start, start or store.revision + 1, request.progress_notify, now_s, let_go
+        )
         self._send(watch_id, created=True)
-        if request.start_revision and request.start_revision < store.watched_from or request.start_revision < 0:
+        if start and start < store.watched_from:
             answer = WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.watched_from)
             answer.header.CopyFrom(self._node.header())
             answer.header.revision = 0
@@ -256,8 +272,8 @@ class WatchStream:
             return
         self._watches[watch_id] = watch
         self._service.add(watch)
-        if manner.from_revision <= store.revision:
-            watch.place = store.history.place_behind(manner.from_revision - 1)
+        if watch.next_revision <= store.revision:
+            watch.is_behind = True
             self._catch_up(watch)
 
     def _deny(self, watch_id: int) -> None:
@@ -267,10 +283,18 @@ class WatchStream:
         self._tell_progress()
 
     def _tell_progress(self) -> None:
-        """How far all watches are, once none is behind: a client may rely on having heard everything up to there."""
-        if self._is_asked and all(watch.place is None for watch in self._watches.values()):
+        """Answer a progress request once no watch is behind: the client relies on having every event up to there.
+
+        As in etcd, the request is dropped if a watch has not started yet.
+        """
+        if self._is_asked and not any(watch.is_behind for watch in self._watches.values()):
             self._is_asked = False
-            self._send(-1)
+            if all(map(self._has_started, self._watches.values())):
+                self._send(-1)
+
+    def _has_started(self, watch: Watch) -> bool:
+        """Clients resume after the last progress notification, so an earlier one would make them repeat events."""
+        return watch.start_revision <= self._node.store.revision
 
     def _free_id(self) -> int:
         """For a client that has not chosen one."""
@@ -286,32 +310,25 @@ class WatchStream:
         if not answers:
             return
         watch.told_s = self._service.clock.seconds()
-        if watch.manner.from_revision:
-            watch.manner = msgspec.structs.replace(watch.manner, from_revision=0)
         for answer in answers:
             answer.watch_id = watch.id
             self._stream.send(answer)
 
-    def fall_behind(self, watch: Watch, place: int) -> None:
-        """More has happened since ``place`` than can be told now, or is known."""
-        if watch.place is None:
-            watch.place = place
-            self._catch_up(watch)
-
     def _catch_up(self, watch: Watch) -> None:
         """Tell a watch that is behind of some changes, as many as the client takes."""
-        if watch.is_catching_up or self.is_full or watch.place is None:
+        if watch.is_catching_up or not watch.is_behind or self.is_full:
             return
-        history = self._node.store.history
-        if watch.place < history.begin:
-            self._lose(watch)
+        store = self._node.store
+        if watch.next_revision < store.watched_from:
+            self.cancel_compacted(watch)
             return
-        some = tuple(_some(history.since(watch.place)))
-        watch.place += len(some)
+        place = store.history.place_behind(watch.next_revision - 1)
+        some = tuple(_some(store.history.since(place)))
+        watch.is_behind = place + len(some) < store.history.end
+        watch.next_revision = (some[-1].after.modified if watch.is_behind else store.revision) + 1
         changes = [change for change in some if watch.span.has(key_of(change.name))]
         self.tell(watch, watch.manner.answers(changes, self._node))
-        if watch.place >= history.end:
-            watch.place = None
+        if not watch.is_behind:
             self._tell_progress()
             return
         watch.is_catching_up = True
@@ -322,8 +339,8 @@ class WatchStream:
         if self._watches.get(watch.id) is watch:
             self._catch_up(watch)
 
-    def _lose(self, watch: Watch) -> None:
-        """What it lacks is not kept any more."""
+    def cancel_compacted(self, watch: Watch) -> None:
+        """Cancel a watch that needs compacted revisions."""
         self._forget(watch)
         self._send(watch.id, canceled=True, compact_revision=self._node.store.watched_from)
         self._tell_progress()
@@ -334,7 +351,8 @@ class WatchStream:
         self._timer = self._service.clock.callLater(LOOK_S, self._look)
         now_s = self._service.clock.seconds()
         for watch in self._watches.values():
-            if watch.wants_progress and watch.place is None and now_s - watch.told_s >= PROGRESS_S:
+            is_due = watch.wants_progress and now_s - watch.told_s >= PROGRESS_S
+            if is_due and not watch.is_behind and self._has_started(watch):
                 watch.told_s = now_s
                 self._send(watch.id)
 
