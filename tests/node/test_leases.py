@@ -8,11 +8,13 @@ from typing import Any
 
 import attrs
 import msgspec
-from twisted.internet.defer import Deferred, succeed
+from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.node.leases import LOOK_S, LeaseClock
+from txvbcast.config.settings import LimitsConfig
+from txvbcast.errors import NoQuorum, OutcomeUnknown
+from txvbcast.node.leases import EXPIRE_BATCH_MAX, LOOK_S, LeaseClock
 from txvbcast.wire.kv_operations import Expire
 from txvbcast.wire.messages import Standing
 
@@ -53,8 +55,9 @@ class Master:
     def __init__(self, keys: Keys) -> None:
         self.keys = keys
         self.told: list[str] = []
+        self.batches: list[int] = []
         peers = {member: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL, kind="")) for member in (2, 3)}
-        config = SimpleNamespace(heartbeat=SimpleNamespace(timeout_s=TIMEOUT_S))
+        config = SimpleNamespace(heartbeat=SimpleNamespace(timeout_s=TIMEOUT_S), limits=LimitsConfig())
         self.replica: Any = SimpleNamespace(
             term=SimpleNamespace(epoch=65537, opened=True),
             master=1,
@@ -68,7 +71,11 @@ class Master:
 
     def submit(self, rm: str, payload: bytes, *how: object) -> Deferred[Any]:
         """End leases."""
-        for lease in msgspec.msgpack.decode(payload, type=Expire).leases:
+        if len(payload) > self.replica.context.config.limits.payload:
+            raise ValueError("the payload is above limits.payload")
+        leases = msgspec.msgpack.decode(payload, type=Expire).leases
+        self.batches.append(len(leases))
+        for lease in leases:
             del self.keys.leases[lease]
         return succeed(None)
 
@@ -172,3 +179,52 @@ class LeaseTests(unittest.TestCase):
         self.stand(2, Standing.INACTIVE, "reboot")
         self.go(FULL_S + 1)
         self.assertNotIn(7, self.keys.leases)
+
+
+class MassExpiryTests(unittest.TestCase):
+    """Many leases with the same deadline, as after a change of master."""
+
+    def start(self, count: int, payload: int = LimitsConfig().payload) -> None:
+        """Run until the check at which ``count`` leases with the longest possible IDs are overdue."""
+        self.keys = Keys(leases={(1 << 62) + number: FULL_S for number in range(count)})
+        self.master, self.clock = Master(self.keys), Clock()
+        self.limit_payload(payload)
+        self.leases = LeaseClock(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
+        self.leases.start()
+        self.addCleanup(self.leases.stop)
+        self.clock.pump([LOOK_S] * int((FULL_S + TIMEOUT_S) / LOOK_S))
+        self.assertEqual(len(self.keys.leases), count)
+
+    def limit_payload(self, payload: int) -> None:
+        self.master.replica.context.config.limits = LimitsConfig(payload=payload)
+
+    def test_batches_fit_the_payload_limit(self) -> None:
+        for payload in (23, 24, 100, *range(155, 175), 1024):
+            self.start(130, payload)
+            self.clock.advance(LOOK_S)
+            self.assertEqual(self.keys.leases, {}, payload)
+
+    def test_batches_are_limited_and_follow_each_other_without_a_pause(self) -> None:
+        self.start(2 * EXPIRE_BATCH_MAX + 1)
+        self.clock.advance(LOOK_S)
+        self.assertEqual(self.master.batches, [EXPIRE_BATCH_MAX, EXPIRE_BATCH_MAX, 1])
+
+    def test_expiry_continues_after_submit_raises(self) -> None:
+        self.start(3, payload=1)
+        self.clock.advance(LOOK_S)
+        self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
+        self.limit_payload(1024)
+        self.clock.advance(LOOK_S)
+        self.assertEqual(self.keys.leases, {})
+
+    def test_lease_cannot_be_renewed_while_an_earlier_expiry_may_still_commit(self) -> None:
+        self.start(1)
+        errors = [OutcomeUnknown("no response")]
+        patch = self.patch(self.master, "submit", lambda *_: fail(errors.pop() if errors else NoQuorum("no quorum")))
+        self.clock.pump([LOOK_S] * 2)
+        renewed = self.leases.keep(1 << 62)
+        self.clock.advance(0)
+        self.assertNoResult(renewed)
+        patch.restore()
+        self.clock.pump([LOOK_S] * 2)
+        self.assertEqual(self.successResultOf(renewed).full_s, 0)

@@ -11,23 +11,30 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from heapq import nsmallest
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Final, Protocol
 
 import attrs
-from twisted.internet.defer import Deferred
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.clocks import Clock
-from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
+from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import Expire, encode_command
 from txvbcast.wire.messages import KeepLeases, LeasesKept, LeaseTime, Mode, Standing
+
+log = Logger()
 
 #: How often it is looked whether one has run out.
 LOOK_S: Final = 0.25
 #: So long it is tried to be sure that this node is still master, and to end a lease.
 CONFIRM_S: Final = 2.0
+#: The most leases that one command expires.
+EXPIRE_BATCH_MAX: Final = 1000
+#: The most bytes that a lease ID takes in a command.
+LEASE_ID_BYTES: Final = 9
 #: So many keys are named of leases that stand still.
 KEYS_NAMED: Final = 10
 #: Kinds of absences after which others are to take over: no lease stands still.
@@ -111,10 +118,14 @@ class Term:
                 self.renew(lease, times[lease], now_s)  # somebody has just asked for it
             else:
                 self.ends_s[lease] = now_s + times[lease] + grace_s
-        for lease in self.ends_s.keys() - times.keys():
-            del self.ends_s[lease]
-            self.renewed_s.pop(lease, None)
+        self.forget(self.ends_s.keys() - times.keys())
         self.has_looked = True
+
+    def forget(self, leases: Iterable[int]) -> None:
+        """Stop tracking leases that have ended."""
+        for lease in leases:
+            self.ends_s.pop(lease, None)
+            self.renewed_s.pop(lease, None)
 
     def unheard_since(self, since_s: float) -> list[int]:
         """Those that nobody has renewed since: a master's fresh time is no renewal."""
@@ -275,7 +286,10 @@ class LeaseClock:
     def _on_performed(self) -> None:
         """The time of a lease begins when it is granted."""
         term = self._term
-        if term is not None and term.has_looked and len(term.ends_s) != self._store.lease_count():
+        if term is None or not term.has_looked:
+            return
+        missing = len(term.ends_s) - self._store.lease_count()
+        if missing not in (0, len(term.ending)):  # _end forgets an expired batch without scanning all leases
             term.follow(self._store.lease_times(), self._clock.seconds(), 0.0)
 
     def _look(self) -> None:
@@ -291,8 +305,8 @@ class LeaseClock:
             return
         term.follow(times, now_s, self._node.replica.context.config.heartbeat.timeout_s)
         self._heed_absences(term, times, now_s)
-        self._end(term, now_s)
         term.looked_s = now_s
+        self._end(term)
 
     def _heed_absences(self, term: Term, times: Mapping[int, int], now_s: float) -> None:
         """Have leases stand still whose holders may be away; give them their full time when those are back."""
@@ -334,23 +348,42 @@ class LeaseClock:
         names = nsmallest(KEYS_NAMED, chain.from_iterable(map(self._store.keys_of, leases)))
         return [key_of(name).decode(errors="backslashreplace") for name in names]
 
-    def _end(self, term: Term, now_s: float) -> None:
-        """Have the log say which leases have run out.
+    def _end(self, term: Term) -> None:
+        """Expire the leases that were overdue at the last check, one batch at a time.
 
-        It is said again while nobody knows whether it does: until then none of them can be kept alive.
+        A batch whose outcome is unknown is submitted again. Until it commits, none of its leases can be renewed.
         """
-        over = term.ending | {lease for lease, end_s in term.ends_s.items() if end_s <= now_s}
-        if term.is_asked or not over:
+        if term.is_asked or self._timer is None or self._term_now() is not term:
             return
-        term.ending, term.is_asked = over, True
+        undecided = term.ending
+        overdue = (lease for lease, end_s in term.ends_s.items() if end_s <= term.looked_s and lease not in undecided)
+        batch = tuple(sorted(islice(chain(undecided, overdue), self._batch_size(term))))
+        if not batch:
+            return
+        command = encode_command(Expire(term.epoch, batch))
+        term.ending, term.is_asked = undecided.union(batch), True
 
-        def decided(result: Committed | Failure) -> None:
+        def committed(_: Committed) -> None:
             term.is_asked = False
-            if not isinstance(result, Failure) or not result.check(OutcomeUnknown):
-                term.ending = frozenset()
+            term.ending = term.ending.difference(batch)
+            term.forget(batch)
+            self._clock.callLater(0.0, self._end, term)
 
-        command = encode_command(Expire(term.epoch, tuple(sorted(over))))
-        self._node.submit(self._store.name, command, Mode.BROADCAST, CONFIRM_S).addBoth(decided)
+        def failed(failure: Failure) -> None:
+            term.is_asked = False
+            if not failure.check(OutcomeUnknown):
+                term.ending = undecided
+            if not failure.check(SubmissionError):
+                log.failure("cannot expire {count} leases; retrying", failure, count=len(batch))
+
+        submitted = maybeDeferred(self._node.submit, self._store.name, command, Mode.BROADCAST, CONFIRM_S)
+        submitted.addCallbacks(committed, failed)
+
+    def _batch_size(self, term: Term) -> int:
+        """Return how many leases fit into one command under the current ``limits.payload``."""
+        header_bytes = len(encode_command(Expire(term.epoch, ()))) + 2  # the length of a long array takes two more
+        fitting: int = (self._node.replica.context.config.limits.payload - header_bytes) // LEASE_ID_BYTES
+        return max(1, min(fitting, EXPIRE_BATCH_MAX))
 
     def document(self) -> dict[str, Any]:
         """What ``status`` says: how many there are, and which stand still because of whom, if it is master."""
