@@ -130,6 +130,14 @@ class EmbeddedCase(unittest.TestCase):
         return set(standings) == {"normal"} and own == {"normal"} and masters == {1}
 
 
+class ManagerOrderTests(EmbeddedCase):
+    """A snapshot is installed in the order of the resource managers."""
+
+    def test_permissions_are_restored_before_any_data(self) -> None:
+        service = Service(self.configs[0], [self.registers[0]], on_halt=self.fail)
+        self.assertIs(service._managers[0], service._accounts)
+
+
 class Secured(EmbeddedCase):
     """Nodes with certificates."""
 

@@ -141,7 +141,8 @@ class Service(service.Service):
         self._managers += [manager.state for manager in self._served]
         self._users = Users()
         self._accounts = UsersManager(self._users)
-        self._managers.append(self._accounts)
+        # First, so that a snapshot revokes permissions before the key-value store sends its changes to watches.
+        self._managers.insert(0, self._accounts)
         given = [getattr(manager, "name", None) for manager in self._managers]
         names = [arguments.text("the name of a resource manager", name) for name in given]
         twice = {name for name in names if names.count(name) > 1}
