@@ -294,7 +294,8 @@ class WatchStream:
 
     def _has_started(self, watch: Watch) -> bool:
         """Clients resume after the last progress notification, so an earlier one would make them repeat events."""
-        return watch.start_revision <= self._node.store.revision
+        revision: int = self._node.store.revision
+        return watch.start_revision <= revision
 
     def _free_id(self) -> int:
         """For a client that has not chosen one."""
