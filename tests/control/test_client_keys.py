@@ -6,7 +6,9 @@ from typing import Any
 
 import msgspec
 
+from tests.control.fake_node import FakeNode
 from tests.control.test_client_port import Client, ClientCase
+from tests.managers.snapshots import install_snapshot
 from txvbcast.client.key_answers import Watching
 from txvbcast.control import client_keys, key_changes, key_waiters
 from txvbcast.control.client_keys import stores
@@ -16,6 +18,8 @@ from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import (
     Choose,
+    Command,
+    Compact,
     Grant,
     ReadKeys,
     RemoveKeys,
@@ -145,6 +149,26 @@ class Changes(KeyCase):
         client = await self.welcomed()
         answer = await self.ask(client, self.ask_changes(1, first=5))
         self.assertEqual((answer.lost, answer.next), (True, self.node.kv.store.watched_after + 1))
+
+    async def install(self, *commands: Command) -> m.Changes:
+        """Wait for changes while a snapshot replaces these commands. Return the response."""
+        client, master = await self.welcomed(), FakeNode()
+        await self.waits(client, self.ask_changes(1, first=2))
+        master.begin_revisions()
+        for command in commands:
+            master.submit("kv", encode_command(command))
+        install_snapshot(master.kv, self.node.kv)
+        self.turn()
+        (answer,) = await self.answers(client)
+        return answer
+
+    async def test_snapshot_delivers_the_missed_changes(self) -> None:
+        answer = await self.install(SetKey(b"a", b""), RemoveKeys(b"a", None))
+        self.assertEqual(([entry.seq for entry in answer.entries], answer.next), ([2, 3], 4))
+
+    async def test_compacted_snapshot_reports_lost_changes(self) -> None:
+        answer = await self.install(SetKey(b"a", b""), RemoveKeys(b"a", None), Compact(3))
+        self.assertEqual(answer, m.Changes(1, 3, lost=True))
 
     async def test_bounded(self) -> None:
         self.patch(client_keys, "WATCHES_MAX", 2)

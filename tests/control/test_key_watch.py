@@ -11,13 +11,14 @@ from twisted.web.test.requesthelper import DummyChannel
 
 from tests.control.fake_node import FakeNode, Revisions
 from tests.control.test_http import HttpCase, Raw, until
+from tests.managers.snapshots import install_snapshot
 from txvbcast.control import key_changes, key_watch
 from txvbcast.control.contracts import HttpLimits
 from txvbcast.control.key_watch import KeyWatch
 from txvbcast.control.site import ApiRequest
 from txvbcast.managers import history
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.kv_operations import Compact, RemoveKeys, SetKey, encode_command
+from txvbcast.wire.kv_operations import Command, Compact, RemoveKeys, SetKey, encode_command
 
 
 def documents(stream: bytes) -> list[Any]:
@@ -198,6 +199,24 @@ class Apart(unittest.TestCase):
         self.node.submit("kv", put_payload("other", ""))
         watch.stopProducing()
         self.assertEqual(self.clock.getDelayedCalls(), [])
+
+    def install(self, *commands: Command) -> list[Any]:
+        """Watch all keys while a snapshot replaces these commands. Return the events."""
+        watch, master = self.watch(""), FakeNode()
+        self.addCleanup(watch.stopProducing)
+        master.begin_revisions()
+        for command in commands:
+            master.submit("kv", encode_command(command))
+        install_snapshot(master.kv, self.node.kv)
+        self.clock.advance(0)
+        return [(event["kind"], event.get("seq", event.get("oldest"))) for event in documents(self.written())]
+
+    def test_snapshot_delivers_the_missed_changes(self) -> None:
+        self.assertEqual(self.install(SetKey(b"a", b""), RemoveKeys(b"a", None)), [("change", 2), ("change", 3)])
+
+    def test_compacted_snapshot_gives_a_gap_and_the_delete_at_the_compaction_revision(self) -> None:
+        events = self.install(SetKey(b"a", b""), RemoveKeys(b"a", None), Compact(3))
+        self.assertEqual(events, [("gap", 3), ("change", 3)])
 
     def test_forgotten_half_way(self) -> None:
         """A slow client has read only a part of an entry: the gap begins with that entry."""
