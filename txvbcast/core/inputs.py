@@ -293,6 +293,7 @@ class StoredState(msgspec.Struct, frozen=True):
     :ivar doubt: why the disk has drawn another disk_id at this start; empty if it has not.
     :ivar begin: entries up to this one are kept no longer.
     :ivar state: the names of the files that hold the state on disk, in order, separated by blanks.
+    :ivar may_bootstrap: whether this node may start a new cluster if its log is empty; otherwise it only joins one.
     """
 
     incarnation: int
@@ -307,3 +308,4 @@ class StoredState(msgspec.Struct, frozen=True):
     doubt: str = ""
     begin: int = 0
     state: str = ""
+    may_bootstrap: bool = True

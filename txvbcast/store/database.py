@@ -31,7 +31,15 @@ from txvbcast.store import records, segments
 from txvbcast.store.directory import START_ANEW, Files, doubt_about, signs_of, sync_directory, sync_file
 from txvbcast.store.wal import check_wal
 from txvbcast.wire.codec import encode_entry
-from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL, NEW_DISK, SEGMENTS_LEVEL, U64_MAX, USERS_LEVEL
+from txvbcast.wire.messages import (
+    BRIEF_HISTORY_LEVEL,
+    INTEGRITY_LEVEL,
+    MEMBERS_LEVEL,
+    NEW_DISK,
+    SEGMENTS_LEVEL,
+    U64_MAX,
+    USERS_LEVEL,
+)
 
 T = TypeVar("T")
 
@@ -42,7 +50,7 @@ UNFINISHED_NAME = "restoring"
 CONDEMNED_NAME = "condemned"
 
 #: The highest that this program reads.  All have the same tables.  The log begins with its first entry up to format 2.
-FORMAT = 7
+FORMAT = 8
 #: Of a new database.  The log of format 1 has no ``members``: programs of level 1 can read that, and refuse this one.
 FORMAT_WITH_MEMBERS = 2
 #: The log may begin later.
@@ -55,6 +63,8 @@ FORMAT_WITH_USERS = 5
 FORMAT_WITH_SEGMENTS = 6
 #: The history in a state leaves out what follows from the rest.
 FORMAT_WITH_BRIEF_HISTORY = 7
+#: The log has a hash chain, and the files of the data directory vouch for each other.
+FORMAT_WITH_INTEGRITY_CHECKS = 8
 
 #: Of a new database. What 64 clients have under way together fills one or two of them: with smaller ones more time goes
 #: into calls of the system, with larger ones a single transaction writes too much.
@@ -376,6 +386,8 @@ def write_log(connection: apsw.Connection, write: Persist) -> int:
 
 def needed_format(write: Persist) -> int:
     """The least format of a database in which there is what ``write`` adds."""
+    if write.level >= INTEGRITY_LEVEL:
+        return FORMAT_WITH_INTEGRITY_CHECKS
     if write.level >= BRIEF_HISTORY_LEVEL:
         return FORMAT_WITH_BRIEF_HISTORY
     if write.level >= SEGMENTS_LEVEL:

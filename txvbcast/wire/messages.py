@@ -20,7 +20,7 @@ SELF = "self"
 #: How the ids of disks begin that programs of level 2 and above have made; those of level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
 #: The highest set of log entries that this program understands, see "Levels" in ``docs/disks.md``.
-LEVEL = 7
+LEVEL = 8
 #: From this level on a member may be sent a state, so entries need not be kept for ever.
 STATES_LEVEL = 3
 #: From this level on the log says who the members are, and they may change.
@@ -31,6 +31,8 @@ USERS_LEVEL = 5
 SEGMENTS_LEVEL = 6
 #: From this level on states have each value of a key-value store's history once.
 BRIEF_HISTORY_LEVEL = 7
+#: From this feature level on the log has a hash chain, and nodes check their disks and compare their data.
+INTEGRITY_LEVEL = 8
 
 
 class Mode(enum.Enum):
@@ -221,6 +223,8 @@ class MembersEntry(msgspec.Struct, frozen=True):
     :ivar record: what is to be known of this log for ever; absent: nothing.
     :ivar level: the feature level of every member from this entry on, including members without a row.  Only a log
         that was restored from a backup has it, because such a log does not list its members yet.
+    :ivar min_revision: every key-value store raises its revision by 10^9 and to at least this value, and treats its
+        earlier history as compacted; absent: revisions stay as they are.
     """
 
     rows: tuple[MemberRow, ...]
@@ -229,6 +233,7 @@ class MembersEntry(msgspec.Struct, frozen=True):
     removed: tuple[NodeId, ...] | UnsetType = UNSET
     record: str | UnsetType = UNSET
     level: Positive | UnsetType = UNSET
+    min_revision: Count | UnsetType = UNSET
 
 
 class Entry(msgspec.Struct, frozen=True):
