@@ -207,6 +207,17 @@ class ILevelManager(IResourceManager):
         """
 
 
+class IRevisionedResourceManager(IResourceManager):
+    """A resource manager that hands out rising numbers, such as revisions, which must never be used twice."""
+
+    def jump_revision(min_revision: int, seq: int) -> None:
+        """Continue far above every number used so far, and at ``min_revision`` or higher.
+
+        Called on every node when entry ``seq`` is applied, the first after a restore or another recovery that may
+        have lost writes. It must be deterministic, like ``commit``.
+        """
+
+
 class IBoundedResourceManager(IResourceManager):
     """One that cannot take any number of transactions."""
 
@@ -395,6 +406,7 @@ __all__ = [
     "IObserver",
     "IResourceManager",
     "IResourceManagerFactory",
+    "IRevisionedResourceManager",
     "PrepareAnswer",
     "Refused",
     "Row",

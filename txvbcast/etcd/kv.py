@@ -18,7 +18,7 @@ from txvbcast.etcd.messages import (
     ResponseOp,
     TxnResponse,
 )
-from txvbcast.etcd.node import COMPACTED, IN_FUTURE, Node
+from txvbcast.etcd.node import COMPACTED, IN_FUTURE, TIMED_OUT, Node
 from txvbcast.etcd.ranges import range_parts
 from txvbcast.etcd.requests import NO_SUCH_KEY, check_delete, check_put, check_range, check_txn, setting, transaction
 from txvbcast.etcd.services import unary
@@ -128,8 +128,14 @@ class KvService:
 
     # --- what came of steps -----------------------------------------------------------------------
 
+    def _kept(self, place: int) -> int:
+        """Return a history position, or report an unknown outcome if a snapshot or a revision jump has discarded it."""
+        if place < self._node.store.history.begin:
+            raise TIMED_OUT
+        return place
+
     def _change(self, place: int) -> Any:
-        return next(self._node.store.history.since(place), None)
+        return next(self._node.store.history.since(self._kept(place)), None)
 
     def _put_answer(self, request: Any, step: Done) -> Any:
         change = self._change(step.place) if request.prev_kv else None
@@ -138,7 +144,8 @@ class KvService:
         return PutResponse(prev_kv=key_value(change.name, change.before))
 
     def _delete_answer(self, request: Any, step: Done) -> Any:
-        changes = islice(self._node.store.history.since(step.place), step.count if request.prev_kv else 0)
+        count = step.count if request.prev_kv else 0
+        changes = islice(self._node.store.history.since(self._kept(step.place)), count) if count else ()
         return DeleteRangeResponse(
             deleted=step.count, prev_kvs=[key_value(change.name, change.before) for change in changes]
         )
@@ -154,7 +161,7 @@ class KvService:
         request = getattr(operation, kind)
         revision = ResponseHeader(revision=step.revision)
         if kind == "request_range":
-            place = step.place
+            place = self._kept(step.place)
             if request.revision > 0:
                 place = min(place, self._node.store.history.place_behind(request.revision))
             found = self._node.store.between(request.key, end_of(request), place)

@@ -111,11 +111,13 @@ class History:
     Changes are numbered, from 0: a **place** is how many there had been before.
 
     :ivar is_brief: whether states may leave out values that follow from the rest.
+    :ivar origin: the position at which the history was last restarted, or 0.
     """
 
     row_type = msgspec.Raw  # most parts on disk were dropped in a later state, and are not read
     parts: list[Part] = attrs.field(factory=lambda: [Part(0)])
     is_brief: bool = False
+    origin: int = 0
     _changed: dict[str, Part | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
 
@@ -150,6 +152,13 @@ class History:
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
         del self.parts[:gone]
 
+    def restart(self) -> None:
+        """Discard all changes and skip one position, so that even a reader who was up to date sees a gap."""
+        self.origin = self.end + 1
+        self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
+        self._changed[str(self.origin)] = Part(self.origin)  # snapshots must keep the position even without changes
+        self.parts, self._size_bytes = [Part(self.origin)], 0
+
     # --- looking back ---------------------------------------------------------------------
 
     @property
@@ -161,7 +170,7 @@ class History:
     def dropped(self) -> int:
         """The revision of the latest change that is not kept; 0: all are."""
         oldest = self.parts[0]
-        return oldest.after[0].modified - 1 if oldest.first and oldest.names else 0
+        return oldest.after[0].modified - 1 if oldest.first > self.origin and oldest.names else 0
 
     def since(self, place: int) -> Iterator[Change]:
         """All changes that are kept, from ``place`` on, in their order; none that come later."""

@@ -28,6 +28,7 @@ from txvbcast.interfaces import (
     ILevelManager,
     IResourceManager,
     IResourceManagerFactory,
+    IRevisionedResourceManager,
     PrepareAnswer,
     Refused,
     Run,
@@ -46,7 +47,7 @@ from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL
 _MALFORMED = "the payload is not an operation of the key-value store"
 
 
-@implementer(IBatchResourceManager, IIncrementalResourceManager, ILevelManager)
+@implementer(IBatchResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager)
 class KeyValueManager:
     """Keys and values in memory, rebuilt from the state on disk and the log when the node starts.
 
@@ -269,6 +270,11 @@ class KeyValueManager:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:
             self.store.begin_brief_history()
+
+    def jump_revision(self, min_revision: int, seq: int) -> None:
+        """Raise the revision far ahead and discard the history; open watches see the gap."""
+        self.store.jump_revision(min_revision, seq)
+        self._notify()
 
     # --- inside ---
 

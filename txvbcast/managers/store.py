@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge
 from itertools import chain, groupby
-from typing import Any
+from typing import Any, Final
 from weakref import WeakSet
 
 import attrs
@@ -20,6 +20,9 @@ from txvbcast.managers.history import CHANGE_BYTES, History
 from txvbcast.managers.key_order import KeyOrder
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, behind, first_text, key_of, name_of, name_of_text, text_of
 from txvbcast.wire.kv_values import Value
+
+#: The least amount by which a revision jump raises the revision.
+REVISION_JUMP: Final = 10**9
 
 
 @attrs.define(eq=False)
@@ -93,6 +96,7 @@ class Store:
         self.listings.clear()  # they go on with what was
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
+        self.history.origin = self._counters.now.get("history_origin", 0)
         self.history.complete(rows)
         self.held = {int(lease): set() for lease in self.leases.now}
         for name, value in rows.items() if self.held else ():
@@ -124,6 +128,16 @@ class Store:
     def compact(self, revision: int) -> None:
         """Nobody is to read an earlier one."""
         self._counters.put("compacted", revision)
+
+    def jump_revision(self, min_revision: int, seq: int) -> None:
+        """Raise the revision far ahead at entry ``seq`` and compact all earlier history. Keys keep their revisions."""
+        self.begin_revisions(seq)
+        self.revision = max(self.revision + REVISION_JUMP, min_revision)
+        self.compact(self.revision)
+        self.history.restart()
+        self._counters.put("revision", self.revision)
+        self._counters.put("history_origin", self.history.origin)
+        self._counters.put("jump_seq", seq)
 
     def write(self, name: str, content: bytes, lease: int, seq: int, revision: int) -> None:
         """Have a key hold ``content`` as of ``revision``, and go with ``lease``."""
@@ -226,8 +240,8 @@ class Store:
         """Of all entries of the log behind this one the changes are known."""
         history = self.history
         place = history.place_behind(self.watched_from - 1)
-        if not place:
-            return self._counters.now.get("begun", 0)
+        if place == history.origin:
+            return self._counters.now.get("jump_seq") or self._counters.now.get("begun", 0)
         last = next(history.since(place - 1))  # or the first that is kept: what is gone may have been in its entry, too
         return last.after.version
 

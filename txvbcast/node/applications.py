@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import attrs
 import msgspec
+from msgspec import UNSET
 from twisted.internet.defer import Deferred, maybeDeferred
 from twisted.logger import Logger
 from twisted.python.failure import Failure
@@ -24,6 +25,7 @@ from txvbcast.interfaces import (
     IIncrementalResourceManager,
     ILevelManager,
     IResourceManager,
+    IRevisionedResourceManager,
     PrepareAnswer,
     Refused,
     Row,
@@ -378,6 +380,8 @@ class Applications:
         """Perform an entry of the log; a dead one has no results."""
         flight = entry.flight
         if flight is None:
+            if entry.members and entry.members.min_revision is not UNSET:
+                self._jump_revisions(entry.members.min_revision, entry.seq)
             return Performed()
         if dead:
             self._settle(flight.id, frozenset())
@@ -395,6 +399,11 @@ class Applications:
             results[begin : begin + len(run)] = self._perform_run(run)
         self._window.keep(entry.seq, results, flight.items)
         return Performed(results, self._answers(labels, repeats, flight.items) if repeats else {})
+
+    def _jump_revisions(self, min_revision: int, seq: int) -> None:
+        for name, manager in self._managers.items():
+            if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
+                cast(Any, manager).jump_revision(min_revision, seq)
 
     def _answers(
         self, labels: Sequence[Label], repeats: frozenset[int], payloads: Sequence[bytes]
