@@ -97,6 +97,15 @@ class Watch(KeyCase):
         self.assertEqual([change["key"] for change in entry.pop("changes")], list("abcde"))
         self.assertEqual((entry, other["seq"]), ({"kind": "change", "seq": 7}, 8))
 
+    async def test_start_beyond_the_log_shows_a_gap_and_continues(self) -> None:
+        self.put("a", "1")
+        child = await self.watch("--from", "9")
+        await until(lambda: child.out.count(b"\n") == 2)
+        await self.interrupt(child)
+        gap, change = child.out.decode().splitlines()
+        self.assertIn("seq 9 is beyond the end of the log", gap)
+        self.assertEqual(change.split(), ["2", "set", "a", "1"])
+
     async def test_gap(self) -> None:
         data = b'event: gap\ndata: {"kind": "gap", "asked": 4, "oldest": 90}\n\n'
         answer = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n" + data

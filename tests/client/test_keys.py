@@ -260,6 +260,14 @@ class ChangingOver(ClientCase):
         await client.close()
         await following
 
+    async def test_watch_beyond_the_end_of_the_log_raises_changes_lost(self) -> None:
+        await self.start()
+        client = await self.client(2)
+        since = (await client.put("k", b"v")).version + 1000
+        with self.assertRaises(ChangesLost) as caught:
+            await client.watch("k", since=since).__anext__()
+        self.assertEqual(caught.exception.asked, since)
+
 
 class Apart(SynchronousTestCase):
     """What needs no cluster."""

@@ -9,9 +9,11 @@ import msgspec
 from tests.control.fake_node import FakeNode
 from tests.control.test_client_port import Client, ClientCase
 from tests.managers.snapshots import install_snapshot
+from txvbcast.client import ChangesLost
 from txvbcast.client.key_answers import Watching
 from txvbcast.control import client_keys, key_changes, key_waiters
 from txvbcast.control.client_keys import stores
+from txvbcast.errors import NoQuorum
 from txvbcast.managers import history
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
@@ -74,7 +76,7 @@ class Changes(KeyCase):
     async def test_what_comes(self) -> None:
         """Whoever waits is told of an entry once it is complete, and of no other keys."""
         client = await self.welcomed()
-        await self.waits(client, self.ask_changes(1), self.ask_changes(2, "b"), self.ask_changes(3, first=9))
+        await self.waits(client, self.ask_changes(1), self.ask_changes(2, "b"))
         self.put("c")
         for key in ("a/1", "a/2"):
             self.node.applied = 4  # which makes both parts of entry 5
@@ -83,9 +85,6 @@ class Changes(KeyCase):
         self.turn()
         (answer,) = await self.answers(client)
         self.assertEqual((answer.query, answer.next, [len(entry.keys) for entry in answer.entries]), (1, 6, [2]))
-        self.node.submit("kv", encode_command(RemoveKeys(b"a/1", None)))
-        self.turn()
-        self.assertEqual((await self.answers(client))[0], m.Changes(3, 9))
         client.say(m.Unfollow(2))
         await self.until(lambda: not self.node.kv._listeners)
 
@@ -149,6 +148,32 @@ class Changes(KeyCase):
         client = await self.welcomed()
         answer = await self.ask(client, self.ask_changes(1, first=5))
         self.assertEqual((answer.lost, answer.next), (True, self.node.kv.store.watched_after + 1))
+
+    async def test_start_beyond_the_log_reports_lost_changes(self) -> None:
+        self.put("a")
+        client, watching = await self.welcomed(), Watching("kv", "a", 4)
+        error = self.assertRaises(ChangesLost, watching.add, await self.ask(client, watching.question))
+        self.assertEqual((error.asked, error.oldest), (4, 1))
+        self.assertIn("seq 4 is beyond the end of the log", str(error))
+
+    async def test_start_right_after_the_log_needs_no_quorum(self) -> None:
+        await self.waits(await self.welcomed(), self.ask_changes(1, first=2))
+        self.assertEqual(self.node.asked, [])
+
+    async def test_lagging_node_catches_up_instead_of_reporting_lost_changes(self) -> None:
+        client, self.node.holding = await self.welcomed(), []
+        await self.waits(client, self.ask_changes(1, first=4))
+        [barrier], self.node.holding = self.node.holding, None
+        self.put("a", "a")
+        barrier.callback(3)
+        await self.waits(client)
+        self.put("a")
+        (answer,) = await self.answers(client)
+        self.assertEqual((answer.lost, [entry.seq for entry in answer.entries]), (False, [4]))
+
+    async def test_without_a_quorum_the_client_is_told_to_ask_again_from_the_same_position(self) -> None:
+        client, self.node.failure = await self.welcomed(), NoQuorum("no master")
+        self.assertEqual(await self.ask(client, m.AskChanges(1, "kv", "a", 9, 20)), m.Changes(1, 9, told=20))
 
     async def install(self, *commands: Command) -> m.Changes:
         """Wait for changes while a snapshot replaces these commands. Return the response."""

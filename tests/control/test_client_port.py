@@ -851,12 +851,24 @@ class Happenings(ClientCase):
         self.assertEqual(await self.answers(client), [m.Pong(1)])
         self.see()
         one, two, _ = self.node.holding
+        self.node.applied = 23
         one.callback(23)
         two.errback(errors.NoQuorum("there is none"))
         found = await self.answers(client, 4)
         self.assertEqual([each.query for each in found], [1, 1, 2, 2])
         self.node.events.add("own_standing", 1)
         self.assertEqual([each.query for each in await self.answers(client, 2)], [1, 2])
+
+    async def test_position_beyond_the_log_is_reset_once_a_quorum_confirms_it(self) -> None:
+        self.see()
+        self.node.applied = 23
+        client, place = await self.welcomed(), m.Place("another", 99, 50, 20)
+        following = await self.place(client, m.Follow(1, 0, place))
+        self.assertEqual((following.place.seq, following.place.epoch), (1, 0))
+        self.assertEqual(self.ids(await self.answers(client, 7)), [2, 3, 4, 5, 7, 8, 9])
+        self.node.failure = errors.NoQuorum("there is none")
+        following = await self.place(client, m.Follow(2, 0, place))
+        self.assertEqual((following.place.seq, following.place.epoch), (50, 20))
 
     async def test_place_of_a_node_that_did_not_know_the_log(self) -> None:
         """All that is kept, then."""

@@ -16,6 +16,7 @@ from txvbcast.control import key_changes, key_watch
 from txvbcast.control.contracts import HttpLimits
 from txvbcast.control.key_watch import KeyWatch
 from txvbcast.control.site import ApiRequest
+from txvbcast.errors import NoQuorum
 from txvbcast.managers import history
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Command, Compact, RemoveKeys, SetKey, encode_command
@@ -75,16 +76,38 @@ class Watches(Revisions, HttpCase):
     async def test_where_it_begins(self) -> None:
         for key in "abc":
             self.put(key)
-        cases = [("", "", []), ("", "Last-Event-ID: 2\r\n", [3, 4]), ("&from=0", "", [2, 3, 4]), ("&from=6", "", [])]
+        cases = [("", "", []), ("", "Last-Event-ID: 2\r\n", [3, 4]), ("&from=0", "", [2, 3, 4]), ("&from=5", "", [])]
         for query, header, expected in [*cases, ("&from=4", "Last-Event-ID: 2\r\n", [4])]:
             client = await self.watch(query, header)
             self.assertEqual((seqs(client.got), b"gap" in client.got), (expected, False), query)
             client.transport.abortConnection()
             await until(lambda: not self.node.kv._listeners)
-        client = await self.watch("&from=6")
-        self.put("d")
-        self.put("e")
-        await until(lambda: seqs(client.got) == [6])
+
+    async def test_start_beyond_the_log_gives_a_gap_and_continues_from_the_oldest_entry(self) -> None:
+        self.put("a")
+        for query, header in (("&from=4", ""), ("", "Last-Event-ID: 3\r\n")):
+            client = await self.watch(query, header)
+            await until(lambda: seqs(client.got) == [2])  # noqa: B023
+            self.assertEqual(documents(client.got)[0], {"kind": "gap", "asked": 4, "oldest": 1})
+        _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=4&follow=0")
+        self.assertEqual([document["kind"] for document in documents(content)], ["gap", "change"])
+        self.assertTrue(content.endswith(b"\n\nid: 2\n\n"))
+
+    async def test_lagging_node_catches_up_instead_of_giving_a_gap(self) -> None:
+        self.node.holding = []
+        client = await self.watch("&from=4")
+        [barrier], self.node.holding = self.node.holding, None
+        self.put("a")
+        self.put("b")
+        barrier.callback(3)
+        self.put("c")
+        await until(lambda: seqs(client.got))
+        self.assertEqual([(document["kind"], document["seq"]) for document in documents(client.got)], [("change", 4)])
+
+    async def test_poll_without_a_quorum_keeps_its_position(self) -> None:
+        self.node.failure = NoQuorum("no master")
+        _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=9&follow=0")
+        self.assertEqual(content, b"id: 8\n\nid: 8\n\n")
 
     async def test_without_following(self) -> None:
         """Whoever asks now and then is told where to go on, also if nothing has happened to its own keys."""
@@ -177,10 +200,10 @@ class Apart(unittest.TestCase):
         self.node, self.clock, self.channel = FakeNode(), Clock(), DummyChannel()
         self.node.begin_revisions()
 
-    def watch(self, prefix: str) -> KeyWatch:
+    def watch(self, prefix: str, first: int | None = None) -> KeyWatch:
         request = ApiRequest(self.channel, parsePOSTFormSubmission=False)
         request.clientproto = b"HTTP/1.1"
-        watch = KeyWatch(request, self.node.kv, prefix, None, 15.0, self.clock)
+        watch = KeyWatch(request, self.node, self.node.kv, prefix, first, 15.0, self.clock)
         watch.start(follow=True)
         return watch
 
@@ -198,6 +221,20 @@ class Apart(unittest.TestCase):
         self.assertIn(b"id: 7\n\n", self.written()[before:])
         self.node.submit("kv", put_payload("other", ""))
         watch.stopProducing()
+        self.assertEqual(self.clock.getDelayedCalls(), [])
+
+    def test_start_is_checked_again_until_there_is_a_quorum(self) -> None:
+        self.node.failure = NoQuorum("no master")
+        self.addCleanup(self.watch("", 9).stopProducing)
+        self.clock.advance(0)
+        self.assertEqual(documents(self.written()), [])
+        self.clock.advance(key_watch.RETRY_S)
+        self.assertEqual(documents(self.written()), [{"kind": "gap", "asked": 9, "oldest": 1}])
+        self.assertIn(b"id: 0\n\n", self.written())
+
+    def test_disconnect_cancels_the_check(self) -> None:
+        self.node.failure = NoQuorum("no master")
+        self.watch("", 9).stopProducing()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def install(self, *commands: Command) -> list[Any]:

@@ -98,8 +98,10 @@ def _how_to_go_on(events: KeyEvents) -> str:
 def _lines(event: dict[str, Any]) -> list[str]:
     """An event for people."""
     if event.get("kind") == "gap":
-        oldest = event.get("oldest")
-        return [f"(entries {event.get('asked')} to {oldest}, that one excluded, are not known any more: list the keys)"]
+        asked, oldest = event.get("asked"), event.get("oldest")
+        if isinstance(asked, int) and isinstance(oldest, int) and asked > oldest:
+            return [f"(seq {asked} is beyond the end of the log; the cluster may have been restored: list the keys)"]
+        return [f"(entries {asked} to {oldest}, that one excluded, are not known any more: list the keys)"]
     return [printable(f"{event.get('seq'):>8}  {_said(change)}") for change in event.get("changes", ())]
 
 

@@ -25,14 +25,17 @@ class Unreachable(VbcastError):
 class ChangesLost(VbcastError):
     """A watch wants changes that the history of the store does not have any more.
 
+    It is also raised if the watch starts beyond the end of the log. ``asked`` is then greater than ``oldest``.
+
     :ivar asked: the first entry of the log that was wanted; oldest: the first one from which on all is known.
     """
 
     def __init__(self, asked: int, oldest: int) -> None:
-        super().__init__(
-            f"what the entries {asked} to {oldest - 1} of the log have changed is not known any more: "
-            "read the keys anew, and watch from there"
-        )
+        if asked > oldest:
+            reason = f"seq {asked} is beyond the end of the log; the cluster may have been restored from a backup"
+        else:
+            reason = f"what the entries {asked} to {oldest - 1} of the log have changed is not known any more"
+        super().__init__(f"{reason}: read the keys anew, and watch from there")
         self.asked = asked
         self.oldest = oldest
 

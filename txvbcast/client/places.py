@@ -59,6 +59,8 @@ class Progress:
         """The node goes on from there; if no node has said anything of the log before, the clocks still count."""
         self.by_clock = self.by_clock and not self.place.seq
         self.place = message.place
+        if self.place.seq < self.since.seq:  # the cluster has lost the end of its log, and seqs and epochs recur
+            self.since = self.place
 
     def on_event(self, event: Event) -> bool:
         """Whether this is news: no other node has told it."""

@@ -85,8 +85,12 @@ class KeyQueries:
 
     # --- changes --------------------------------------------------------------------------------
 
-    def ask_changes(self, store: Store, query: m.AskChanges) -> ToClient | None:
-        """What there is; None: it will be told."""
+    def ask_changes(self, store: Store, query: m.AskChanges, applied: int) -> ToClient | None:
+        """Return the changes that the query asks for, or None if it has to wait for some.
+
+        :param applied: the last applied seq. A query that starts beyond it must have passed a read barrier, so that
+            it is known to be beyond the end of the cluster's log.
+        """
         state: Any = store.kv.store
         if not state.revision:
             return m.QueryFailed(query.query, FailureKind.ABORTED, not_yet("watches"))
@@ -94,7 +98,7 @@ class KeyQueries:
             return m.Changes(query.query, max(state.watched_after, state.history.last_seq) + 1)
         known, woken = state.watched_after, self._seen.pop(query.query, None)
         seen = max(query.first - 1 if query.first else known, woken or 0)
-        if seen < known:
+        if seen < known or query.first > applied + 1:
             return m.Changes(query.query, known + 1, lost=True)
         answer = _changes(query, state.history, seen)
         if answer.entries or woken is not None or answer.next <= state.history.last_seq:

@@ -144,7 +144,7 @@ class Queries:
             m.AskStatus: self._ask_status,
             m.Follow: self._follow,
             m.Unfollow: self._unfollow,
-            m.AskChanges: lambda query: self._keys.ask_changes(self._store(query.rm), query),
+            m.AskChanges: lambda query: self._keys.ask_changes(self._store(query.rm), query, self._node.applied),
             m.ReadSpans: lambda query: read_spans(self._store(query.rm), query, self._node.applied),
             m.AskLease: self._ask_lease,
             m.AskWork: self._ask_work,
@@ -219,6 +219,9 @@ class Queries:
 
     def _passed(self, _: object, query: Any) -> None:
         del self._barriers[query.query]
+        if isinstance(query, m.Follow) and query.place is not None and self._is_behind(query):
+            # The position is from a log that the cluster has lost, so every retained event is new to the client.
+            query = msgspec.structs.replace(query, place=m.Place(seq=1, inactive=query.place.inactive))
         self._ready(query)
 
     def _not_passed(self, failure: Failure, query: Any) -> None:
@@ -227,6 +230,10 @@ class Queries:
             return
         if isinstance(query, m.Follow):
             self._ready(query)  # that there is no quorum is among the events
+            return
+        if isinstance(query, m.AskChanges):  # a watch outlasts the loss of the quorum: the client asks again
+            assert query.first is not None
+            self._say(m.Changes(query.query, query.first, told=query.told))
             return
         error = failure.value
         assert isinstance(error, errors.SubmissionError)
@@ -403,6 +410,8 @@ class Queries:
         """Whether this node has still to perform what the client knows of by another one."""
         if isinstance(query, m.AskWork):
             return query.applied > self._node.applied
+        if isinstance(query, m.AskChanges):
+            return query.first is not None and self._node.applied + 1 < query.first
         place = query.place if isinstance(query, m.Follow) else None
         return place is not None and self._node.applied + 1 < place.seq
 

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
 
 import msgspec
+from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import deferLater
 from twisted.web.server import Request
 
-from txvbcast.control.contracts import KeyValues
+from txvbcast.control.contracts import KeyValues, Node
 from txvbcast.control.key_changes import CHANGES_AT_ONCE, EntryPart, parts
 from txvbcast.control.key_documents import changed
 from txvbcast.control.streams import ServerSentEvents, gap
+from txvbcast.errors import SubmissionError
+
+#: The pause before a failed read barrier is tried again.
+RETRY_S: Final = 0.25
 
 
 def frame(part: EntryPart) -> bytes:
@@ -31,20 +37,31 @@ class KeyWatch(ServerSentEvents):
 
     They come from the history of the store, so a client that reads slowly misses nothing as long as that goes back to
     where it is.  Else it hears from where on all is known, and goes on there.
+    A client that starts beyond the end of the cluster's log gets the same gap event.
 
     :param first: the first entry of the log that the client wants to hear of; 0: the first that is known, None: the
         next one.
     """
 
     def __init__(
-        self, request: Request, kv: KeyValues, prefix: str, first: int | None, keep_alive_s: float, clock: IReactorTime
+        self,
+        request: Request,
+        node: Node,
+        kv: KeyValues,
+        prefix: str,
+        first: int | None,
+        keep_alive_s: float,
+        clock: IReactorTime,
     ) -> None:
         super().__init__(request, keep_alive_s, clock)
+        self._node = node
         self._kv = kv
         self._prefix = prefix.encode()
         self._clock = clock
         self._call: IDelayedCall | None = None
         self._begun = False  # a part of the next entry was told
+        self._check: Deferred[None] | None = None
+        self._is_beyond_log = False
         if first is None:
             self._go_behind(max(kv.store.watched_after, kv.store.history.last_seq))
         else:
@@ -53,6 +70,22 @@ class KeyWatch(ServerSentEvents):
     def _begin(self) -> None:
         """The client knows from the beginning where to go on."""
         self._show_place()
+        if self._seen > self._node.applied:
+            self._check = Deferred.fromCoroutine(self._check_start())
+            self._check.addErrback(lambda failure: failure.trap(CancelledError))
+
+    async def _check_start(self) -> None:
+        """Find out whether this node is lagging, or the client's position is from a log that the cluster has lost."""
+        while self._seen > self._node.applied and not self._is_beyond_log:
+            try:
+                await self._node.read_barrier()
+            except SubmissionError:
+                if not self._follow:
+                    break
+                await deferLater(self._clock, RETRY_S)
+            else:
+                self._is_beyond_log = self._seen > self._node.applied
+        self._wake()
 
     def _subscribe(self) -> Callable[[], None]:
         return self._kv.subscribe(self._wake)
@@ -76,10 +109,11 @@ class KeyWatch(ServerSentEvents):
             return
         store: Any = self._kv.store
         known = store.watched_after
-        if self._seen < known:
+        if self._seen < known or self._is_beyond_log:
             self._request.write(gap(self._seen + 1, known + 1))
-            self._begun = False
+            self._begun = self._is_beyond_log = False
             self._go_behind(known)
+            self._show_place()
         begin = self._place
         for part in parts(store.history, begin, self._prefix):
             self._tell(part)
@@ -88,7 +122,7 @@ class KeyWatch(ServerSentEvents):
             if self._place - begin >= CHANGES_AT_ONCE:
                 self._wake()
                 return
-        if not self._follow:
+        if not self._follow and (self._check is None or self._check.called):
             self._show_place()
             self.close()
 
@@ -112,6 +146,8 @@ class KeyWatch(ServerSentEvents):
 
     def _stop(self) -> None:
         super()._stop()
+        if self._check is not None:
+            self._check.cancel()
         if self._call is not None:
             self._call.cancel()
             self._call = None

@@ -136,7 +136,9 @@ class KeyRequests:
         if request.method == b"HEAD":
             request.setHeader(b"Content-Type", KIND)
             return b""
-        watch = KeyWatch(request, kv, query.get("prefix", ""), first, self._limits.keep_alive_s, self._clock)
+        watch = KeyWatch(
+            request, self._node, kv, query.get("prefix", ""), first, self._limits.keep_alive_s, self._clock
+        )
         span = with_prefix(query.get("prefix", "").encode())
         let_go = self._access.hold(visitor_of(request), Right.READ, span, lambda error: watch.close())
         self._watches.add(watch)

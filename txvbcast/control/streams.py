@@ -19,7 +19,10 @@ KIND = b"text/event-stream"
 
 
 def gap(asked: int, oldest: int) -> bytes:
-    """The lines that say: what has the numbers from ``asked`` to before ``oldest`` is not known any more."""
+    """The lines that say: what has the numbers from ``asked`` to before ``oldest`` is not known any more.
+
+    If ``asked`` is greater than ``oldest``, the client asked for a number beyond the newest one.
+    """
     data = msgspec.json.encode({"kind": "gap", "asked": asked, "oldest": oldest})
     return b"event: gap\ndata: %s\n\n" % data
 
