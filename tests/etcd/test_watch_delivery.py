@@ -134,6 +134,12 @@ class CompactionTests(DeliveryCase):
             [(EventType.DELETE, 3, False), (EventType.PUT, 4, False), (EventType.DELETE, 5, True)],
         )
 
+    def test_revision_jump_cancels_watches_that_wait_for_a_skipped_revision(self) -> None:
+        self.watch(b"a")
+        self.watch(b"a", start_revision=55)
+        self.driver.kv.jump_revision(0, self.driver.applied)
+        self.assertEqual(self.received(), [("compacted", self.side.store.revision)] * 2)
+
     def test_idle_watch_survives_compaction(self) -> None:
         self.watch(b"a")
         self.apply(put(b"b"), put(b"b"), put(b"b"), Compact(4), put(b"a"))
