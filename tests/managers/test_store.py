@@ -122,6 +122,19 @@ class Changes(Case):
         self.assertEqual(decode_result(self.perform(delete_payload("k", 3))[0]), KvResult(True, 0, 3))
         self.assertEqual([change.after.count for change in self.kv.store.history.since(0)], [1, 2, 3, 0])
 
+    def test_range_after_a_put_in_the_same_entry_sees_every_key(self) -> None:
+        """Whether a node has listed its keys before must not matter, and no key may drop out of later listings."""
+        for has_listed in (False, True):
+            self.setUp()
+            self.perform(put_payload("a", b""))
+            if has_listed:
+                self.held()
+            self.perform(put_payload("b", b""), encode_command(RemoveKeys(b"b", b"c")), put_payload("c", b""))
+            self.assertEqual((list(self.kv.store.values), list(self.held())), (["a", "c"], [b"a", b"c"]))
+            self.perform(put_payload("d", b""))
+            self.perform(put_payload("e", b""), encode_command(RemoveKeys(b"x", b"y")))
+            self.assertEqual(list(self.held()), [b"a", b"c", b"d", b"e"])
+
     def test_keys_from_before(self) -> None:
         """They have the seq that wrote them as revision, and are named by their bytes from then on."""
         self.kv = KeyValueManager()

@@ -166,6 +166,8 @@ class KeyValueManager:
         for operation in decode_operations(payloads):
             if type(operation) is not Put:
                 store.revision = revision
+                store.order.added += added  # the operation may read a key range
+                added = 0
                 results.append(self._perform_other(operation, seq, epoch))
                 revision = store.revision
                 continue
