@@ -14,7 +14,7 @@ from txvbcast.core.prefix import Prefix
 from txvbcast.core.table import RESTORED
 from txvbcast.node.backup_format import Title
 from txvbcast.node.restored_log import RestoredLog
-from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Standing
+from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing
 
 #: Of three nodes.  Node 3 is failed and comes back: what it had proposed before is dead, and so is what is there twice.
 LOG = (
@@ -114,6 +114,12 @@ class RestoredLogTests(unittest.TestCase):
     def test_levels_survive_a_backup_of_a_restored_cluster(self) -> None:
         twice = self.restored(self.restored(UPGRADED, 3), 2)
         self.assertEqual(levels(journal(context(2, 2)), twice), LEVELS)
+
+    def test_earlier_revision_jump_is_kept_and_none_is_added(self) -> None:
+        """A jump to the current time would make the logs of separately restored nodes differ."""
+        jump = Entry(2, E1_1, members=MembersEntry((), min_revision=12345))
+        found = (*self.restored((entry(1), jump), 2), self.last)
+        self.assertEqual([each.members.min_revision for each in found if each.members], [12345, UNSET])
 
     def test_ids_removed_from_the_old_cluster_are_free_in_the_new_one(self) -> None:
         old = journal(context())

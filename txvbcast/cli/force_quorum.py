@@ -37,6 +37,8 @@ def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
     Take the node that has the most: vbcast verify DATA_DIR tells how far one goes. Nodes of the old cluster cannot
     come back to the new one.
 
+    The key-value store's revision jumps ahead and its history counts as compacted, so fencing tokens keep rising.
+
     As long as a majority can be brought back, do that instead. If only one disk is lost, see vbcast members replace.
     """
     try:
@@ -86,7 +88,7 @@ def _with_another_id(path: Path, node: Config) -> Config:
     for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
         old = node.cluster_id.encode(encoding)
         if content.count(old) == 1:
-            with whole_file(str(path)) as file:
+            with whole_file(str(path), keep_mode=True) as file:
                 file.write(content.replace(old, another.encode(encoding)))
             return load(path)
     raise ConfigError(

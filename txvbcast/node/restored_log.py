@@ -5,7 +5,7 @@ them.  So that is found out here, as the old cluster did.  In the new log what t
 are, and everything else changes nothing.
 
 Resource managers interpret an operation according to the cluster's feature level.  The restored log therefore raises
-the level at the same entries as the original log did.
+the level at the same entries as the original log did, and keeps its revision jumps.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import msgspec
+from msgspec import UNSET
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
@@ -23,8 +24,6 @@ from txvbcast.core.prefix import Prefix
 from txvbcast.core.table import RESTORED, initial
 from txvbcast.node.backup_format import Title
 from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEntry, Standing
-
-_NOTHING = MembersEntry(())
 
 
 class RestoredLog:
@@ -56,10 +55,13 @@ class RestoredLog:
         self._old.commit(entry.seq)
         ((_, dead),) = self._old.take_applicable()
         level = self._old.applied_table.level
-        if level > level_before:
-            return Entry(entry.seq, entry.epoch, members=MembersEntry((), level=level))
         if entry.flight is None or dead:
-            return Entry(entry.seq, entry.epoch, members=_NOTHING)
+            kept = MembersEntry(
+                (),
+                level=level if level > level_before else UNSET,
+                min_revision=entry.members.min_revision if entry.members else UNSET,
+            )
+            return Entry(entry.seq, entry.epoch, members=kept)
         name = FlightId(self._members[0], self._life, entry.seq)
         return Entry(entry.seq, entry.epoch, msgspec.structs.replace(entry.flight, id=name, oldest=entry.seq))
 

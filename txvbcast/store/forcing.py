@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Iterator
 
 import attrs
@@ -43,6 +44,8 @@ def look(config: Config) -> Survivor:
 def force_quorum(config: Config, reason: str) -> None:
     """Make the node that ``config`` describes the only member of the cluster that it is configured for.
 
+    Acknowledged writes may be lost, so the new cluster begins with a revision jump.
+
     :param reason: stays in the log of that cluster for ever.
     :raises StoreError: the node runs, has nothing, or has the data of another one; nothing is changed then.
     """
@@ -59,7 +62,8 @@ def force_quorum(config: Config, reason: str) -> None:
         epoch = epochs.pair(epochs.number_of(max(meta.promised_epoch, meta.log_epoch)) + 1, own.id)
         known = (own.id, meta.disk_id, True, Standing.NORMAL, meta.incarnation, 0, LEVEL)
         row = MemberRow(*known, name=own.name, peer=str(own.peer), role=Role.MEMBER)
-        members = MembersEntry((row,), founding=True, reason=reason, removed=others, record=reason)
+        now_us = time.time_ns() // 1000
+        members = MembersEntry((row,), founding=True, reason=reason, removed=others, record=reason, min_revision=now_us)
         entries = (Entry(seq + 1, epoch, members=members),)
         database.replace_meta(connection, meta)
         with contextlib.closing(Changer(connection, path)) as changer:
