@@ -11,7 +11,7 @@ from twisted.internet.error import ConnectionDone
 
 from tests.control.test_http import HttpCase, until
 from txvbcast.control.contracts import HttpLimits
-from txvbcast.errors import StoreError
+from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.wire.kv import put_payload
 
 GET = b"GET /v1/backup HTTP/1.1\r\nHost: a\r\n\r\n"
@@ -48,8 +48,9 @@ class BackupTests(HttpCase):
         self.pieces: Iterable[bytes | Exception] = [b"one", b"two"]
         self.begun: list[FakeBackup] = []
 
-    def begin(self) -> FakeBackup:
+    def begin(self, without_quorum: bool) -> FakeBackup:
         """What the interface asks the node for."""
+        self.without_quorum = without_quorum
         self.begun.append(FakeBackup(self.pieces))
         return self.begun[-1]
 
@@ -65,6 +66,16 @@ class BackupTests(HttpCase):
         code, body, headers = await self.ask("HEAD", "/v1/backup")
         self.assertEqual((code, body, self.begun), (200, b"", []))
         self.assertEqual(headers.getRawHeaders("vbcast-applied"), [str(self.node.applied)])
+
+    async def test_backup_confirmed_by_a_quorum_is_not_marked(self) -> None:
+        _, _, headers = await self.ask("GET", "/v1/backup")
+        self.assertEqual((headers.getRawHeaders("vbcast-quorum"), self.without_quorum), (["true"], False))
+
+    async def test_backup_without_a_quorum_is_served_and_marked(self) -> None:
+        self.node.failure = NoQuorum("this node knows of no master")
+        code, body, headers = await self.ask("GET", "/v1/backup")
+        self.assertEqual((code, body), (200, b"onetwo"))
+        self.assertEqual((headers.getRawHeaders("vbcast-quorum"), self.without_quorum), (["false"], True))
 
     async def test_disk_fails(self) -> None:
         """No client takes a part for the whole."""

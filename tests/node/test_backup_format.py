@@ -6,12 +6,22 @@ import hashlib
 from collections.abc import Iterable, Iterator
 from random import Random
 
+import msgspec
 from twisted.trial import unittest
 
 from tests.store.samples import entries
 from txvbcast.core.prefix import Prefix
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import FIRST_LINE, Complete, Content, LogPiece, Title, pack, unpack
+from txvbcast.node.backup_format import (
+    FIRST_LINE,
+    Complete,
+    Content,
+    LogPiece,
+    Title,
+    mark_without_quorum,
+    pack,
+    unpack,
+)
 from txvbcast.node.state_format import VERSION, End, Frame, Head, Packer, Rows, pack_frame, pack_rows
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, Run
@@ -83,6 +93,14 @@ class Whole(BackupCase):
             self.assertEqual(frames, [*run(0, 3), *run(3, 5)])
             self.assertEqual(tuple(each for each in found if isinstance(each, Entry)), entries(6, 10))
 
+    def test_version_is_3_from_feature_level_8_on(self) -> None:
+        for level, line in ((7, b"txvbcast backup 2\n"), (8, b"txvbcast backup 3\n")):
+            at_level = msgspec.structs.replace(title(2), level=level)
+            data = b"".join(pack(at_level, (), pieces(1, 2)))
+            self.assertTrue(data.startswith(line))
+            self.assertTrue(b"".join(mark_without_quorum([data])).startswith(line))
+            self.assertEqual(next(unpack([data])), at_level)
+
     def test_without_state(self) -> None:
         """The log from its beginning, or nothing at all."""
         found: list[Content] = list(unpack(pack(title(3), (), pieces(1, 3))))
@@ -119,8 +137,8 @@ class Damaged(BackupCase):
     def test_other_files(self) -> None:
         """They are told from damaged ones, and from those of another version."""
         self.check_refused(b"\x1f\x8b" + self.data, "it is no backup of txvbcast")
-        newer = self.data.replace(b"backup 2\n", b"backup 3\n")
-        self.check_refused(newer, "a backup of version 3", "reads up to version 2", "use the newer program")
+        newer = self.data.replace(b"backup 2\n", b"backup 4\n")
+        self.check_refused(newer, "a backup of version 4", "reads up to version 3", "use the newer program")
 
     def test_version_1(self) -> None:
         """It is read as it is; one that only says so was damaged."""
@@ -153,3 +171,17 @@ class Damaged(BackupCase):
         state = b"".join(map(packer.pack, run(0, 3)))
         self.assertNotIsInstance(run(0, 3)[-1], End)
         self.check_refused(again(FIRST_LINE, pack_frame(title(3, state))[0], state), "it ends too early")
+
+
+class MarkWithoutQuorumTests(BackupCase):
+    def test_only_the_title_and_the_digest_change(self) -> None:
+        marked = msgspec.structs.replace(self.title, without_quorum=True)
+        expected = b"".join(pack(marked, [self.state], pieces(6, 10)))
+        for size in (1, 1000, len(self.data)):
+            chunks = (self.data[at : at + size] for at in range(0, len(self.data), size))
+            self.assertEqual(b"".join(mark_without_quorum(chunks)), expected)
+
+    def test_corrupt_backup_does_not_get_a_valid_digest(self) -> None:
+        wrong_digest = self.data.replace(b"backup 2\n", b"backup 1\n")
+        for data in (wrong_digest, self.data[:-1], self.data + b"x"):
+            self.assertRaises(StoreError, list, mark_without_quorum([data]))

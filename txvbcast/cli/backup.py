@@ -14,13 +14,14 @@ from typing import IO, Any
 import click
 
 from txvbcast.cli.api import STREAM_SILENCE_S
+from txvbcast.cli.backup_source import choose_source
 from txvbcast.cli.failures import Exit, Failed
 from txvbcast.cli.session import NODE_ID, Session, json_command, node_command, printable
 from txvbcast.cli.whole_file import whole_file
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
-from txvbcast.node.backup_format import Title, unpack
+from txvbcast.node.backup_format import Title, mark_without_quorum, unpack
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restoring import refuse_used
 from txvbcast.store.restoring import restore as restore_to
@@ -30,21 +31,28 @@ from txvbcast.store.verifying import verify as verify_directory
 #: So much of a file is read at once.
 PIECE_BYTES = 1 << 18
 
+_WITHOUT_QUORUM = "Warning: this backup was taken without a quorum, so it may be stale and lack acknowledged writes."
 
-@click.command(short_help="Write all that a node has performed to a file.")
+
+@click.command(short_help="Back up the cluster's data to a file.")
 @click.argument("file", metavar="FILE")
 @node_command
 def backup(session: Session, file: str) -> None:
-    """Write all that a node has performed by now to FILE, or to stdout (-).
+    """Back up the cluster's data to FILE, or to stdout (-).
 
-    The node goes on meanwhile. Everything is as of one seq, the last that the node had performed when it was asked; it
-    needs no quorum for that. What comes is checked, and FILE is replaced when the backup is complete and on disk. Until
-    then it stays as it was.
+    The backup comes from the first node in --node that a quorum confirms to be up to date. If there is none, it comes
+    from the node that has applied the most, and both the output and the file say that it was taken without a quorum.
+
+    The node keeps serving. The data are checked as they arrive, and FILE is replaced only when the backup is complete
+    and on disk. FILE gets mode 0600.
     """
-    pieces = session.api.pieces("/v1/backup", STREAM_SILENCE_S)
+    if file == "-" and (sys.stdout is None or sys.stdout.isatty()):
+        raise click.UsageError("a backup is no text for a terminal: name a FILE, or redirect stdout")
+    source = choose_source(session.nodes.all)
+    pieces = source.api.pieces("/v1/backup", STREAM_SILENCE_S)
+    if not source.is_current and not source.checks_quorum:
+        pieces = mark_without_quorum(pieces)
     if file == "-":
-        if sys.stdout is None or sys.stdout.isatty():
-            raise click.UsageError("a backup is no text for a terminal: name a FILE, or redirect stdout")
         title, size = _receive(pieces, sys.stdout.buffer)
         sys.stdout.buffer.flush()
         click.echo(_told("stdout", title, size), err=True)
@@ -70,7 +78,8 @@ def restore(file: str, directory: Path, node_id: int | None, as_json: bool) -> N
 
     DIR is what vbcast init has written for the new cluster, with any number of nodes, none of which has run. The data
     directory of one node is written. Then start all nodes: when every one is there the cluster goes on with the keys,
-    versions and answers that the backup has.
+    versions and answers that the backup has. The key-value store's revision jumps ahead and its history counts as
+    compacted, so fencing tokens keep rising.
 
     Nothing is overwritten. If FILE is damaged, or this is interrupted, nothing is restored, and it can be run again.
     """
@@ -83,7 +92,7 @@ def restore(file: str, directory: Path, node_id: int | None, as_json: bool) -> N
     if as_json:
         click.echo(json.dumps({"data_dir": str(config.data_dir), "node_id": config.node_id, **_facts(title)}))
         return
-    click.echo(printable(f"{config.data_dir} has {_as_of(title)}."))
+    click.echo(printable(f"{config.data_dir} has {_as_of(title)}.") + _warning(title))
     click.echo(f"Start all nodes of the new cluster: it goes on when every one is there ({len(config.members)}).")
 
 
@@ -100,7 +109,7 @@ def verify(path: Path, as_json: bool) -> None:
     except StoreError as error:
         told = str(error) if str(error).startswith(str(path)) else f"{path}: {error}"
         raise Failed("damaged", told, code=Exit.REFUSED) from error
-    click.echo(json.dumps({"path": str(path), **facts}) if as_json else printable(f"{path} is in order: {text}"))
+    click.echo(json.dumps({"path": str(path), **facts}) if as_json else f"{printable(str(path))} is in order: {text}")
 
 
 def _verify_directory(path: Path) -> tuple[dict[str, Any], str]:
@@ -113,7 +122,7 @@ def _verify_directory(path: Path) -> tuple[dict[str, Any], str]:
 def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
     with _opened(str(path)) as file:
         title = _check(_pieces(file))
-    return _facts(title), _as_of(title)
+    return _facts(title), printable(_as_of(title)) + _warning(title)
 
 
 # --- what they share -------------------------------------------------------------------------------
@@ -194,7 +203,8 @@ def _config(directory: Path, node_id: int | None) -> Config:
 
 def _facts(title: Title) -> dict[str, Any]:
     facts = {"seq": title.seq, "cluster": title.cluster_name, "cluster_id": title.cluster_id}
-    return {**facts, "made_by": title.node_id, "made": title.made_unix_s}
+    stale = {"without_quorum": True} if title.without_quorum else {}
+    return {**facts, "made_by": title.node_id, "made": title.made_unix_s, **stale}
 
 
 def _as_of(title: Title) -> str:
@@ -203,4 +213,8 @@ def _as_of(title: Title) -> str:
 
 
 def _told(file: str, title: Title, size: int) -> str:
-    return printable(f"{file}: {about_size(size)}: {_as_of(title)}")
+    return printable(f"{file}: {about_size(size)}: {_as_of(title)}") + _warning(title)
+
+
+def _warning(title: Title) -> str:
+    return f"\n{_WITHOUT_QUORUM}" if title.without_quorum else ""

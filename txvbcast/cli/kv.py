@@ -137,7 +137,7 @@ def export(session: Session, file: str, prefix: str, consistency: str, timeout: 
 
     Each line is {"key": ..., "value": ..., "version": N}, in the order of the keys; a value that is not UTF-8
     stands as base64 in "value_b64". All keys are as of one moment, and they are written as they come, however many
-    there are. FILE is replaced when the export is complete; until then it stays as it was.
+    there are. FILE is replaced when the export is complete; until then it stays as it was. FILE gets mode 0600.
     """
     lines = listed(session.api, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
     if file == "-":

@@ -74,7 +74,7 @@ def support(session: Session, file: str) -> None:
         raise reports[0].failed
     missing = _missing(reports)
     try:
-        with whole_file(file, is_private=True) as opened:
+        with whole_file(file) as opened:
             _write(opened, reached, missing)
     except OSError as error:
         raise Failed("output-failed", f"cannot write {file!r}: {error.strerror}", code=Exit.OUTPUT_FAILED) from error

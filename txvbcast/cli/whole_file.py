@@ -12,13 +12,14 @@ from pathlib import Path
 from typing import IO
 
 from txvbcast.store.directory import sync_directory
+from txvbcast.store.private_files import open_private
 
 
 @contextmanager
-def whole_file(name: str, is_private: bool = False) -> Iterator[IO[bytes]]:
+def whole_file(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
     """A file to write to, which takes the name when the block has ended well; until then that stays what it is.
 
-    :param is_private: nobody but this user may read it.
+    :param keep_mode: copy the mode of the existing file.  Otherwise the mode is 0600, whatever the umask.
     :raises OSError: it cannot be written.
     """
     if os.path.exists(name) and not os.path.isfile(name):
@@ -28,11 +29,9 @@ def whole_file(name: str, is_private: bool = False) -> Iterator[IO[bytes]]:
     path = Path(name).resolve()  # a symbolic link goes on leading to it
     draft = path.with_name(f"vbcast-{uuid.uuid4().hex}.part")
     try:
-        with draft.open("xb") as file:
-            if is_private:
-                draft.chmod(0o600)
-            elif path.exists():
-                shutil.copymode(path, draft)  # what others could not read they cannot read now
+        with open(draft, "xb", opener=open_private) as file:
+            if keep_mode:
+                shutil.copymode(path, draft)
             yield file
             file.flush()
             os.fsync(file.fileno())

@@ -237,8 +237,8 @@ class Backup(Protocol):
 class Backups(Protocol):
     """Makes backups of a node; see :class:`txvbcast.store.backups.Backups`."""
 
-    def begin(self) -> Backup:
-        """Have one of what the node has performed by now."""
+    def begin(self, without_quorum: bool) -> Backup:
+        """Start a backup of everything that the node has applied, marked as ``without_quorum`` or not."""
 
 
 @attrs.frozen
@@ -253,6 +253,7 @@ class HttpLimits:
     :ivar keep_alive_s: a silent stream shows a sign of life this often.
     :ivar backups_max: backups that are read at once.
     :ivar backup_still_s: whoever reads nothing of a backup for so long is disconnected: it costs space on the disk.
+    :ivar backup_quorum_s: how long a backup waits for a quorum to confirm that the node is up to date.
     """
 
     payload_bytes_max: int = 1 << 20
@@ -264,6 +265,7 @@ class HttpLimits:
     keep_alive_s: float = 15.0
     backups_max: int = 4
     backup_still_s: float = 60.0
+    backup_quorum_s: float = 3.0
 
     @property
     def body_bytes_max(self) -> int:

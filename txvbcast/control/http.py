@@ -36,7 +36,7 @@ from txvbcast.control.streams import KIND, last_event_id
 from txvbcast.control.submitting import Submitter
 from txvbcast.control.support import Support
 from txvbcast.control.users import UserRequests
-from txvbcast.errors import Committed, ConfigError, Forbidden, SubmissionError, Unsafe
+from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError, Unsafe
 from txvbcast.node.held_changes import Notice
 from txvbcast.node.user_changes import UserChanges
 from txvbcast.security.access import Access, Open
@@ -434,6 +434,12 @@ class HttpApi:
         read_query(request.uri)
         if self._backups is None:
             raise Problem("not-found", "this node has no disk to make backups from")
+        try:
+            await self._node.read_barrier(self._limits.backup_quorum_s)
+        except NoQuorum:
+            without_quorum = True
+        else:
+            without_quorum = False
         if not self._node.applied:
             raise Problem(
                 "not-found", "this node has performed nothing yet, so there is nothing to back up: ask another"
@@ -442,9 +448,10 @@ class HttpApi:
             raise Problem("overloaded", f"{len(self._backup_streams)} backups are being read already")
         request.setHeader(b"Content-Type", b"application/octet-stream")
         request.setHeader(b"Vbcast-Applied", b"%d" % self._node.applied)
+        request.setHeader(b"Vbcast-Quorum", b"false" if without_quorum else b"true")
         if request.method == b"HEAD":
             return b""
-        stream = BackupStream(request, self._backups.begin(), self._limits.backup_still_s, self._clock)
+        stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_still_s, self._clock)
         self._backup_streams.add(stream)
         try:
             stream.start()

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, TypeVar, Union
 
 import msgspec
@@ -18,22 +18,26 @@ from txvbcast.errors import StoreError
 from txvbcast.node.state_format import FRAMES, HEADER, Frame, Head, Unpacker, check_order, pack_frame
 from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
-from txvbcast.wire.messages import Entry
+from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry
 
-#: In version 1 a state was one that programs below level 7 read, too.
-VERSION: Final = 2
-FIRST_LINE: Final = b"txvbcast backup %d\n" % VERSION
-_FIRST_LINES: Final = (b"txvbcast backup 1\n", FIRST_LINE)
+#: All versions have the same layout.  The number keeps older releases from misreading the content: version 2 may hold
+#: data of feature level 7, and version 3 data of level 8.
+VERSION: Final = 3
+_FIRST_LINES: Final = tuple(b"txvbcast backup %d\n" % version for version in range(1, VERSION + 1))
+#: Of a backup below feature level 8, which the previous release can restore.
+FIRST_LINE: Final = _FIRST_LINES[1]
 _FIRST_LINE_OF_ANY = re.compile(rb"txvbcast backup ([0-9]{1,9})\n")
 
 
-class Title(msgspec.Struct, frozen=True):
+class Title(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a backup is.
 
     :ivar seq: everything up to this entry of the log is in it, and nothing else.
     :ivar node_id: who has made it; members: the ids of all nodes that the cluster had.
     :ivar made_unix_s: when.
     :ivar state_bytes: how long the state is; 0: there is none, and the log is there from its beginning.
+    :ivar without_quorum: no quorum confirmed that the node was up to date, so acknowledged writes may be missing.
+    :ivar level: the cluster's feature level; 0 if an earlier release wrote the backup.
     """
 
     seq: int
@@ -43,6 +47,8 @@ class Title(msgspec.Struct, frozen=True):
     members: tuple[int, ...]
     made_unix_s: float
     state_bytes: int
+    without_quorum: bool = False
+    level: int = 0
 
 
 class LogPiece(msgspec.Struct, frozen=True, tag="log"):
@@ -71,7 +77,8 @@ def pack(title: Title, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]])
 
 
 def _parts(title: Title, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
-    yield FIRST_LINE + pack_frame(title)[0]
+    first_line = _FIRST_LINES[-1] if title.level >= INTEGRITY_LEVEL else FIRST_LINE
+    yield first_line + pack_frame(title)[0]
     yield from state
     for entries in log:
         yield pack_frame(LogPiece(entries))[0]
@@ -86,10 +93,33 @@ def unpack(pieces: Iterable[bytes]) -> Iterator[Content]:
     return _Unpacking(pieces).read()
 
 
-class _Unpacking:
-    """One backup that is read."""
+def mark_without_quorum(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Copy a backup, setting ``without_quorum`` in its title.
 
-    def __init__(self, pieces: Iterable[bytes]) -> None:
+    :raises StoreError: as :func:`unpack`; the copy of a corrupt backup never gets a valid end.
+    """
+    parts: list[bytes] = []
+    contents = _Unpacking(pieces, parts.append).read()
+    title = next(contents)
+    assert isinstance(title, Title)
+    parts.clear()
+
+    def body() -> Iterator[bytes]:
+        for content in contents:
+            yield from parts[:-1] if isinstance(content, Complete) else parts
+            parts.clear()
+
+    yield from pack(msgspec.structs.replace(title, without_quorum=True), body(), ())
+
+
+class _Unpacking:
+    """One backup that is read.
+
+    :param on_read: receives the bytes as they are consumed; the final frame comes in one call.
+    """
+
+    def __init__(self, pieces: Iterable[bytes], on_read: Callable[[bytes], None] = lambda data: None) -> None:
+        self._on_read = on_read
         self._pieces = iter(pieces)
         self._piece = memoryview(b"")  # what is left of the last one
         self._digest = hashlib.sha256()
@@ -128,11 +158,11 @@ class _Unpacking:
             data += some
         return bytes(data)
 
-    def _pass(self, *data: bytes) -> None:
+    def _pass(self, data: bytes) -> None:
         """This was read, and is as it should be."""
-        for each in data:
-            self._digest.update(each)
-            self._position += len(each)
+        self._digest.update(data)
+        self._position += len(data)
+        self._on_read(data)
 
     def _read_first_line(self) -> None:
         line = self._take(len(FIRST_LINE))
@@ -166,7 +196,7 @@ class _Unpacking:
             raise self._damaged(str(error)) from error
         if isinstance(found, Complete) and found.sha256 != self._digest.digest():
             raise self._damaged("the SHA-256 of all before does not match")
-        self._pass(header, body)
+        self._pass(header + body)
         return found
 
     def _state(self, size: int) -> Iterator[Frame]:

@@ -87,14 +87,19 @@ class Backups:
         self._store = store
         self._reactor = reactor
 
-    def begin(self) -> Backup:
-        """Have one of what this node has performed by now; whoever gets it closes it."""
+    def begin(self, without_quorum: bool) -> Backup:
+        """Start a backup of everything that this node has applied.  The caller must close it.
+
+        :param without_quorum: record in the backup that no quorum confirmed this node to be up to date.
+        """
         config, seq = self._config, self._driver.applied
         state = self._driver.states.lend()
         after = state.prefix.seq if state.runs else 0
         self._store.lend_log(after)
         members = tuple(member.id for member in config.members)
-        title = Title(seq, config.cluster_name, config.cluster_id, config.node_id, members, time.time(), state.size)
+        origin = (config.cluster_name, config.cluster_id, config.node_id, members)
+        level = self._driver.replica.journal.table.level
+        title = Title(seq, *origin, time.time(), state.size, without_quorum, level)
         parts = pack(title, _state(config.data_dir, state), _log(config.data_dir, after, seq))
         backup = Backup(_cut(parts), self._reactor)
         backup.over.addCallback(lambda _: self._give_back(state, after))

@@ -25,6 +25,7 @@ from txvbcast.node.state_format import End, Frame, Head, Packer
 from txvbcast.store import database
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, sync_directory, sync_file
+from txvbcast.store.private_files import open_private
 from txvbcast.store.state_files import DIRECTORY_NAME
 from txvbcast.wire.messages import Entry
 
@@ -137,7 +138,7 @@ class _Restoring:
             self._begin = frame.prefix.seq
         data = self._packer.end() if isinstance(frame, End) else self._packer.pack(frame)
         self._states.mkdir(mode=0o700, exist_ok=True)
-        with (self._states / self._state).open("ab") as file:
+        with open(self._states / self._state, "ab", opener=open_private) as file:
             file.write(data)
 
     def _add(self, entry: Entry) -> None:

@@ -1,0 +1,71 @@
+"""``vbcast backup`` prefers a node that is up to date, and reports a backup that was taken without a quorum."""
+
+from __future__ import annotations
+
+import msgspec
+from twisted.internet import reactor
+from twisted.internet.defer import Deferred, fail, succeed
+
+from tests.cli.test_backup import BackupCase
+from tests.control.fake_node import FakeNode
+from tests.control.test_backup import FakeBackup
+from tests.node.test_backup_format import pieces, title
+from txvbcast.cli.init_files import write_cluster
+from txvbcast.control.http import HttpApi
+from txvbcast.errors import NoQuorum
+from txvbcast.node.backup_format import pack
+
+WARNING = "taken without a quorum"
+
+
+class BackupNode(FakeNode):
+    """A node that has applied ``seq`` entries, and has a quorum or not."""
+
+    def __init__(self, seq: int, has_quorum: bool) -> None:
+        super().__init__()
+        self.applied = seq
+        self._has_quorum = has_quorum
+
+    def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
+        return succeed(self.applied) if self._has_quorum else fail(NoQuorum("this node knows of no master"))
+
+    def begin(self, without_quorum: bool) -> FakeBackup:
+        marked = msgspec.structs.replace(title(self.applied), without_quorum=without_quorum)
+        return FakeBackup(pack(marked, (), pieces(1, self.applied)))
+
+
+class BackupSourceTests(BackupCase):
+    def setUp(self) -> None:
+        super().setUp()
+        self.path = str(self.folder / "backup")
+
+    def serve(self, *nodes: BackupNode) -> str:
+        """Serve the nodes over HTTP, and return their addresses as ``--node`` takes them."""
+        urls = []
+        for node in nodes:
+            http = HttpApi(node, 1, reactor, backups=node)
+            self.addCleanup(http.close)
+            urls.append(f"http://127.0.0.1:{self.listen(http.site)}")
+        return ",".join(urls)
+
+    async def test_node_with_a_quorum_is_preferred_to_earlier_ones_without(self) -> None:
+        nodes = self.serve(BackupNode(3, False), BackupNode(0, False), BackupNode(104, True))
+        document = await self.document("backup", self.path, node=nodes)
+        self.assertEqual((document["seq"], "without_quorum" in document), (104, False))
+        self.assertNotIn(WARNING, await self.text("verify", self.path))
+
+    async def test_without_any_quorum_the_node_that_has_applied_most_is_used(self) -> None:
+        nodes = self.serve(BackupNode(3, False), BackupNode(9, False), BackupNode(5, False))
+        document = await self.document("backup", self.path, node=nodes)
+        self.assertEqual((document["seq"], document["without_quorum"]), (9, True))
+
+    async def test_backup_verify_and_restore_report_the_missing_quorum(self) -> None:
+        node = self.serve(BackupNode(3, False))
+        self.assertIn(WARNING, await self.text("backup", self.path, node=node))
+        self.assertIn(WARNING, (await self.run_here("backup", "-", node=node))[2])
+        self.assertIn(WARNING, await self.text("verify", self.path))
+        self.assertIs((await self.document("verify", self.path))["without_quorum"], True)
+        for name in ("text", "json"):
+            write_cluster(self.folder / name, 1, ["127.0.0.1"], 8400, name, insecure=True)
+        self.assertIn(WARNING, await self.text("restore", self.path, str(self.folder / "text")))
+        self.assertIs((await self.document("restore", self.path, str(self.folder / "json")))["without_quorum"], True)

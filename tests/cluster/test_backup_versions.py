@@ -1,0 +1,90 @@
+"""Backups across versions: from nodes of earlier versions, from upgraded clusters, and read by earlier versions."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.cluster import small_states_node
+from tests.cluster.running import ProgramNode
+from tests.cluster.test_backups import BackupsCase
+from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
+from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode
+from txvbcast.store.verifying import verify
+from txvbcast.wire.messages import LEVEL
+
+#: The last commit with feature level 7.  Its nodes do not check backups against a quorum.
+LEVEL_7 = "af7ca40"
+
+
+class EarlierVersionTests(BackupsCase):
+    def setUp(self) -> None:
+        self.code = Path(self.mktemp()).absolute()
+        self.backup = Path(self.mktemp()).absolute()
+
+    def earlier_cluster(self, size: int) -> LocalCluster:
+        """Configure a cluster that runs the version in ``self.code``."""
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), size, program=self.code)
+        self.addCleanup(cluster.stop)
+        return cluster
+
+    def upgrade(self, cluster: LocalCluster) -> None:
+        """Restart a cluster of one node with this version, and wait for the feature level to rise."""
+        cluster.stop()
+        node = cluster[1]
+        cluster.nodes[1] = LocalNode(node.node_id, node.config, node.data_dir, node.log, node.api)
+        cluster.start()
+        cluster.wait("the feature level has risen", lambda: (cluster[1].status() or {}).get("level") == LEVEL)
+
+    def verify_with_earlier_version(self) -> subprocess.CompletedProcess[str]:
+        command = (sys.executable, "-m", "txvbcast.cli.main", "verify", str(self.backup))
+        environment = {**os.environ, "PYTHONPATH": str(self.code)}
+        return subprocess.run(
+            command, cwd=self.code, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        )
+
+    def test_quorum_is_checked_for_level_7_nodes(self) -> None:
+        unpack_earlier(self.code, LEVEL_7)
+        cut_off, healthy = self.earlier_cluster(2), self.earlier_cluster(1)
+        for cluster in (cut_off, healthy):
+            cluster.start()
+        cut_off[2].kill()
+        made = self.vbcast("--node", f"{cut_off[1].api.url},{healthy[1].api.url}", "backup", self.backup)
+        self.assertEqual(made["cluster_id"], verify(healthy[1].data_dir).cluster_id)
+        self.assertNotIn("without_quorum", made)
+        self.assertIs(self.vbcast("--node", cut_off[1].api.url, "backup", self.backup)["without_quorum"], True)
+        self.assertIs(self.vbcast("verify", self.backup)["without_quorum"], True)
+        self.assertEqual(self.verify_with_earlier_version().returncode, 0)
+
+    def test_level_7_version_rejects_the_backup_of_an_upgraded_cluster(self) -> None:
+        unpack_earlier(self.code, LEVEL_7)
+        cluster = self.earlier_cluster(1)
+        cluster.start()
+        self.upgrade(cluster)
+        self.vbcast("--node", cluster[1].api.url, "backup", self.backup)
+        result = self.verify_with_earlier_version()
+        self.assertEqual(result.returncode, 1)
+        self.assertIn("use the newer program", result.stderr)
+
+    def test_users_added_after_a_level_4_snapshot_are_restored(self) -> None:
+        unpack_earlier(self.code, WITH_MEMBERS)
+        old = self.earlier_cluster(1)
+        facts = {name: getattr(old[1], name) for name in ("node_id", "config", "data_dir", "log", "api")}
+        words = (small_states_node.__file__, old[1].config.name, "200000")
+        old.nodes[1] = ProgramNode(**facts, words=words, code=self.code)
+        old.start()
+        old[1].api.send("PUT", "/v1/kv/large", body=b"x" * 210_000)
+        old.wait("there is a snapshot", lambda: (old[1].status() or {})["state_on_disk"]["seq"] > 0)
+        snapshot = (old[1].status() or {})["state_on_disk"]["seq"]
+        self.upgrade(old)
+        old[1].api.send("POST", "/v1/users", body={"name": "eve", "roles": ["read"], "password": "a password"})
+        old[1].api.send("POST", "/v1/tokens", body={"user": "eve"})
+        self.vbcast("--node", old[1].api.url, "backup", self.backup)
+        new = self.cluster(1)
+        self.vbcast("restore", self.backup, new.directory)
+        self.assertEqual(verify(new[1].data_dir).state_seq, snapshot)
+        new.start()
+        for path, field in (("/v1/users", "users"), ("/v1/kv", "items")):
+            self.assertEqual(new[1].api.get(path).document()[field], old[1].api.get(path).document()[field])
