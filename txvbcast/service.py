@@ -6,14 +6,15 @@ import os
 import secrets
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
 import attrs
+import msgspec
 from twisted.application import service
-from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
 from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IDelayedCall, IListeningPort, IProtocolFactory
 from twisted.logger import Logger
@@ -32,6 +33,7 @@ from txvbcast.control.descriptors import share
 from txvbcast.control.http import HttpApi
 from txvbcast.control.page.passes import Pages
 from txvbcast.control.support import Support
+from txvbcast.core.inputs import StoredState
 from txvbcast.etcd import interface as etcd
 from txvbcast.etcd.limits import Limits
 from txvbcast.etcd.node import Node
@@ -45,12 +47,15 @@ from txvbcast.managers.users import UsersManager
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.net.listening import cannot_listen, listen_when_there
 from txvbcast.net.network import Network
+from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe
 from txvbcast.node import flight_log
 from txvbcast.node.applications import Applications
-from txvbcast.node.driver import Driver
+from txvbcast.node.driver import Driver, Store
+from txvbcast.node.event_log import EventLog
 from txvbcast.node.held_changes import WAIT_S, HeldChange, Notice
 from txvbcast.node.hooks import Hooks
 from txvbcast.node.leases import LeaseClock
+from txvbcast.node.state_format import Loaded
 from txvbcast.node.user_changes import UserChanges
 from txvbcast.node.witness import Witness
 from txvbcast.ports.authentication import Authenticator
@@ -60,8 +65,11 @@ from txvbcast.security import credentials, identity
 from txvbcast.security.needs import check_manager
 from txvbcast.security.users import Users
 from txvbcast.security.validity import Validity, now
+from txvbcast.store import damaged
 from txvbcast.store.backups import Backups
 from txvbcast.store.database import condemn
+from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore
 from txvbcast.store.watch import DiskWatch
 from txvbcast.virt import BUILT_IN as ADAPTERS
@@ -117,6 +125,8 @@ class Service(service.Service):
     :param on_halt: called with the error when the node had to stop; by default the reactor stops.
     :ivar reloaded: called with the configuration when that has been read again.
     :ivar recent_log: gives the last lines of the log, if the process keeps them.
+    :ivar corruption: the error that is being repaired, or could not be.  Set it before the start to the error that has
+        stopped an earlier service, to have corruption repaired that the start itself might not find.
     :raises ConfigError: the configuration cannot be used, or a file of ``security``.
     """
 
@@ -166,6 +176,10 @@ class Service(service.Service):
         self._ports: list[IListeningPort] = []
         self._process_id = 0
         self._pages = Pages()
+        self._events = EventLog()
+        self._probe: QuorumProbe | None = None
+        self._repairing = DeferredLock()
+        self.corruption: errors.CorruptStore | None = None
         self.reloaded: Callable[[Config], None] = lambda config: None
         self.recent_log: Callable[[], str] = str
         self.listening: Deferred[None] = Deferred()
@@ -192,6 +206,9 @@ class Service(service.Service):
 
         Timers are measured by the monotonic clock from now on, if none is waiting yet.
 
+        If the data directory is corrupt, the node first tries to repair itself (``docs/repair.md``) and behaves like a
+        stopped one meanwhile.  If it cannot, ``on_halt`` is called with :class:`~txvbcast.errors.CorruptStore`.
+
         :raises StoreError: the data directory cannot be used.
         :raises TypeError: a resource manager has no ``applied_seq``.
         :raises RuntimeError: it was started before.
@@ -202,11 +219,33 @@ class Service(service.Service):
         self._process_id = os.getpid()
         is_witness = self.config.protocol.witness
         applications = Witness([self._accounts]) if is_witness else Applications(self._managers)
+        set_aside = damaged.finish_interrupted(self.config.data_dir)
+        try:
+            if self.corruption is not None:
+                raise self.corruption
+            stored, snapshot = self._open(applications)
+        except errors.CorruptStore as corruption:
+            self._begin_repair(corruption, applications)
+        else:
+            self._run(stored, snapshot, set_aside)
+
+    def _open(self, applications: Applications) -> tuple[StoredState, Loaded | None]:
+        """Open the store, and verify all that will be replayed before any resource manager has seen a part of it."""
         config = self.config
         self._store, stored = SqliteStore.open(
-            config.data_dir, config.node_id, config.cluster_id, self._reactor, self._halted, self._turn
+            config.data_dir, config.node_id, config.cluster_id, self._reactor, self._store_failed, self._turn
         )
         super().startService()  # type: ignore[no-untyped-call]
+        if damaged.was_repaired(config.data_dir):
+            stored = msgspec.structs.replace(stored, may_bootstrap=False)
+        snapshot = self._make_driver(self._store, stored, applications).read_snapshot(self._store.state())
+        for _ in self._store.entries(RESTORE_BYTES, 0 if snapshot is None else snapshot.prefix.seq):
+            pass
+        return stored, snapshot
+
+    def _make_driver(self, store: Store, stored: StoredState, applications: Applications) -> Driver:
+        """Make the driver and its network, neither of which is started yet."""
+        config = self.config
         # Nobody is told it on a link that others can read, unless they may do everything anyway.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
         self._network = Network(
@@ -216,7 +255,7 @@ class Service(service.Service):
         self._driver = Driver(
             attrs.evolve(config.protocol, queue=config.queue),
             stored,
-            self._store,
+            store,
             self._network,
             applications,
             MonotonicClock(self._reactor),
@@ -224,7 +263,17 @@ class Service(service.Service):
             self._halted,
             self._facts,
             turn=self._turn,
+            events=self._events,
         )
+        return self._driver
+
+    def _run(self, stored: StoredState, snapshot: Loaded | None, set_aside: damaged.SetAside | None) -> None:
+        """Replay the opened store, and begin to take part in the cluster.
+
+        :param set_aside: the files of a repair that has just been completed.
+        """
+        assert self._store is not None and self._driver is not None and self._network is not None
+        config = self.config
         self._log_flights(config)
         if self._stores:
             kv, members = self._stores[0], config.protocol
@@ -235,7 +284,7 @@ class Service(service.Service):
         self._hooks.start(self._driver.events)
         self._network.receiver = self._driver
         self._network.told = self._on_members
-        loaded = self._driver.load(self._store.state())
+        loaded = self._driver.restore(snapshot)
         self._driver.start(self._store.entries(RESTORE_BYTES, loaded))
         self._disk_watch = DiskWatch(config.data_dir, self._store, self._driver, self._reactor)
         log.info(
@@ -246,6 +295,8 @@ class Service(service.Service):
             incarnation=stored.incarnation,
             last_seq=stored.last_seq,
         )
+        if set_aside is not None:
+            self._report_repair(set_aside)
         if config.insecure:
             log.info(
                 "this node is insecure: whoever connects without TLS may do everything, "
@@ -255,7 +306,53 @@ class Service(service.Service):
             self._validity.start()
         self._adapters.start(self._driver, time.monotonic)
         if not self._driver.halted:  # an adapter may find that this is not the machine that it was
-            Deferred.fromCoroutine(self._listen()).addErrback(self._cannot_listen)
+            Deferred.fromCoroutine(self._listen()).addErrback(self._cannot_start)
+
+    def _begin_repair(self, corruption: errors.CorruptStore, applications: Applications) -> None:
+        super().startService()  # type: ignore[no-untyped-call]
+        self.corruption = corruption
+        # Until the repair is done, callers talk to a halted node without data.
+        empty, stored = MemoryStore.open(Disk(""), self._reactor, float)
+        self._make_driver(empty, stored, applications).halt()
+        self._repairing.run(self._repair, corruption, applications).addErrback(self._cannot_start)
+
+    async def _repair(self, corruption: errors.CorruptStore, applications: Applications) -> None:
+        """Set the corrupt files aside if the cluster can do without them, and start with an empty store."""
+        log.warn(
+            "the data directory is corrupt; looking for a master that has a quorum without this node ({reason})",
+            reason=errors.reason_of(corruption),
+        )
+        store, self._store = self._store, None
+        if store is not None:
+            await store.close()
+        try:
+            set_aside = await self._set_aside_if_safe(errors.reason_of(corruption))
+        except (errors.StoreError, errors.NoQuorum) as error:
+            corruption.add_note(f"automatic repair is not possible: {error}")
+            raise corruption from None
+        if self.running:
+            self._run(*self._open(applications), set_aside)
+            self.corruption = None
+
+    async def _set_aside_if_safe(self, reason: str) -> damaged.SetAside | None:
+        """Set the files aside once a master has proved its quorum.  Return None if the service is stopped first."""
+        data_dir = self.config.data_dir
+        with ExitStack() as at_end:
+            at_end.callback(DirectoryLock.take(data_dir).release)
+            damaged.check_repairable(data_dir)
+            self._probe = QuorumProbe(self.config, self._reactor, self._credentials)
+            master = await self._probe.find_master() if self.running else None
+            if not self.running:
+                return None
+            if master is None:
+                raise errors.NoQuorum(f"no master with a quorum has answered within {TIMEOUT_S:.0f} s")
+            log.info("node {master} is master and has a quorum without this node", master=master)
+            return damaged.set_aside(data_dir, reason)
+
+    def _report_repair(self, set_aside: damaged.SetAside) -> None:
+        reason = f"moved the corrupt files to {set_aside.path}; rejoining the cluster as a new disk"
+        log.warn("{reason}; delete that folder once this node is normal", reason=reason)
+        self.driver.tell("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})
 
     @property
     def _stores(self) -> list[KeyValueManager]:
@@ -527,7 +624,7 @@ class Service(service.Service):
             heartbeat_timeout_ms=round(config.protocol.heartbeat.timeout_s * 1000),
         )
 
-    def _cannot_listen(self, failure: Failure) -> None:
+    def _cannot_start(self, failure: Failure) -> None:
         error = failure.value
         assert error is not None
         self._halted(error)
@@ -539,6 +636,9 @@ class Service(service.Service):
 
     async def _stop(self) -> None:
         leaving = f"node {self.config.node_id} stops"
+        if self._probe is not None:
+            self._probe.stop()
+        await self._repairing.run(lambda: None)
         if self._connections is not None:
             self._connections.leave(leaving)
         if self._http is not None:
@@ -567,6 +667,10 @@ class Service(service.Service):
             await self._store.close()
         await self._hooks.stop()
         log.info("node {node_id} has stopped", node_id=self.config.node_id)
+
+    def _store_failed(self, error: Exception) -> None:
+        if self._store is not None:  # otherwise it is known to be corrupt, and is being closed
+            self._halted(error)
 
     def _halted(self, error: BaseException) -> None:
         log.critical("node {node_id} stops: {reason}", node_id=self.config.node_id, reason=errors.reason_of(error))

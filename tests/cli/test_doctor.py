@@ -216,6 +216,13 @@ class DiskTests(DoctorCase):
         self.change_status(disk={**self.disk, "shortage": "20MiB are left"})
         await self.expect(WARNING, "disk", "running full: 20MiB are left", "make room")
 
+    async def test_files_set_aside_are_reported_with_the_command_that_removes_them(self) -> None:
+        folder = {"path": "/my data/damaged/1", "reason": "entry 7 is corrupt; move it away", "size_bytes": 3 << 20}
+        self.change_status(disk={**self.disk, "set_aside": [folder]})
+        words = ("3MiB of corrupt files", "(entry 7 is corrupt)", "rm -r '/my data/damaged/1'")
+        await self.expect(WARNING, "repair", *words)
+        self.assertIn("REPAIRED: this node set 3MiB", await self.text("status"))
+
     async def test_stands(self) -> None:
         self.change_status(disk={**self.disk, "standing_ms": 2500})
         await self.expect(PROBLEM, "disk", "a write has taken 2.5s so far", "look after the disk")

@@ -16,7 +16,7 @@ import msgspec
 from txvbcast.cli.api import Answer
 from txvbcast.cli.failures import Exit, Failed
 from txvbcast.cli.session import Session, node_command, printable
-from txvbcast.cli.status import differences, fetch, master_of, needed, refusals, voters, what
+from txvbcast.cli.status import differences, fetch, master_of, needed, refusals, repairs, voters, what
 from txvbcast.cli.tables import percent, short_duration
 from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
@@ -112,6 +112,7 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
     findings += _security(status.get("security"))
     findings += _plain_programs(status)
     findings += _disk(status.get("disk"))
+    findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
     findings += _adapters(status.get("adapters"))
     findings += _hooks(status.get("hooks"))
     return findings

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import time
 from typing import Any
 
@@ -77,6 +78,7 @@ def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
         told.append(Text(state))
     if disk := _disk(document.get("disk")):
         told.append(Text(printable(disk), style="bold red"))
+    told += [Text(printable(f"REPAIRED: {detail}; {advice}"), style="yellow") for detail, advice in repairs(document)]
     return told
 
 
@@ -181,6 +183,20 @@ def _objections(document: dict[str, Any], are_linked: bool) -> dict[object, str]
     return {
         each.get("node_id"): str(each.get("reason")) for each in found if (each.get("node_id") in linked) == are_linked
     }
+
+
+def repairs(document: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return a description and advice for each folder of corrupt files that the node has set aside."""
+    disk = document.get("disk")
+    folders = disk.get("set_aside") if isinstance(disk, dict) else None
+    return [_repair(folder) for folder in (folders if isinstance(folders, list) else ()) if isinstance(folder, dict)]
+
+
+def _repair(folder: dict[str, Any]) -> tuple[str, str]:
+    size, path = about_size(folder.get("size_bytes") or 0), shlex.quote(str(folder.get("path")))
+    error = str(folder.get("reason")).partition(";")[0]  # without its advice, which the repair has followed
+    detail = f"this node set {size} of corrupt files aside and rejoined as a new disk ({error})"
+    return detail, f"check the disk; once the node is normal, remove them: rm -r {path}"
 
 
 def _disk(disk: object) -> str:

@@ -6,7 +6,8 @@ import atexit
 import gc
 import os
 import signal
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -24,7 +25,7 @@ from txvbcast.daemon.large_pages import LargePages
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
-from txvbcast.errors import ConfigError, DiskFull, StoreError, reason_of
+from txvbcast.errors import ConfigError, CorruptStore, DiskFull, StoreError, reason_of
 from txvbcast.interfaces import IObserver
 from txvbcast.service import Service
 from txvbcast.store.space import Space, about_size
@@ -168,7 +169,8 @@ def set_aside() -> None:
 class NodeProcess(service.MultiService):
     """Holds the node: what an operator can mend is one line and exit status 1, not a traceback.
 
-    When the node's disk is full it is closed, and another one takes its place as soon as there is room.
+    When the node's disk is full it is closed, and another one takes its place as soon as there is room.  When its
+    data turns out to be corrupt, another one takes its place at once and tries to repair it.
 
     :param pid_file: twistd's own, which twistd leaves behind when a process exits while it starts.
     :param written: the log; None leaves it to twistd.
@@ -198,7 +200,7 @@ class NodeProcess(service.MultiService):
         self._recent_lines = level.only(self._recent)
         self._large_pages = LargePages()
         self._has_served = False
-        self._closed: Deferred[None] = succeed(None)  # once a node whose disk was full is
+        self._closed: Deferred[None] = succeed(None)  # fires once a node that is being replaced has stopped
         self._node = self._make()
         self._node.setServiceParent(self)  # type: ignore[no-untyped-call]
 
@@ -288,10 +290,21 @@ class NodeProcess(service.MultiService):
     def _halted(self, error: BaseException) -> None:
         """The node must do nothing more, and has logged why."""
         if isinstance(error, DiskFull) and self._has_served:
-            self._closed = self._node.disownServiceParent()  # type: ignore[no-untyped-call]
-            Deferred.fromCoroutine(self._go_on_with_room()).addErrback(self._cannot_go_on)
+            self._replace_node(self._go_on_with_room)
+        elif isinstance(error, CorruptStore) and self._node.corruption is None and self.running:
+            self._replace_node(partial(self._go_on_with_repair, error))
         else:
             self._end(error)
+
+    def _replace_node(self, start_next: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if self._node.parent is not None:  # its store may fail too while it is being closed
+            self._closed = self._node.disownServiceParent()  # type: ignore[no-untyped-call]
+            Deferred.fromCoroutine(start_next()).addErrback(self._cannot_go_on)
+
+    async def _go_on_with_repair(self, corruption: CorruptStore) -> None:
+        await self._closed
+        if self.running and not self._starts(corruption):
+            await self._go_on_with_room()
 
     async def _go_on_with_room(self) -> None:
         """Start another node when the disk has room for it, unless the process is to end before."""
@@ -307,9 +320,10 @@ class NodeProcess(service.MultiService):
             if self.running and not Space.at(data_dir).missing and self._starts():
                 return
 
-    def _starts(self) -> bool:
+    def _starts(self, corruption: CorruptStore | None = None) -> bool:
         """Start a new node in place of the one that was closed; False if its disk is full at once."""
         self._node = self._make()
+        self._node.corruption = corruption
         gc.unfreeze()
         gc.collect()  # now what the former one had goes
         try:

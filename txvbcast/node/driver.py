@@ -32,6 +32,7 @@ from txvbcast.node.absences import Absences
 from txvbcast.node.applications import Applications, Performed
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.figures import Figures
+from txvbcast.node.state_format import Loaded
 from txvbcast.node.states import StateFiles, States
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import label_of_one
@@ -226,6 +227,7 @@ class Driver:
     :param node_facts: what ``status`` adds about this node (name, vms).
     :param on_step: told of every input and its effects before these are carried out, for tracing; may be changed.
     :param turn: the clock's turns, which others may share.
+    :param events: the event log to continue; None begins a new one.
     """
 
     def __init__(
@@ -241,11 +243,12 @@ class Driver:
         node_facts: Callable[[], Mapping[str, object]] = dict,
         on_step: Callable[[Input, Sequence[effects.Effect]], None] | None = None,
         turn: Turn | None = None,
+        events: EventLog | None = None,
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored)
         self.applications = applications
-        self.events = EventLog()
+        self.events = events or EventLog()
         self.figures = Figures()
         self.on_lease_message: Callable[[int, KeepLeases | LeasesKept], None] = lambda peer, message: None
         self._stored = stored
@@ -326,15 +329,19 @@ class Driver:
     # --- life ------------------------------------------------------------------------
 
     def load(self, files: Iterable[tuple[str, Iterable[bytes]]]) -> int:
-        """Before the start, take over the state that the store has.
+        """Before the start, :meth:`read_snapshot` and :meth:`restore` in one step."""
+        return self.restore(self.read_snapshot(files))
+
+    def read_snapshot(self, files: Iterable[tuple[str, Iterable[bytes]]]) -> Loaded | None:
+        """Read and verify the store's snapshot, without changing any resource manager.
 
         :param files: their names, and what is in them.
-        :returns: the seq behind which the log is wanted.
+        :returns: None if the log is to be replayed from its beginning.
         :raises StoreError: the state is needed, and cannot be used.
         """
         stored = self._stored
         if not stored.state and not stored.begin:
-            return 0
+            return None
         try:
             loaded = self._states.load(files)
             if loaded.prefix.seq < stored.begin:
@@ -344,9 +351,18 @@ class Driver:
                 remedy = "move the data directory away, then the node gets everything anew from the others"
                 raise type(error)(f"the log begins behind {stored.begin}, and {error}; {remedy}") from error
             log.warn("the whole log is performed again, since the state on disk is of no use: {why}", why=str(error))
+            return None
+        return loaded
+
+    def restore(self, snapshot: Loaded | None) -> int:
+        """Hand the result of :meth:`read_snapshot` to the resource managers; return the seq after which to replay.
+
+        :raises StoreError: a resource manager rejects it.
+        """
+        if snapshot is None:
             return 0
-        self._step(self._states.begin_with(loaded))
-        return loaded.prefix.seq
+        self._step(self._states.begin_with(snapshot))
+        return snapshot.prefix.seq
 
     def start(self, pieces: Iterable[tuple[Entry, ...]]) -> None:
         """Take over the stored log, behind what :meth:`load` has returned, piece by piece, and begin to act."""

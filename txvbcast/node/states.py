@@ -25,7 +25,7 @@ from txvbcast.clocks import Clock
 from txvbcast.core.effects import Persist, ReadState
 from txvbcast.core.inputs import Input, StateKept, StateLoaded, StateRead, StateTaken
 from txvbcast.core.prefix import Prefix, State
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.key_set import KeySet
 from txvbcast.node.applications import Applications, Part
 from txvbcast.node.state_format import (
@@ -238,7 +238,8 @@ class States:
     def load(self, files: Iterable[tuple[str, Iterable[bytes]]]) -> Loaded:
         """Read the state that is on disk.
 
-        :raises StoreError: it was damaged, or this node cannot use it.
+        :raises CorruptStore: it is corrupt.
+        :raises StoreError: this node cannot use it.
         """
         loaded = self._applications.empty()
         for name, pieces in files:
@@ -247,6 +248,10 @@ class States:
                 for frame in unpacker.feed(piece):
                     loaded.add(frame, name, unpacker.position)
             unpacker.finish()
+            if not unpacker.position:
+                raise CorruptStore(f"snapshot file {name} is empty")
+        if not loaded.runs:
+            raise CorruptStore("the database names no snapshot file")
         self._check(loaded)
         return loaded
 

@@ -6,6 +6,7 @@ no longer.  A thread writes and reads them, so that neither the reactor nor a tr
 
 from __future__ import annotations
 
+import errno
 import os
 import queue
 import threading
@@ -14,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store import blocks
 from txvbcast.store.database import explain
 from txvbcast.store.deleting import others
@@ -154,4 +155,5 @@ def _pieces(path: Path) -> Iterator[bytes]:
             while piece := file.read(_PIECE_BYTES):
                 yield piece
     except OSError as error:
-        raise StoreError(f"{path}: {error.strerror}") from error
+        kind = CorruptStore if error.errno == errno.ENOENT else StoreError
+        raise kind(f"{path}: {error.strerror}") from error

@@ -21,6 +21,7 @@ from twisted.logger import Logger
 from txvbcast.clocks import Clock, Timer
 from txvbcast.node.driver import Driver
 from txvbcast.node.held_changes import HeldChange, Notice
+from txvbcast.store.damaged import list_set_aside
 from txvbcast.store.space import Filling, Space
 
 log = Logger()
@@ -62,6 +63,7 @@ class DiskWatch:
         self._reactor = reactor
         self._heartbeat = driver.config.heartbeat
         self._filling = Filling()
+        self._set_aside = list_set_aside(data_dir)
         self._told_bytes = math.inf
         self._work = 0
         self._beats = 0
@@ -88,6 +90,7 @@ class DiskWatch:
             "full_in_ms": None if full_in_s is None else round(full_in_s * 1000),
             "shortage": self._filling.shortage,
             "standing_ms": round(self._stands_s * 1000) if self._stands else 0,
+            "set_aside": [folder.to_json() for folder in self._set_aside],
         }
 
     # --- whether it answers -------------------------------------------------------------------
@@ -143,6 +146,7 @@ class DiskWatch:
             with contextlib.suppress(OSError):  # whether the disk works is for the store to say, which uses it
                 space = Space.at(self._data_dir)
                 self._reactor.callFromThread(self._on_space, time.monotonic(), space)
+            self._set_aside = list_set_aside(self._data_dir, self._set_aside)
             self._stopped.wait(LOOK_S)
 
     def _on_lost(self, lost: str) -> None:

@@ -1,0 +1,101 @@
+"""Corrupt files on one node of a cluster of real processes, with TLS."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+from click.testing import CliRunner
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.test_repair import flip_payload, lose_database
+from tests.test_tap import TWISTD
+from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode
+from txvbcast.cli.main import root
+from txvbcast.store.damaged import list_set_aside
+
+
+class RepairCase(unittest.TestCase):
+    timeout = 240
+
+    def start(self, nodes: int = 3, settings: str = "") -> LocalCluster:
+        cluster = self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
+        self.addCleanup(cluster.stop)
+        for node in cluster.nodes.values():
+            node.config.write_text(f"{node.config.read_text()}\n{settings}\n")
+        cluster.start()
+        return cluster
+
+    def put(self, key: str, value: bytes) -> None:
+        self.cluster[1].api.send("PUT", f"/v1/kv/{key}", body=value)
+
+    def assert_same_keys(self, count: int) -> None:
+        self.cluster.wait_settled()
+        query = {"prefix": "", "consistency": "local"}
+        first, *others = (node.api.get("/v1/kv", query).document()["items"] for node in self.cluster.nodes.values())
+        self.assertEqual(len(first), count)
+        self.assertTrue(all(other == first for other in others))
+
+    def vbcast(self, node: LocalNode, *words: str) -> str:
+        return " ".join(CliRunner().invoke(root, ["--node", node.api.url, *words]).output.split())
+
+
+class DaemonTests(RepairCase):
+    def daemon(self, node: LocalNode, **environment: str) -> subprocess.CompletedProcess[str]:
+        """Start a node as a daemon, and wait until twistd returns."""
+        command = [sys.executable, "-c", TWISTD, "vbcast", "--config", str(node.config)]
+        environment = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
+        return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+
+    def stop_daemon(self, node: LocalNode) -> None:
+        pid_file = node.config.with_suffix(".pid")
+        os.kill(int(pid_file.read_text()), signal.SIGTERM)
+        self.cluster.wait("the daemon has exited", lambda: not pid_file.exists())
+
+    def test_daemon_repairs_itself_and_then_reports_ready(self) -> None:
+        node = self.start()[2]
+        self.put("key", b"value")
+        node.kill()
+        lose_database(node.data_dir)
+        with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+            systemd.bind(f"\0txvbcast-repair-{os.getpid()}")
+            systemd.settimeout(TIMEOUT_S)
+            started = self.daemon(node, NOTIFY_SOCKET=f"@txvbcast-repair-{os.getpid()}")
+            self.assertEqual(started.returncode, 0, started.stderr)
+            self.addCleanup(self.stop_daemon, node)
+            self.assertEqual(systemd.recv(100), b"READY=1")
+        (folder,) = list_set_aside(node.data_dir)
+        self.assertIn(f"moved the corrupt files to {folder.path}", started.stderr)
+        self.cluster.wait("it is normal", lambda: node.api.get("/v1/status").document()["state"] == "normal")
+        (item,) = node.api.get("/v1/kv", {"consistency": "local"}).document()["items"]
+        self.assertEqual(item["value"], "value")
+        for command in ("status", "doctor"):
+            self.assertIn("of corrupt files aside", self.vbcast(node, command))
+        self.assertIn(folder.path.name, self.vbcast(node, "--json", "doctor"))
+
+    def test_daemon_without_a_master_exits_with_status_1(self) -> None:
+        node = self.start(1)[1]
+        node.kill()
+        lose_database(node.data_dir)
+        started = self.daemon(node)
+        self.assertEqual(started.returncode, 1)
+        self.assertIn("automatic repair is not possible: no master with a quorum", started.stderr)
+        self.assertNotIn("Traceback", started.stderr)
+        self.assertEqual((list_set_aside(node.data_dir), node.config.with_suffix(".pid").exists()), ((), False))
+
+
+class RunTimeTests(RepairCase):
+    def test_master_that_reads_a_corrupt_entry_repairs_itself_without_exiting(self) -> None:
+        cluster = self.start(5)
+        cluster[5].kill()
+        for number in range(10):
+            self.put(str(number), b"value %d " % number * 1000)
+        flip_payload(cluster[1].data_dir, b"value 3 ")
+        cluster[5].start()
+        cluster.wait("node 1 has set its files aside", lambda: bool(list_set_aside(cluster[1].data_dir)))
+        self.assert_same_keys(10)

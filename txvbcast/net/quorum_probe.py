@@ -1,0 +1,120 @@
+"""Find out, without using the disk, whether the cluster has a master with a quorum that does not include this node.
+
+The probe links with the peers as a new, empty disk and asks each for a linearizable read.  Only a master answers, and
+only after a quorum of the disks that its log names has confirmed it.  That master holds every committed entry.  It also
+lists this node as a member, because it would otherwise reject the link.  The probe sends nothing else: it does not
+vote, acknowledge entries or answer quorum checks.
+"""
+
+from __future__ import annotations
+
+import secrets
+from typing import Any, Final
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import LoopingCall
+
+from txvbcast.config import Config
+from txvbcast.core.inputs import Identity
+from txvbcast.errors import NodeFenced
+from txvbcast.net.network import Network
+from txvbcast.security.credentials import Credentials
+from txvbcast.wire.messages import NEW_DISK, U64_MAX, Message, Read, ReadAt
+
+#: How long the probe waits for a master.
+TIMEOUT_S: Final = 5.0
+#: Between two requests to the same peer, which may have become master in the meantime.
+RETRY_S: Final = 0.1
+
+
+class QuorumProbe:
+    """One attempt to reach such a master; the :class:`~txvbcast.net.link.Receiver` of its own network."""
+
+    def __init__(self, config: Config, reactor: Any, credentials: Credentials | None) -> None:
+        self._reactor = reactor
+        self._network = Network(config, reactor, self, credentials=credentials)
+        self._identity = Identity(
+            incarnation=1,
+            disk_id=NEW_DISK + secrets.token_hex(16),
+            start=1 + secrets.randbelow(U64_MAX),
+            witness=config.protocol.witness,
+        )
+        self._nonce = secrets.randbelow(U64_MAX)
+        self._result: Deferred[int | None] = Deferred()
+
+    async def find_master(self) -> int | None:
+        """Return the master's node id, or None after a timeout or :meth:`stop`.  The peer port is free again by then.
+
+        :raises ConfigError: the peer address cannot be used.
+        :raises NodeFenced: this node was removed from the cluster, or another process has its id.
+        """
+        await self._network.start()
+        timeout = self._reactor.callLater(TIMEOUT_S, self._finish, None)
+        asking = LoopingCall(self._ask)
+        asking.clock = self._reactor
+        asking.start(RETRY_S)
+        try:
+            return await self._result
+        finally:
+            asking.stop()
+            if timeout.active():
+                timeout.cancel()
+            await self._network.stop()
+
+    def stop(self) -> None:
+        """Give up early."""
+        self._network.stop()  # it may still be waiting for its address
+        self._finish(None)
+
+    def _ask(self) -> None:
+        for peer in self._network.links():
+            self._network.send(peer, Read(self._nonce))
+
+    def _finish(self, result: int | NodeFenced | None) -> None:
+        # In a later reactor turn, so that the network is not stopped from inside one of its own calls.
+        self._reactor.callLater(0, self._fire, result)
+
+    def _fire(self, result: int | NodeFenced | None) -> None:
+        if self._result.called:
+            return
+        if isinstance(result, NodeFenced):
+            self._result.errback(result)
+        else:
+            self._result.callback(result)
+
+    # --- Receiver ---
+
+    def received(self, peer: int, message: Message) -> None:
+        """Accept the answer to the read, and ignore every other message."""
+        if isinstance(message, ReadAt) and message.nonce == self._nonce:
+            self._finish(peer)
+
+    def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
+        """Ask the peer at once."""
+        self._network.send(peer, Read(self._nonce))
+
+    def peer_down(self, peer: int, reason: str) -> None:
+        """Do nothing: requests to a peer without a link are dropped."""
+
+    def peer_refused(self, peer: int) -> None:
+        """Do nothing: the network keeps dialling."""
+
+    def identity(self) -> Identity:
+        """Return the identity of an empty disk that no log names."""
+        return self._identity
+
+    def speaks_for(self, peer: int, identity: Identity) -> bool:
+        """Return False: without a log, no peer's disk is known."""
+        return False
+
+    def objection(self, peer: int, identity: Identity) -> str | None:
+        """Accept every peer of this cluster."""
+        return None
+
+    def farewell(self, peer: int) -> str | None:
+        """Return None: without a log, no peer is known to be removed."""
+        return None
+
+    def superseded(self, reason: str) -> None:
+        """Fail the probe: this process must not act as the node."""
+        self._finish(NodeFenced(reason))
