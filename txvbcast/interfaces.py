@@ -185,7 +185,7 @@ class ITable(Interface):
     """Further rows of a resource manager, of a type of their own.
 
     An :class:`IIncrementalResourceManager` may have them in an attribute ``tables``, by name.  They are given back
-    before its own rows.  Nodes do not compare them.
+    before its own rows.  Corruption checks compare them, so they too must follow from the transactions alone.
     """
 
     row_type = Attribute("As that of the manager's own rows.")
@@ -195,6 +195,21 @@ class ITable(Interface):
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:
         """As that of the manager."""
+
+
+class IScannableRows(Interface):
+    """An incremental resource manager or a table that can list all the rows it has in memory.
+
+    Corruption checks hash these rows. Without this interface they hash each row as ``changed_rows`` last reported it,
+    which misses a later change in memory.
+    """
+
+    def all_rows() -> Iterator[tuple[str, Row] | None]:
+        """Return every row once, in any order, as it is at the time of this call.
+
+        The call must be quick. The node reads the iterator while it applies further transactions, and may abandon it.
+        An iterator that needs a long time for the next row yields None in between.
+        """
 
 
 class ILevelManager(IResourceManager):
@@ -407,6 +422,7 @@ __all__ = [
     "IResourceManager",
     "IResourceManagerFactory",
     "IRevisionedResourceManager",
+    "IScannableRows",
     "PrepareAnswer",
     "Refused",
     "Row",

@@ -449,6 +449,19 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
 }  # fmt: skip
 
 
+class CorruptionCheckIntervalTests(unittest.TestCase):
+    def test_hourly_by_default_and_disabled_by_zero_or_off(self) -> None:
+        self.assertEqual(parse(LEAST, "f").protocol.check_interval_s, 3600)
+        for text, interval_s in (("5m", 300), ("0", 0), ("0s", 0), ("off", 0), ('"off"', 0)):
+            self.assertEqual(
+                parse(added(f"corruption_check_interval: {text}"), "f").protocol.check_interval_s, interval_s
+            )
+
+    def test_other_words_and_numbers_without_a_unit_are_rejected(self) -> None:
+        for text in ("on", "5", "-1s"):
+            self.assertRaises(ConfigError, parse, added(f"corruption_check_interval: {text}"), "f")
+
+
 class RefusedTests(unittest.TestCase):
     """What is said about a file that cannot be used; a method for each row of REFUSED is added below."""
 

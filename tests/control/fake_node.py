@@ -277,6 +277,9 @@ class FakeNode:
             self.master = to
         return failing or succeed(None)
 
+    def check_corruption(self, timeout_s: float) -> Deferred[dict[str, Any]]:
+        return self._failing() or succeed({"seq": self.applied, "result": "ok", "reason": "", "nodes": []})
+
     def replace_member(self, member: int) -> Deferred[None]:
         if not 1 <= member <= 3:
             raise ValueError(f"node {member} is not a member; the members are: 1, 2, 3")

@@ -54,6 +54,7 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("PATCH", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", {"expected_ms": 5}),
     ("DELETE", "/v1/inactive/<int:change_id>"): ("/v1/inactive/1", None),
     ("POST", "/v1/master"): ("/v1/master", {"to": 1}),
+    ("POST", "/v1/corruption-check"): ("/v1/corruption-check", None),
     ("POST", "/v1/reload"): ("/v1/reload", None),
     ("GET", "/v1/members"): ("/v1/members", None),
     ("POST", "/v1/members"): ("/v1/members", {"node_id": 9, "peer": "192.0.2.9:1"}),

@@ -113,6 +113,7 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
     findings += _plain_programs(status)
     findings += _disk(status.get("disk"))
     findings += [Finding(WARNING, "repair", detail, advice) for detail, advice in repairs(status)]
+    findings += _corruption_check(status.get("corruption_check"))
     findings += _adapters(status.get("adapters"))
     findings += _hooks(status.get("hooks"))
     return findings
@@ -263,6 +264,22 @@ def _disk(disk: object) -> list[Finding]:
         return [Finding(WARNING, "disk", f"it is running full: {disk['shortage']}", advice)]
     detail = f"{about_size(disk.get('free_bytes') or 0)} are free; SQLite {disk.get('sqlite')}"
     return [Finding(OK, "disk", detail)]
+
+
+def _corruption_check(check: object) -> list[Finding]:
+    """Report the latest corruption check, if the node knows of one."""
+    if not isinstance(check, dict):
+        return []
+    if check.get("reason"):
+        advice = (
+            'see "A node\'s state differs" in docs/troubleshooting.md; after the repair, run vbcast check-corruption'
+        )
+        return [Finding(PROBLEM, "data", str(check["reason"]), advice)]
+    detail = f"the corruption check at seq {check.get('seq')} found no difference"
+    if check.get("result") == "ok":
+        return [Finding(OK, "data", detail)]
+    advice = "run vbcast check-corruption when all nodes are up and have the same resource managers"
+    return [Finding(WARNING, "data", f"{detail}, but could not compare every node", advice)]
 
 
 # --- what tells of changes ---------------------------------------------------------------------

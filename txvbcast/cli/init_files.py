@@ -324,6 +324,9 @@ data_dir: {data_dir}
 # After so much in the log the state goes to disk; the same on all nodes.
 #state_every: 64MiB
 
+# Time between two comparisons of all nodes' data; off disables them.
+#corruption_check_interval: 1h
+
 # So long leases stand still, at most, while a member is away by announcement.
 #leases:
 #  hold_max: 1m

@@ -40,6 +40,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "verify": ("txvbcast.cli.backup", "verify"),
     "new-disk": ("txvbcast.cli.new_disk", "new_disk"),
     "doctor": ("txvbcast.cli.doctor", "doctor"),
+    "check-corruption": ("txvbcast.cli.check_corruption", "check_corruption"),
     "support": ("txvbcast.cli.support", "support"),
     "bench": ("txvbcast.cli.bench.command", "bench"),
 }

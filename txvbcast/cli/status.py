@@ -76,6 +76,8 @@ def notes(document: dict[str, Any], only_troubles: bool = False) -> list[Text]:
     told += [Text(printable(plain)) for plain in _plain_programs(document.get("plain_programs"))]
     if state := _receiving(document.get("state_on_disk")):
         told.append(Text(state))
+    if isinstance(check := document.get("corruption_check"), dict) and check.get("reason"):
+        told.append(Text(printable(str(check["reason"])), style="bold red"))
     if disk := _disk(document.get("disk")):
         told.append(Text(printable(disk), style="bold red"))
     told += [Text(printable(f"REPAIRED: {detail}; {advice}"), style="yellow") for detail, advice in repairs(document)]

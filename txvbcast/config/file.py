@@ -18,6 +18,7 @@ import attrs
 from txvbcast.config import (
     ANY_EVENT,
     CHANGE_KINDS,
+    CHECK_INTERVAL_S,
     DEFAULT_RESOURCE_MANAGERS,
     EVENT_KINDS,
     HEARTBEAT_PRESETS,
@@ -151,6 +152,13 @@ def _parse_member(raw: str) -> int | str:
 
 _MEMBER: Final = scalar(_parse_member, _MEMBER_WANTED, "int", "str")
 
+
+def _parse_interval(raw: str) -> float:
+    return 0.0 if raw.lower() in ("0", "off", "false", "no") else parse_duration(raw)
+
+
+_INTERVAL: Final = scalar(_parse_interval, f"{DURATION_WANTED}, or off", "str", "int", "float", "bool")
+
 _FILE: Final = section(
     {
         "cluster": Key(
@@ -199,6 +207,7 @@ _FILE: Final = section(
         "master": Key(section({"handback": Key(TRUTH), "handback_delay": Key(_DURATION, "handback_delay_s")})),
         "queue": Key(section({"max_bytes": Key(_SIZE), "max_age": Key(_DURATION, "max_age_s")})),
         "state_every": Key(_SIZE),
+        "corruption_check_interval": Key(_INTERVAL),
         "leases": Key(section({"hold_max": Key(_DURATION, "hold_max_s")})),
         "resource_managers": Key(
             list_of(
@@ -326,6 +335,7 @@ def _protocol(
         limits=_limits(**values.get("limits", {})),
         estimates_s=values.get("estimates", {}),
         state_bytes=values.get("state_every", STATE_BYTES),
+        check_interval_s=values.get("corruption_check_interval", CHECK_INTERVAL_S),
     )
 
 

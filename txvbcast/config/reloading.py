@@ -22,6 +22,7 @@ AT_ONCE: Final[Mapping[str, str]] = {
     "quorum": "protocol.quorum",
     "master": "protocol.master",
     "queue": "queue",
+    "corruption_check_interval": "protocol.check_interval_s",
     "hooks": "hooks",
     "estimates": "protocol.estimates_s",
     "log.level": "log.level",

@@ -221,6 +221,9 @@ class LogConfig:
 #: So much is ordered between two states, unless ``state_every`` says otherwise.
 STATE_BYTES: Final = 64 << 20
 
+#: Time between two corruption checks, unless ``corruption_check_interval`` says otherwise.
+CHECK_INTERVAL_S: Final = 3600.0
+
 #: What a node has when ``resource_managers`` is not given.
 DEFAULT_RESOURCE_MANAGERS: Final = (PluginConfig(name="kv", plugin="kv"),)
 
@@ -231,6 +234,7 @@ class ProtocolConfig:
 
     :ivar state_bytes: after about so much in the log its state is put on disk; the same on every node.
     :ivar witness: this node keeps the log and has a vote; it performs nothing, and is never master.
+    :ivar check_interval_s: time between two corruption checks; 0 disables periodic checks.
     """
 
     node_id: int
@@ -245,6 +249,7 @@ class ProtocolConfig:
     queue: QueueConfig = QueueConfig()
     state_bytes: int = STATE_BYTES
     witness: bool = False
+    check_interval_s: float = CHECK_INTERVAL_S
 
 
 @attrs.frozen

@@ -144,6 +144,7 @@ def _timing(config: Config) -> Iterator[Problem]:
         ("master.handback_delay", protocol.master.handback_delay_s, 0.0),
         ("queue.max_age", config.queue.max_age_s, 1.0),
         ("leases.hold_max", config.leases.hold_max_s, 0.0),
+        ("corruption_check_interval", protocol.check_interval_s, 0.0),
         ("limits.wait", protocol.limits.wait_s, 0.001),
     ):
         if not least_s <= duration_s <= DURATION_S_MAX:

@@ -123,6 +123,9 @@ class Node(Protocol):
     def move_master(self, to: int) -> Deferred[None]:
         """Hand mastership over."""
 
+    def check_corruption(self, timeout_s: float, /) -> Deferred[dict[str, Any]]:
+        """Compare the data of all members now."""
+
     def replace_member(self, member: int) -> Deferred[None]:
         """Give the disk of a member up for lost."""
 

@@ -61,6 +61,9 @@ from txvbcast.wire.spans import EVERYTHING
 
 _log = Logger()
 
+#: Default time to wait for the checksums of a corruption check.
+CHECK_TIMEOUT_MS = 60_000
+
 #: Why a node in such a state is not ready, though the cluster is.
 _NOT_NORMAL = {
     "leaving": "this node announces an absence: use another node until it is back",
@@ -347,6 +350,12 @@ class HttpApi:
         except ValueError as error:
             raise bad_field("to", str(error)) from error
         return answer(request, {"master": to})
+
+    @route("POST", "/v1/corruption-check", OPERATE)
+    async def post_corruption_check(self, request: Request) -> bytes:
+        """Run a corruption check and return each member's result."""
+        timeout_s = reading.timeout_s({"timeout_ms": str(CHECK_TIMEOUT_MS), **read_query(request.uri, "timeout_ms")})
+        return answer(request, await self._node.check_corruption(timeout_s))
 
     @route("POST", "/v1/reload", OPERATE)
     def post_reload(self, request: Request) -> bytes:

@@ -220,6 +220,10 @@ FIGURES: Final[tuple[Figure | Latencies, ...]] = (
     _status("txvbcast_state_longest_step_seconds",
             "Processor time for which work on states has kept this node from everything else at most",
             "state_on_disk", "longest_step_ms", per=1000),
+    _one("txvbcast_corruption_check_seq", "Log entry of the latest corruption check; 0 if there was none",
+         lambda reading: (reading.status["corruption_check"] or {}).get("seq", 0)),
+    _one("txvbcast_corruption_detected", "1 if the latest corruption check found different data on some node, else 0",
+         lambda reading: int(bool((reading.status["corruption_check"] or {}).get("reason")))),
     # members
     Figure(
         "txvbcast_member_standing",

@@ -67,8 +67,9 @@ class Heartbeats:
         self.beat += 1
         agreed = self.sums.agreed()
         self.sums.compare(agreed)
+        check_sums = self.sums.checks.publish()
         for peer in self.context.others:
-            heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed)
+            heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed, check_sums=check_sums)
             self.context.out.append(SendDatagram(peer, heartbeat))
             if self._is_strangely_silent(peer):
                 self.context.send(peer, msgspec.structs.replace(heartbeat, urgent=True))
@@ -112,6 +113,7 @@ class Heartbeats:
         if self.following.adopted:
             self._compare_tables(message)
             self.sums.compare(message.state_sum)
+            self.sums.checks.on_published(message.check_sums)
         reply = self._reply(peer, message)
         self.context.out.append(SendDatagram(peer, reply))
         if message.urgent:
@@ -130,6 +132,7 @@ class Heartbeats:
             incarnation=self.context.incarnation,
             disk_id=self.context.disk_id,
             state_sum=self.sums.told,
+            check_sum=self.sums.checks.own,
         )
 
     def _compare_tables(self, message: Heartbeat) -> None:
@@ -145,6 +148,7 @@ class Heartbeats:
             return
         self.applied[peer] = message.applied
         self.sums.on_reply(peer, message.state_sum)
+        self.sums.checks.on_reply(peer, message.check_sum)
         if message.log_epoch == term.epoch and self.disks.heeds(peer, message.disk_id):
             self.count_stored(term, peer, message.stored)
         if message.standing is Standing.NORMAL and self.peers[peer].core.deadline_s is not None:

@@ -104,6 +104,12 @@ class StateKept(msgspec.Struct, frozen=True):
     state_sum: StateSum | None = None
 
 
+class Checksummed(msgspec.Struct, frozen=True):
+    """This node has computed the checksum of its data for a corruption check."""
+
+    state_sum: StateSum
+
+
 class StateRead(msgspec.Struct, frozen=True):
     """The answer to a ReadState effect.
 
@@ -253,7 +259,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerRefused, TimerFired, Persisted, LogRead,
-    StateLoaded, StateKept, StateRead, StateTaken, Submitted, Prepared,
+    StateLoaded, StateKept, Checksummed, StateRead, StateTaken, Submitted, Prepared,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, Doubted, ReplaceRequested,
     MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip

@@ -161,6 +161,7 @@ class Replica:
             inputs.Persisted: self._on_persisted,
             inputs.LogRead: lambda event: self.server.on_read(event.token, event.entries),
             inputs.StateKept: self._on_state_kept,
+            inputs.Checksummed: lambda event: self.sums.checks.on_own(event.state_sum),
             inputs.StateRead: self.server.on_state_read,
             inputs.StateTaken: self._on_state_taken,
             inputs.Submitted: self.submissions.submit,

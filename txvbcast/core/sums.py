@@ -1,23 +1,130 @@
-"""Nodes that have performed the same log have the same state, or one of them has a defect, in a program or in memory.
+"""Detect diverged replicas by comparing checksums, which travel with heartbeats and their replies.
 
-Each says with its heartbeats what has changed in its state between two entries of the log, as a number.  One that has
-another number than most others stops, before it misleads anybody.
+There are two kinds: of the rows that each snapshot adds (:class:`StateSums`), and of all data at a corruption check
+(:class:`CheckSums`). A node whose checksum differs from the majority's stops.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Collection, Mapping
 
 import attrs
 from msgspec import UNSET, UnsetType
 
+from txvbcast.core.check_report import CheckReport, Verdict
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
-from txvbcast.wire.messages import MEMBERS_LEVEL, Role, Standing, StateSum
+from txvbcast.wire.messages import MEMBERS_LEVEL, Role, Standing, StateSum, SumGroup
 
 #: So many are remembered: the others may be a little behind, or ahead.
 REMEMBERED = 8
+#: A heartbeat carries at most this many different checksums, so that it fits in a datagram.
+GROUPS_MAX = 8
+
+
+def majority(sums: Collection[StateSum], members: int) -> StateSum | UnsetType:
+    """Return the checksum that more than half of ``members`` nodes have, and at least two."""
+    most, count = Counter(sums).most_common(1)[0] if sums else (UNSET, 0)
+    return most if count > 1 and 2 * count > members else UNSET
+
+
+def _stop_if_outvoted(own: StateSum | UnsetType, agreed: StateSum | UnsetType) -> None:
+    if own and agreed and own.place == agreed.place and own != agreed:
+        raise StateDiffers(
+            f"the state of this node as of seq {agreed.seq} is not that of the others: a resource manager does not "
+            "do the same on every node, or the memory or the disk of this machine is damaged"
+        )
+
+
+@attrs.define(eq=False)
+class CheckSums:
+    """The members' checksums from the latest corruption check.
+
+    The master collects them from heartbeat replies and publishes all of them, so every node can report the result.
+
+    :ivar own: this node's latest checksum.
+    :ivar collected: checksums that this master has not published yet, by member.
+    :ivar published: the checksums of the latest check, by member.
+    :ivar last: the latest check that finished or found a difference.
+    :ivar announced: the seq and verdict of the last ``state_differs`` event.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    own: StateSum | UnsetType = UNSET
+    collected: dict[int, StateSum] = attrs.field(factory=dict)
+    published: dict[int, StateSum] = attrs.field(factory=dict)
+    last: CheckReport | None = None
+    announced: tuple[int, Verdict] | None = None
+
+    def on_own(self, state_sum: StateSum) -> None:
+        """Record this node's checksum."""
+        self.own = state_sum
+
+    def on_reply(self, peer: int, state_sum: StateSum | UnsetType) -> None:
+        """Record the checksum that a member sent to this master."""
+        if state_sum:
+            self.collected[peer] = state_sum
+
+    def publish(self) -> tuple[SumGroup, ...] | UnsetType:
+        """Return the checksums for the master's next heartbeat.
+
+        :raises StateDiffers: the previous heartbeat showed that this node is outvoted. The master stops only now, so
+            that the other nodes know why.
+        """
+        _stop_if_outvoted(self.own, self._agreed())
+        self.on_reply(self.context.me, self.own)
+        collected, self.collected = self.collected, {}
+        self._merge(collected)
+        groups = [
+            SumGroup(state_sum, tuple(sorted(node for node, each in self.published.items() if each == state_sum)))
+            for state_sum, _ in Counter(self.published.values()).most_common(GROUPS_MAX)
+        ]
+        return tuple(groups) or UNSET
+
+    def on_published(self, groups: tuple[SumGroup, ...] | UnsetType) -> None:
+        """Record the checksums in the master's heartbeat.
+
+        :raises StateDiffers: this node is outvoted.
+        """
+        if groups:
+            self._merge({node: group.state_sum for group in groups for node in group.members})
+            _stop_if_outvoted(self.own, self._agreed())
+
+    def report(self, seq: int) -> CheckReport:
+        """Return the results so far of the check at ``seq``, or of a later one that has replaced it."""
+        members, normal = self._members(), self.journal.committed_table.normal
+        sums = {node: each for node, each in self.published.items() if each.seq >= seq and node in members}
+        pending = any(node in normal and node not in sums for node in members)
+        seq = max((each.seq for each in sums.values()), default=seq)
+        return CheckReport.of(seq, members, sums, majority(sums.values(), len(members)), pending)
+
+    def _members(self) -> list[int]:
+        """Return the members that hold data. Absent ones count too: a majority is one of the whole cluster."""
+        rows = self.journal.committed_table.members
+        return [row.node_id for row in rows if row.role is not Role.WITNESS and row.has_joined]
+
+    def _agreed(self) -> StateSum | UnsetType:
+        members = self._members()
+        return majority([each for node, each in self.published.items() if node in members], len(members))
+
+    def _merge(self, sums: Mapping[int, StateSum]) -> None:
+        # Until this node has applied an entry, a recovery that loses writes could still give its seq to another.
+        applied = [(node, each) for node, each in sums.items() if each.seq <= self.journal.applied]
+        known = [*self.published.items(), *applied]
+        if not known:
+            return
+        seq = max(each.seq for _, each in known)
+        self.published = {node: each for node, each in known if each.seq == seq}
+        report = self.report(seq)
+        if report.differing or not report.pending:
+            self.last = report
+        is_decided = report.verdict is Verdict.OUTVOTED or not report.pending
+        if report.differing and is_decided and self.announced != (seq, report.verdict):
+            self.announced = seq, report.verdict
+            self.context.notify("state_differs", 0, report.reason, {"seq": seq, "members": report.differing})
 
 
 @attrs.define(eq=False)
@@ -26,6 +133,7 @@ class StateSums:
 
     :ivar own: those of this node, in their order; heard: those of others, as they have said to this master.
     :ivar doubted: up to which entry it was told that nobody knows whose state is right.
+    :ivar checks: the checksums from corruption checks.
     """
 
     context: ReplicaContext
@@ -33,6 +141,11 @@ class StateSums:
     own: dict[tuple[int, int, int], StateSum] = attrs.field(factory=dict)
     heard: dict[tuple[int, int, int], dict[int, StateSum]] = attrs.field(factory=dict)
     doubted: int = 0
+    checks: CheckSums = attrs.field(init=False)
+
+    @checks.default
+    def _make_checks(self) -> CheckSums:
+        return CheckSums(self.context, self.journal)
 
     def on_kept(self, state_sum: StateSum | None) -> None:
         """There is another state on this node's disk."""
@@ -69,13 +182,12 @@ class StateSums:
         latest: StateSum | UnsetType = UNSET
         for place in sorted(self.own, reverse=True):
             said = [self.own[place], *self.heard.get(place, {}).values()]
-            most, count = Counter(said).most_common(1)[0]
-            if count > 1 and 2 * count > present:
+            if most := majority(said, present):
                 latest = latest or most
-                if count < len(said):
+                if said.count(most) < len(said):
                     return most
             elif len(said) >= present > 1:
-                self._doubt(most.seq)
+                self._doubt(said[0].seq)
         return latest
 
     def _doubt(self, seq: int) -> None:
@@ -89,8 +201,5 @@ class StateSums:
 
         :raises StateDiffers: this node has something else.
         """
-        if agreed and self.own.get(agreed.place, agreed) != agreed:
-            raise StateDiffers(
-                f"the state of this node as of seq {agreed.seq} is not that of the others: a resource manager does not "
-                "do the same on every node, or the memory or the disk of this machine is damaged"
-            )
+        if agreed:
+            _stop_if_outvoted(self.own.get(agreed.place, UNSET), agreed)

@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import astuple
 from zope.interface import implementer
 
-from txvbcast.interfaces import ITable
+from txvbcast.interfaces import IScannableRows, ITable
 from txvbcast.managers.untracked import untrack
 from txvbcast.wire.kv_values import Change, Value
 
@@ -56,6 +56,10 @@ class Part(msgspec.Struct, array_like=True):
     def is_full(self) -> bool:
         """Whether the next entry's changes begin another part."""
         return len(self.names) >= PART_CHANGES or bool(self.names) and self.size_bytes >= PART_BYTES
+
+    def copy(self) -> Part:
+        """Return a copy that does not grow with this part."""
+        return self._some(0, len(self.names), self.size_bytes)
 
     def divided(self) -> list[Part]:
         """The same in parts that are all full, but not much more, unless single changes are."""
@@ -103,7 +107,7 @@ _version = attrgetter("version")
 _first = attrgetter("first")
 
 
-@implementer(ITable)
+@implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
 class History:
     """All parts that are kept, the last of which grows.
@@ -226,8 +230,12 @@ class History:
         changed, self._changed = self._changed, {}
         part = self.latest
         if part.names or part.size_bytes:  # entries count that have changed nothing
-            changed[str(part.first)] = Part(part.first, part.names[:], part.after[:], part.before[:], part.size_bytes)
+            changed[str(part.first)] = part.copy()
         return _handed_over(changed, self.is_brief)
+
+    def all_rows(self) -> Iterator[tuple[str, Part]]:
+        """Return all parts as they are now."""
+        return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
 
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
         """Go on with these parts, once :meth:`complete` was called."""

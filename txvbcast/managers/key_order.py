@@ -47,13 +47,16 @@ class KeyOrder:
             some += self._runs.pop()
         self._runs.append(sorted(some))
 
-    def between(self, low: str, high: str | None, after: str) -> Iterator[str]:
-        """The keys from ``low`` on, above ``after`` and below ``high``; some may be gone, and some came since."""
+    def between(self, low: str, high: str | None, after: str, ahead: int = 0) -> Iterator[str]:
+        """The keys from ``low`` on, above ``after`` and below ``high``; some may be gone, and some came since.
+
+        :param ahead: replaces ``AHEAD_KEYS``. A lower number makes the pauses between keys shorter and more frequent.
+        """
         for _ in self.arrange():
             pass
         if self.added or self._unsorted:
             self._sort()
-        return _merged([_part(run, low, high, after) for run in self._runs])
+        return _merged([_part(run, low, high, after) for run in self._runs], ahead or AHEAD_KEYS)
 
 
 def _part(run: list[str], low: str, high: str | None, after: str) -> tuple[list[str], int, int]:
@@ -62,10 +65,10 @@ def _part(run: list[str], low: str, high: str | None, after: str) -> tuple[list[
     return run, begin, len(run) if high is None else bisect_left(run, high)
 
 
-def _merged(parts: Collection[tuple[list[str], int, int]]) -> Iterator[str]:
+def _merged(parts: Collection[tuple[list[str], int, int]], ahead: int) -> Iterator[str]:
     """All of these in order, each once."""
     while parts := [part for part in parts if part[1] < part[2]]:
-        last = min(run[min(begin + AHEAD_KEYS, end) - 1] for run, begin, end in parts)
+        last = min(run[min(begin + ahead, end) - 1] for run, begin, end in parts)
         ends = [bisect_right(run, last, begin, end) for run, begin, end in parts]
         some = {key for (run, begin, _), end in zip(parts, ends, strict=True) for key in run[begin:end]}
         yield from sorted(some)

@@ -29,6 +29,7 @@ from txvbcast.interfaces import (
     IResourceManager,
     IResourceManagerFactory,
     IRevisionedResourceManager,
+    IScannableRows,
     PrepareAnswer,
     Refused,
     Run,
@@ -47,7 +48,9 @@ from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL
 _MALFORMED = "the payload is not an operation of the key-value store"
 
 
-@implementer(IBatchResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager)
+@implementer(
+    IBatchResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager, IScannableRows
+)
 class KeyValueManager:
     """Keys and values in memory, rebuilt from the state on disk and the log when the node starts.
 
@@ -259,6 +262,10 @@ class KeyValueManager:
     def changed_rows(self) -> Iterator[tuple[str, Value | None] | None]:
         """The keys that were written since the last call."""
         return self.store.changes.take(self.store.performed)
+
+    def all_rows(self) -> Iterator[tuple[str, Value] | None]:
+        """Return all keys as they are now."""
+        return self.store.all_rows()
 
     def restore_rows(self, rows: dict[str, Value], seq: int) -> None:
         """Replace everything by ``rows``; reservations stay until they are decided."""

@@ -6,7 +6,7 @@ state that another program has given.  Both are the same on every node, because 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from twisted.internet.defer import Deferred
@@ -18,6 +18,7 @@ from txvbcast.interfaces import (
     IIncrementalResourceManager,
     IResourceManager,
     IResourceManagerFactory,
+    IScannableRows,
     PrepareAnswer,
     Tx,
 )
@@ -33,7 +34,7 @@ KEEP_BYTES: Final = 64 << 20
 KEEP_BYTES_MIN: Final = 1 << 20
 
 
-@implementer(IBoundedResourceManager, IIncrementalResourceManager)
+@implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows)
 class ProgramManager:
     """Keeps transactions for the programs that serve it.
 
@@ -135,6 +136,10 @@ class ProgramManager:
     def changed_rows(self) -> dict[str, ProgramTx | None]:
         """What was kept or dropped since the last call."""
         return self._backlog.changed_rows()
+
+    def all_rows(self) -> Iterator[tuple[str, ProgramTx]]:
+        """Return the backlog as it is now."""
+        return self._backlog.all_rows()
 
     def restore_rows(self, rows: dict[str, ProgramTx], seq: int) -> None:
         """Replace the backlog by ``rows``."""

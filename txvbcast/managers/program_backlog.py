@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate
 from operator import attrgetter
 from typing import Any, Final
@@ -71,6 +71,10 @@ class ProgramBacklog:
         """What was added or dropped since the last call."""
         changed, self._changed = self._changed, {}
         return changed
+
+    def all_rows(self) -> Iterator[tuple[str, ProgramTx]]:
+        """Return all transactions that are kept now."""
+        return ((_key(tx), tx) for tx in self._kept[self._first :])
 
     def restore_rows(self, rows: dict[str, ProgramTx]) -> None:
         """Replace all by ``rows``."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
 from zope.interface import implementer
 
-from txvbcast.interfaces import IIncrementalResourceManager, Tx
+from txvbcast.interfaces import IIncrementalResourceManager, IScannableRows, Tx
 from txvbcast.managers.program_backlog import ProgramBacklog
 from txvbcast.wire.program_messages import STATE_BYTES_MAX, Offer, Piece, decode_state_message, state_manager
 
@@ -28,7 +29,7 @@ class StateRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     data: bytes
 
 
-@implementer(IIncrementalResourceManager)
+@implementer(IIncrementalResourceManager, IScannableRows)
 class ProgramState:
     """Takes states in pieces, each a transaction; the backlog before a whole one can go.
 
@@ -137,6 +138,13 @@ class ProgramState:
         """The pieces that have come or gone since the last call."""
         changed, self._changed = self._changed, {}
         return changed
+
+    def all_rows(self) -> Iterator[tuple[str, StateRow]]:
+        """Return all chunks as they are now, and who is sending more."""
+        rows = [(_GIVER, StateRow(self._begun_at_bytes, self._giver.encode()))] if self._giver else []
+        for which, seq, pieces in (("state", self.seq, self.pieces), ("coming", self._coming_seq, self._coming)):
+            rows += [(_key(which, place), StateRow(seq, data)) for place, data in enumerate(pieces)]
+        return iter(rows)
 
     def restore_rows(self, rows: dict[str, StateRow], seq: int) -> None:
         """Replace all by ``rows``."""

@@ -7,15 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 from heapq import merge
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
 from typing import Any, Final
 from weakref import WeakSet
 
 import attrs
 from zope.interface import implementer
 
-from txvbcast.interfaces import ITable
-from txvbcast.managers.changes import Changes
+from txvbcast.interfaces import IScannableRows, ITable
+from txvbcast.managers.changes import STEP_KEYS, Changes
 from txvbcast.managers.history import CHANGE_BYTES, History
 from txvbcast.managers.key_order import KeyOrder
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, behind, first_text, key_of, name_of, name_of_text, text_of
@@ -23,6 +23,8 @@ from txvbcast.wire.kv_values import Value
 
 #: The least amount by which a revision jump raises the revision.
 REVISION_JUMP: Final = 10**9
+#: A scan of all keys merges this many keys of each sorted run at a time, which keeps its steps short.
+SCAN_AHEAD_KEYS: Final = 16
 
 
 @attrs.define(eq=False)
@@ -35,7 +37,7 @@ class Listing:
     before: dict[str, Value | None] = attrs.field(factory=dict)
 
 
-@implementer(ITable)
+@implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
 class Numbers:
     """Numbers by name, as a table on disk."""
@@ -57,6 +59,10 @@ class Numbers:
         """Those that were set since the last call."""
         changed, self._changed = self._changed, {}
         return changed
+
+    def all_rows(self) -> Iterator[tuple[str, int]]:
+        """Return all numbers as they are now."""
+        return iter(self.now.copy().items())
 
     def restore_rows(self, rows: dict[str, int], seq: int) -> None:
         """Go on with these."""
@@ -268,6 +274,23 @@ class Store:
         listing = Listing({} if before is None else before)
         self.listings.add(listing)
         return _shown(self.values, listing, iter(names))
+
+    def all_rows(self) -> Iterator[tuple[str, Value] | None]:
+        """Return all keys as they are now, in any order, without copying them. None marks a pause."""
+        early = Listing()
+        self.listings.add(early)
+        return self._scan(early)
+
+    def _scan(self, early: Listing) -> Iterator[tuple[str, Value] | None]:
+        """Sorting takes several steps, and misses keys deleted meanwhile. ``early`` has all keys changed until then."""
+        yield from self.order.arrange()
+        self.listings.discard(early)
+        late, names = Listing(), self.order.between("", None, "", SCAN_AHEAD_KEYS)
+        self.listings.add(late)
+        while some := [*islice(names, STEP_KEYS)]:
+            yield from _shown(self.values, late, (name for name in some if name not in early.before))
+            yield None
+        yield from ((name, value) for name, value in early.before.items() if value is not None)
 
     def _names(self, key: bytes, end: bytes | None) -> Iterator[str]:
         """The names in a span; some keys may be gone."""

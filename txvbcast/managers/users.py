@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import chain
 from typing import Any, Final
 
 import attrs
 import msgspec
 from zope.interface import implementer
 
-from txvbcast.interfaces import IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, Tx
+from txvbcast.interfaces import IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows, Tx
 from txvbcast.security.rights import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
 from txvbcast.wire.messages import USERS_LEVEL
@@ -63,7 +64,7 @@ class _Refusal(Exception):
         self.outcome = Outcome(failure, name)
 
 
-@implementer(IBoundedResourceManager, IIncrementalResourceManager, ILevelManager)
+@implementer(IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows)
 class UsersManager:
     """Performs what changes ``users``."""
 
@@ -133,6 +134,12 @@ class UsersManager:
         """The users and roles that were changed since the last call."""
         changed, self._changed = self._changed, {}
         return changed
+
+    def all_rows(self) -> Iterator[tuple[str, AccountRow]]:
+        """Return all users and roles as they are now."""
+        users = ((_USER + name, _row(user)) for name, user in self._users.users.copy().items())
+        roles = ((_ROLE + name, _role_row(permissions)) for name, permissions in self._users.roles.copy().items())
+        return chain(users, roles)
 
     def restore_rows(self, rows: dict[str, AccountRow], seq: int) -> None:
         """Replace all by ``rows``; without any, the first users are there."""
@@ -219,9 +226,7 @@ class UsersManager:
 
     def _put_role(self, name: str, permissions: Iterable[Permission]) -> None:
         kept = self._users.roles[name] = tuple(permissions)
-        self._changed[_ROLE + name] = AccountRow(
-            permissions=tuple((each.allowed.value, each.key, each.end) for each in kept)
-        )
+        self._changed[_ROLE + name] = _role_row(kept)
 
     def _check_role(self, name: str) -> None:
         """:raises _Refusal: there is none that can be changed."""
@@ -280,6 +285,10 @@ def _allowing(permissions: Iterable[Permission], more: Iterable[Permission]) -> 
 
 def _row(user: User) -> AccountRow:
     return AccountRow(user.roles, user.password, tuple((token.digest, token.note) for token in user.tokens))
+
+
+def _role_row(permissions: Iterable[Permission]) -> AccountRow:
+    return AccountRow(permissions=tuple((each.allowed.value, each.key, each.end) for each in permissions))
 
 
 def _user(row: AccountRow) -> User:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from itertools import chain, groupby, repeat
-from operator import attrgetter, methodcaller
+from operator import attrgetter
 from reprlib import repr as shortened
 from typing import Any, cast
 
@@ -28,15 +28,15 @@ from txvbcast.interfaces import (
     IRevisionedResourceManager,
     PrepareAnswer,
     Refused,
-    Row,
     Run,
     Tx,
 )
+from txvbcast.node.checksums import Item, checksum_steps, drained, row_fields, with_checksum
 from txvbcast.node.request_window import RequestWindow
 from txvbcast.node.state_format import FRAME_ROWS, WINDOW, Loaded, chunks, joined
 from txvbcast.wire import arguments
-from txvbcast.wire.labels import NOBODY, Request, cut, labels_of, neighbours, requests
-from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal
+from txvbcast.wire.labels import CHECK_MARKER, NOBODY, Request, cut, labels_of, neighbours, requests
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal, StateSum
 
 log = Logger()
 
@@ -49,7 +49,6 @@ _UNLABELLED = "the flight does not say whose they are, or nothing that makes sen
 
 _Prepare = Callable[[Tx], PrepareAnswer]
 _Perform = Callable[[Run], list[bytes]]
-_Item = tuple[str, Row | None] | None
 _BYTES_ALONE = {bytes}
 
 
@@ -76,10 +75,12 @@ class Performed(msgspec.Struct, frozen=True):
 
     :ivar results: one for each of its transactions, in their places.
     :ivar repeats: what is answered instead of a result where a request id was used before.
+    :ivar starts_check: whether the entry holds the marker of a corruption check.
     """
 
     results: Sequence[bytes] = ()
     repeats: Mapping[int, Committed | SubmissionError] = msgspec.field(default_factory=dict)
+    starts_check: bool = False
 
 
 @attrs.frozen
@@ -93,24 +94,16 @@ class Part:
 
     name: str
     whole: bool
-    rows: Iterable[_Item]
+    rows: Iterable[Item]
     most: int = FRAME_ROWS
     fields: str = ""
     is_compared: bool = False
 
 
-def _taken(rows: dict[str, Row | None] | Iterator[_Item]) -> Iterator[_Item]:
-    """The rows one by one: to let go of all of them in one go would take long."""
-    if not isinstance(rows, dict):
-        return rows
-    return map(methodcaller("popitem"), repeat(rows, len(rows)))
-
-
 def _changed_rows(name: str, table: Any, is_compared: bool) -> Part:
     """What of a table has changed since the last time."""
-    fields = repr(getattr(table.row_type, "__struct_fields__", table.row_type))
     whole = getattr(table, "all_rows_changed", False)
-    return Part(name, whole, _taken(table.changed_rows()), fields=fields, is_compared=is_compared)
+    return Part(name, whole, drained(table.changed_rows()), fields=row_fields(table), is_compared=is_compared)
 
 
 @contextmanager
@@ -143,16 +136,15 @@ class Applications:
         }
         self._perform: dict[str, _Perform] = {name: _performer(each) for name, each in self._managers.items()}
         self._batchwise: dict[str, Any] = {name: each for name, each in self._managers.items() if _is_batchwise(each)}
-        self._incremental: dict[str, Any] = {
-            name: each for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)
-        }
+        incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
+        self._incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
         self._bounded: dict[str, Any] = {
             name: each for name, each in self._managers.items() if IBoundedResourceManager.providedBy(each)
         }
         self._tables: dict[str, Any] = {
-            f"{name}{OF_TABLE}{title}": table
-            for name, each in self._incremental.items()
-            for title, table in getattr(each, "tables", {}).items()
+            f"{name}{OF_TABLE}{title}": with_checksum(table)
+            for name in incremental
+            for title, table in getattr(self._managers[name], "tables", {}).items()
         }
         self._ballots: dict[FlightId, Ballot] = {}
         self._window = RequestWindow(self.digest)
@@ -170,7 +162,7 @@ class Applications:
         """:raises ValueError: these are not the labels of so many transactions for the managers that are here."""
         names, labelled = self.names, 0
         for label in labels:
-            if label.rm not in names:
+            if label.rm not in names and label.rm != CHECK_MARKER:
                 raise ValueError(f"no resource manager is named {label.rm!r}; there are: {', '.join(names)}")
             labelled += label.count
         if labelled != count:
@@ -265,6 +257,15 @@ class Applications:
                     manager.restore(joined(rows), seq)
         self._window.restore_rows(loaded.parts.get(WINDOW, {}))
         self._missing |= set(loaded.runs[-1].head.lacking)
+
+    def checksum(self, seq: int) -> Iterator[StateSum | None]:
+        """Capture the rows and tables of all incremental managers after entry ``seq``; see :func:`checksum_steps`.
+
+        A manager that started with data of its own is left out, because this node has not seen all of its rows.
+        """
+        tables = (self._incremental | self._tables).items()
+        known = {name: table for name, table in tables if not self._held_at_start[name.partition(OF_TABLE)[0]]}
+        return checksum_steps(known, seq)
 
     # --- voting --------------------------------------------------------------------
 
@@ -395,10 +396,14 @@ class Applications:
         if flight.id in self._ballots:
             self._settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in runs)))
         results = [b""] * len(flight.items)
+        starts_check = False
         for begin, run in runs:
-            results[begin : begin + len(run)] = self._perform_run(run)
+            if run.rm == CHECK_MARKER:
+                starts_check = True
+            else:
+                results[begin : begin + len(run)] = self._perform_run(run)
         self._window.keep(entry.seq, results, flight.items)
-        return Performed(results, self._answers(labels, repeats, flight.items) if repeats else {})
+        return Performed(results, self._answers(labels, repeats, flight.items) if repeats else {}, starts_check)
 
     def _jump_revisions(self, min_revision: int, seq: int) -> None:
         for name, manager in self._managers.items():

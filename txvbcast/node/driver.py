@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol, cast
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred, fail
-from twisted.logger import Logger
+from twisted.logger import Logger, LogLevel
 
 from txvbcast import errors
 from txvbcast.clocks import Clock, Timer, Turn
@@ -30,6 +30,7 @@ from txvbcast.core.restarts import BEGUN
 from txvbcast.node.absence_records import ABSENCES_KEPT, past_document
 from txvbcast.node.absences import Absences
 from txvbcast.node.applications import Applications, Performed
+from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.figures import Figures
 from txvbcast.node.state_format import Loaded
@@ -281,6 +282,7 @@ class Driver:
             self.tell,
             self._stop_with,
         )
+        self._check = CorruptionCheck(self, clock, self._step, self._stop_with)
         self.absences = Absences(self.replica, self._step, clock, wall_s, self.events, self._remember)
         over = (record for record in stored.absences if record.outcome != BEGUN)
         self._past: deque[PastAbsence] = deque(over, maxlen=ABSENCES_KEPT)
@@ -298,7 +300,7 @@ class Driver:
             effects.ReadState: self._states.read,
             effects.TakeState: lambda e: self._states.take(e.piece),
             effects.KeepState: lambda e: self._states.keep_taken(),
-            effects.Install: lambda e: self._states.install(),
+            effects.Install: self._install,
             effects.Prepare: self._prepare,
             effects.Release: lambda e: self.applications.release(e.flight),
             effects.Apply: self._apply,
@@ -325,6 +327,7 @@ class Driver:
     def use(self, config: ProtocolConfig) -> None:
         """Heed these settings from now on; only those may differ that are looked up each time."""
         self.config = self.replica.context.config = config
+        self._check.reschedule()
 
     # --- life ------------------------------------------------------------------------
 
@@ -370,6 +373,7 @@ class Driver:
             self._step(inputs.Restored(piece, last=False))
         self._step(inputs.Restored((), last=True))
         self.absences.resume(self._stored.absences)
+        self._check.reschedule()
 
     def stop(self) -> Deferred[None]:
         """Hand mastership over if this node holds it; fires when nothing keeps the node."""
@@ -415,6 +419,7 @@ class Driver:
             mover.errback(errors.OutcomeUnknown(errors.NODE_STOPPED))
         self.absences.halt()
         self._states.stop()
+        self._check.stop()
         self._stop_allowed(effects.StopAllowed())
 
     def _step(self, event: Input) -> None:
@@ -504,6 +509,10 @@ class Driver:
 
     def _turn_over(self) -> None:
         self._step(inputs.TimerFired(TURN))
+
+    def _install(self, effect: effects.Install) -> None:
+        self._check.abandon()
+        self._states.install()
 
     def _read_log(self, effect: effects.ReadLog) -> None:
         self._store.read(
@@ -612,6 +621,8 @@ class Driver:
         if flight is None or effect.dead:
             return
         self.figures.performed += len(flight.items)
+        if performed.starts_check:
+            self._check.begin(self.applications.checksum(effect.entry.seq))
         if self.replica.context.is_own(flight.id):
             self._performed[flight.id] = performed
 
@@ -789,6 +800,10 @@ class Driver:
         """
         return self._wish(lambda ticket: inputs.MemberChangeRequested(ticket, change))
 
+    def check_corruption(self, timeout_s: float) -> Deferred[dict[str, Any]]:
+        """Compare the data of all members now; see :meth:`CorruptionCheck.run`."""
+        return self._check.run(timeout_s)
+
     def _ask_for(self, member: int, wish: Callable[[int, int], Input]) -> Deferred[None]:
         ids = [each.id for each in self.replica.context.members]
         if member not in ids:
@@ -821,7 +836,9 @@ class Driver:
     def status(self) -> dict[str, Any]:
         """The document behind ``GET /v1/status``, ready for JSON."""
         facts = self._node_facts()
+        checked = self.replica.sums.checks.last
         known = {
+            "corruption_check": None if checked is None else checked.to_json(),
             "state_on_disk": self._states.document(),
             "absences": self._counters.documents(),
             "performed": self.figures.performed,
@@ -838,7 +855,8 @@ class Driver:
         self.figures.note(effect.kind, effect.facts)
         event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
         facts = ", ".join(f"{key} {value}" for key, value in effect.facts.items() if value not in (None, ""))
-        log.info(
+        log.emit(
+            LogLevel.warn if effect.kind == "state_differs" else LogLevel.info,
             "{kind}{about}: {reason}{facts}",
             kind=effect.kind,
             about=f" node {effect.node_id}" if effect.node_id else "",

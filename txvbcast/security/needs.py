@@ -11,6 +11,7 @@ from txvbcast.security.access import Access, Right, Visitor
 from txvbcast.wire.key_names import key_of, span_of
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation
 from txvbcast.wire.kv_operations import Choose, Command, Grant, ReadKeys, RemoveKeys, Revoke, SetKey, Transaction
+from txvbcast.wire.labels import CHECK_MARKER
 from txvbcast.wire.spans import EVERYTHING, Span
 from txvbcast.wire.users import USERS_MANAGER
 
@@ -59,6 +60,8 @@ def check_manager(rm: str) -> None:
         raise ValueError(
             "users and roles are changed at /v1/users and /v1/roles, or with 'vbcast user' and 'vbcast role'"
         )
+    if rm == CHECK_MARKER:
+        raise ValueError("a corruption check is started at /v1/corruption-check, or with 'vbcast check-corruption'")
 
 
 def may_all(access: Access, visitor: Visitor) -> bool:

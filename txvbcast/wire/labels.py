@@ -18,6 +18,8 @@ from txvbcast.wire.messages import U64_MAX, Flight, Label
 
 #: No resource manager has this name: it stands where a flight says nothing of an item, or nothing that makes sense.
 NOBODY = ""
+#: A transaction for this name changes nothing. It makes every node checksum its data after the entry.
+CHECK_MARKER = "(corruption check)"
 
 #: At most 18 digits: all of them are numbers that a label holds.
 _NUMBER = re.compile("[1-9][0-9]{0,17}")

@@ -778,6 +778,13 @@ class StateSum(msgspec.Struct, frozen=True):
         return self.seq, self.since, self.rows
 
 
+class SumGroup(msgspec.Struct, frozen=True):
+    """A checksum from a corruption check, and the members that computed it."""
+
+    state_sum: StateSum
+    members: tuple[NodeId, ...]
+
+
 class Heartbeat(msgspec.Struct, frozen=True):
     """The master's sign of life.
 
@@ -787,6 +794,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     :ivar table_digest: of the master's committed table.
     :ivar urgent: the receiver's datagrams do not come: it answers over the link too.
     :ivar state_sum: the latest one of most members; absent: they have none, or it is not known.
+    :ivar check_sums: the members' checksums from the latest corruption check; absent: there are none.
     """
 
     epoch: Positive
@@ -800,12 +808,14 @@ class Heartbeat(msgspec.Struct, frozen=True):
     table_digest: str
     urgent: bool = False
     state_sum: StateSum | UnsetType = UNSET
+    check_sums: tuple[SumGroup, ...] | UnsetType = UNSET
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):
     """A member's sign of life, with its watermarks.
 
     :ivar state_sum: of its latest state on disk; absent: it has none that could be compared.
+    :ivar check_sum: of all its data at the latest corruption check (``since`` is 0); absent: it has none.
     """
 
     epoch: Positive
@@ -817,6 +827,7 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     incarnation: Positive
     disk_id: str
     state_sum: StateSum | UnsetType = UNSET
+    check_sum: StateSum | UnsetType = UNSET
 
 
 class QuorumCheck(msgspec.Struct, frozen=True):

@@ -1,0 +1,247 @@
+"""Corruption checks in simulated clusters: who stops, what is reported, and that healthy nodes never stop."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import attrs
+from twisted.trial import unittest
+
+from tests.node.test_checksums import Managers, random_transaction
+from txvbcast.core.sums import GROUPS_MAX
+from txvbcast.errors import Aborted, StateDiffers, SubmissionError
+from txvbcast.managers import history, key_order
+from txvbcast.node import checksums
+from txvbcast.security.needs import check_manager
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.options import Options
+from txvbcast.sim.swarm import Swarm
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+from txvbcast.sim.world import World
+from txvbcast.wire.datagram import encode_datagram
+from txvbcast.wire.labels import CHECK_MARKER
+from txvbcast.wire.messages import (
+    NODE_ID_MAX,
+    U64_MAX,
+    ChangeMember,
+    Heartbeat,
+    MemberChange,
+    Role,
+    Standing,
+    StateSum,
+    SumGroup,
+)
+
+#: Random runs of the simulator. Together they have restarts, snapshot transfers, upgrades, witnesses and new members.
+SEEDS = range(12)
+
+
+class Workload(Watcher):
+    """Gives every node one resource manager of each kind, and submits random transactions to them."""
+
+    def __init__(self, interval_s: float, writes_until_s: float = 1.0) -> None:
+        self._interval_s, self._until_s, self._random = interval_s, writes_until_s, Random(1)
+
+    def on_world(self, world: Cluster) -> None:
+        super().on_world(world)
+        world.further_managers = lambda: Managers().all
+        world.config = attrs.evolve(world.config, check_interval_s=self._interval_s)
+
+    def on_life(self, node: SimNode) -> None:
+        if node.managers:
+            node.clock.callLater(0.1, self._submit, node)
+
+    def _submit(self, node: SimNode) -> None:
+        if self.world.clock.seconds() < self._until_s:
+            node.clock.callLater(0.03 * len(self.world.nodes), self._submit, node)
+            submitted = node.driver.submit(*random_transaction(self._random, node.driver.applied))
+            submitted.addErrback(lambda failure: failure.trap(SubmissionError))
+
+
+class CheckCase(unittest.TestCase):
+    def start(self, nodes: int, interval_s: float = 0.0, **options: Any) -> None:
+        self.world = World(1, nodes, watchers=(Workload(interval_s),), **options)
+        self.world.run(2)
+
+    def corrupt(self, node_id: int, number: int = 1) -> None:
+        self.world.nodes[node_id].managers[0].store.leases.now["99"] = number
+
+    def check(self, asked: int = 1, timeout_s: float = 5.0) -> dict[str, Any]:
+        """Run a check on demand. Nodes that stop are killed, and listed in ``self.stopped``."""
+        done = self.world.nodes[asked].driver.check_corruption(timeout_s)
+        self.run_for(timeout_s + 1)
+        return self.successResultOf(done)
+
+    def run_for(self, seconds: float) -> None:
+        self.stopped: list[int] = []
+        until_s = self.world.clock.seconds() + seconds
+        while self.world.clock.seconds() < until_s:
+            try:
+                self.world.run(0.1)
+            except Violation as violation:
+                self.assertIsInstance(violation.__cause__, StateDiffers)
+                self.flushLoggedErrors(StateDiffers)
+                self.stopped.append(int(str(violation).split()[1]))
+                self.world.crash(self.stopped[-1])
+
+    def results(self, report: dict[str, Any]) -> tuple[str, dict[int, str]]:
+        return report["result"], {node["node_id"]: node["result"] for node in report["nodes"]}
+
+    def status(self, node_id: int) -> Any:
+        return self.world.nodes[node_id].driver.status()["corruption_check"]
+
+    def reporters(self) -> list[int]:
+        return sorted(node_id for _, node_id, event in self.world.events if event["kind"] == "state_differs")
+
+
+class OnDemandTests(CheckCase):
+    def test_healthy_cluster_agrees(self) -> None:
+        for nodes in (1, 2, 3):
+            self.start(nodes)
+            report = self.check(asked=nodes)
+            self.assertEqual(self.results(report), ("ok", dict.fromkeys(range(1, nodes + 1), "ok")))
+            self.assertEqual((self.status(1), self.reporters()), (report, []))
+
+    def test_outvoted_node_stops_whichever_node_is_asked(self) -> None:
+        for bad, asked in ((1, 1), (1, 2), (3, 1), (3, 3)):
+            self.start(3)
+            self.corrupt(bad)
+            report = self.check(asked)
+            self.assertEqual(self.results(report), ("outvoted", {1: "ok", 2: "ok", 3: "ok", bad: "outvoted"}))
+            self.assertEqual((self.stopped, self.status(2)), ([bad], report))
+            self.assertIn(2, self.reporters())
+
+    def test_two_nodes_continue_and_both_report_once(self) -> None:
+        self.start(2)
+        self.corrupt(2)
+        report = self.check()
+        self.assertEqual(self.results(report), ("undecided", {1: "undecided", 2: "undecided"}))
+        self.assertEqual((self.stopped, self.reporters(), self.status(2)), ([], [1, 2], report))
+
+    def test_three_different_checksums_stop_nobody(self) -> None:
+        self.start(3)
+        self.corrupt(2, 1)
+        self.corrupt(3, 2)
+        self.assertEqual((self.check()["result"], self.stopped), ("undecided", []))
+
+    def test_witness_has_no_vote_and_cannot_be_asked(self) -> None:
+        self.start(3, witnesses=frozenset({3}))
+        self.assertEqual(self.results(self.check()), ("ok", {1: "ok", 2: "ok"}))
+        self.corrupt(2)
+        self.assertEqual((self.check()["result"], self.stopped), ("undecided", []))
+        self.failureResultOf(self.world.nodes[3].driver.check_corruption(1), Aborted)
+
+    def test_learner_is_checked(self) -> None:
+        self.start(2)
+        self.world.change_member(1, ChangeMember(MemberChange.ADD, 3, "node3", "127.0.0.1:8403", Role.LEARNER))
+        self.world.run(3)
+        self.corrupt(3)
+        self.assertEqual((self.check()["result"], self.stopped), ("outvoted", [3]))
+
+    def test_majority_of_the_present_nodes_is_not_enough(self) -> None:
+        self.start(5)
+        self.world.crash(4)
+        self.world.crash(5)
+        self.world.run(2)
+        self.corrupt(3)
+        self.assertEqual((self.check()["result"], self.stopped), ("undecided", []))
+        self.world.restart(4)
+        self.run_for(3)
+        self.assertEqual(self.stopped, [3])
+
+    def test_absent_node_is_missing_until_it_catches_up(self) -> None:
+        self.start(3)
+        self.world.crash(3)
+        self.assertEqual(self.results(self.check()), ("incomplete", {1: "ok", 2: "ok", 3: "missing"}))
+        self.world.restart(3)
+        self.world.run(3)
+        self.assertEqual(self.status(1)["result"], "ok")
+
+    def test_timeout_returns_the_results_so_far(self) -> None:
+        self.patch(checksums, "STEP_BYTES", 1)
+        self.start(3)
+        self.assertEqual(self.check(timeout_s=0.01)["result"], "incomplete")
+
+    def test_node_with_other_managers_is_not_comparable(self) -> None:
+        self.start(3)
+        self.world.crash(3)
+        self.world.further_managers = lambda: Managers().all[:2]
+        self.world.restart(3)
+        self.world.run(3)
+        self.assertEqual(self.results(self.check()), ("incomplete", {1: "ok", 2: "ok", 3: "not_comparable"}))
+
+    def test_rejected_below_the_feature_level(self) -> None:
+        self.world = World(1, 3, upgraded=True, watchers=(Workload(0.5, 0.0),))
+        self.world.crash(3)
+        self.world.run(3)
+        failure = self.failureResultOf(self.world.nodes[1].driver.check_corruption(1), Aborted)
+        self.assertIn("node 3", failure.getErrorMessage())
+        self.assertEqual([entry for entry in self.world.performed if entry.flight], [])
+
+    def test_clients_cannot_submit_a_marker(self) -> None:
+        self.assertRaises(ValueError, check_manager, CHECK_MARKER)
+
+    def test_largest_heartbeat_fits_in_a_datagram(self) -> None:
+        most = U64_MAX
+        state_sum = StateSum(most, most, most, most)
+        groups = (SumGroup(state_sum, (NODE_ID_MAX,) * 16),) * GROUPS_MAX
+        beat = Heartbeat(
+            most, most, most, most, most, Standing.CATCHING_UP, most, most, "x" * 16, True, state_sum, groups
+        )
+        encode_datagram(1, "cluster", beat)
+
+
+class PeriodicTests(CheckCase):
+    def markers(self) -> int:
+        labels = [label for entry in self.world.performed if entry.flight for label in entry.flight.labels]
+        return sum(label.count for label in labels if label.rm == CHECK_MARKER)
+
+    def test_one_check_per_interval_also_with_a_new_master(self) -> None:
+        self.start(3, interval_s=10)
+        self.world.run(13)
+        self.assertEqual(self.markers(), 1)
+        self.world.crash(1)
+        self.world.run(10)
+        self.assertEqual(self.markers(), 2)
+
+    def test_outvoted_node_stops_even_with_a_tiny_interval(self) -> None:
+        for bad in (1, 2):
+            self.start(3, interval_s=0.001)
+            self.corrupt(bad)
+            self.run_for(2)
+            self.assertEqual(self.stopped, [bad])
+
+    def test_disabled_until_a_reload_sets_an_interval(self) -> None:
+        self.start(3)
+        self.world.run(20)
+        self.assertEqual((self.markers(), self.status(1)), (0, None))
+        driver = self.world.nodes[1].driver
+        driver.use(attrs.evolve(driver.config, check_interval_s=10))
+        self.world.run(1)
+        self.assertEqual(self.status(2)["result"], "ok")
+
+
+class FalsePositiveTests(unittest.TestCase):
+    """However a node got its data, its checksum is that of the others."""
+
+    def setUp(self) -> None:
+        self.patch(checksums, "STEP_BYTES", 2000)
+        self.patch(key_order, "RUN_KEYS", 8)
+        self.patch(history, "CHANGES", 20)
+        self.patch(history, "PART_CHANGES", 5)
+
+    def simulate(self, seed: int) -> None:
+        options = attrs.evolve(Options.draw(seed), seconds=8.0, rate=2.0, programs=0, state_bytes=30_000)
+        options = attrs.evolve(options, flight_bytes=1 << 20, nodes=min(options.nodes, 5))
+        world = Swarm(seed, options, (Workload(0.3, options.seconds),)).run()
+        done = world.nodes[world.master()].driver.check_corruption(20)
+        world.run_until(lambda: bool(done.called and not done.paused), 21, "the check is over", 0.1)
+        self.assertEqual(self.successResultOf(done)["result"], "ok", seed)
+        self.assertEqual([event for _, _, event in world.events if event["kind"] == "state_differs"], [], seed)
+
+    def test_random_faults(self) -> None:
+        for seed in SEEDS:
+            self.simulate(seed)

@@ -1,0 +1,51 @@
+"""``vbcast check-corruption``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import click
+
+from txvbcast.cli.failures import Exit
+from txvbcast.cli.session import Duration, Session, node_command, printable
+
+#: The node answers when the timeout is over; the command waits this much longer for that answer.
+MARGIN_S = 5.0
+
+_EXITS = {"ok": Exit.DONE, "outvoted": Exit.REFUSED, "undecided": Exit.REFUSED}
+_RESULTS = {
+    "outvoted": "differs from the majority; the node stops",
+    "undecided": "differs from another node; no majority",
+    "not_comparable": "has other resource managers or row types",
+    "missing": "no result: the node is absent or has not finished",
+}
+
+
+@click.command("check-corruption", short_help="Compare the data of all nodes now.")
+@click.option(
+    "--timeout",
+    type=Duration(0.001),
+    default="1m",
+    show_default=True,
+    help="Time to wait for the nodes' checksums, at most 10m.",
+)
+@node_command
+def check_corruption(session: Session, timeout: float) -> int:
+    """Compare checksums of the data of all nodes now, and print each node's result.
+
+    A node whose data differs from the majority's stops. Exits with 0 if all nodes agree, with 1 if some differ, and
+    with 4 if no difference was found but not every node could be compared.
+    """
+    query = {"timeout_ms": str(round(timeout * 1000))}
+    answer = session.api.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
+    result = answer.field("result", str)
+    lines = [_line(node) for node in answer.objects("nodes")]
+    session.emit(
+        answer.document(), "\n".join([*lines, f"check at seq {answer.field('seq', int)}: {printable(result)}"])
+    )
+    return _EXITS.get(result, Exit.UNKNOWN)
+
+
+def _line(node: dict[str, Any]) -> str:
+    result = str(node.get("result"))
+    return printable(f"node {node.get('node_id')}  {node.get('checksum') or '-':>15}  {_RESULTS.get(result, result)}")

@@ -1,0 +1,109 @@
+"""The result of a corruption check, for each member and as a whole."""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from typing import Any
+
+import attrs
+from msgspec import UnsetType
+
+from txvbcast.wire.messages import StateSum
+
+
+class Verdict(enum.Enum):
+    """The result for one member, or for the whole check."""
+
+    OK = "ok"
+    #: The checksum differs from the majority's.
+    OUTVOTED = "outvoted"
+    #: Checksums differ, and no majority says which is right.
+    UNDECIDED = "undecided"
+    #: The member has other resource managers or row types than most.
+    NOT_COMPARABLE = "not_comparable"
+    #: The member has sent no checksum.
+    MISSING = "missing"
+    #: Only for the whole check: no difference was found, but not every member was compared.
+    INCOMPLETE = "incomplete"
+
+
+@attrs.frozen
+class MemberResult:
+    """One member's checksum, if it sent one, and the verdict on it."""
+
+    node_id: int
+    checksum: int | None
+    verdict: Verdict
+
+
+@attrs.frozen
+class CheckReport:
+    """The results of the corruption check at entry ``seq``.
+
+    :ivar pending: whether a normal member has yet to send its checksum.
+    """
+
+    seq: int
+    members: tuple[MemberResult, ...]
+    pending: bool
+
+    @classmethod
+    def of(
+        cls, seq: int, members: Iterable[int], sums: Mapping[int, StateSum], agreed: StateSum | UnsetType, pending: bool
+    ) -> CheckReport:
+        """Judge the checksums ``sums`` of ``members``, where ``agreed`` is the majority's."""
+        results = (
+            MemberResult(node, sums[node].checksum, _verdict(sums[node], sums.values(), agreed))
+            if node in sums
+            else MemberResult(node, None, Verdict.MISSING)
+            for node in members
+        )
+        return cls(seq, tuple(results), pending)
+
+    @property
+    def verdict(self) -> Verdict:
+        """The result of the whole check."""
+        found = {member.verdict for member in self.members}
+        for verdict in (Verdict.OUTVOTED, Verdict.UNDECIDED):
+            if verdict in found:
+                return verdict
+        return Verdict.OK if found == {Verdict.OK} else Verdict.INCOMPLETE
+
+    @property
+    def differing(self) -> tuple[int, ...]:
+        """The members that are outvoted, or that disagree without a majority."""
+        verdict = self.verdict
+        is_bad = verdict in (Verdict.OUTVOTED, Verdict.UNDECIDED)
+        return tuple(member.node_id for member in self.members if is_bad and member.verdict is verdict)
+
+    @property
+    def reason(self) -> str:
+        """A description of the difference that was found, or an empty string."""
+        nodes = ", ".join(f"node {node}" for node in self.differing)
+        found = f"the corruption check at seq {self.seq} found"
+        if self.verdict is Verdict.OUTVOTED:
+            return f"{found} data that differs from the majority's on {nodes}"
+        return nodes and f"{found} different data on {nodes}; there is no majority, so all keep running"
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the report as the HTTP API shows it."""
+        nodes = [
+            {
+                "node_id": member.node_id,
+                "checksum": member.checksum,
+                "result": member.verdict.value,
+            }
+            for member in self.members
+        ]
+        return {"seq": self.seq, "result": self.verdict.value, "reason": self.reason, "nodes": nodes}
+
+
+def _verdict(own: StateSum, sums: Collection[StateSum], agreed: StateSum | UnsetType) -> Verdict:
+    if agreed and own.place == agreed.place:
+        return Verdict.OK if own == agreed else Verdict.OUTVOTED
+    if any(other.place == own.place and other != own for other in sums):
+        return Verdict.UNDECIDED
+    places = Counter(sorted(each.place for each in sums))  # sorted, so that all nodes break a tie alike
+    return Verdict.OK if own.place == places.most_common(1)[0][0] else Verdict.NOT_COMPARABLE

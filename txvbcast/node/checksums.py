@@ -1,0 +1,213 @@
+"""Checksum the rows of resource managers as of one log entry, in short steps.
+
+A table's checksum is the sum of its rows' checksums, so it does not depend on their order.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from hashlib import sha256
+from itertools import repeat
+from operator import methodcaller
+from typing import Any, Final
+
+import attrs
+import msgspec
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.interfaces import IScannableRows, Row
+from txvbcast.wire.messages import StateSum
+
+#: One step hashes about this many bytes. Each row counts ``ROW_BYTES`` in addition to its size.
+STEP_BYTES: Final = 128 << 10
+ROW_BYTES: Final = 400
+#: A tracked table keeps at most this many batches of changes that are not hashed yet.
+BATCHES_MAX: Final = 8
+
+#: A key and its row, or None where the reader should pause.
+Item = tuple[str, Row | None] | None
+#: Work that yields between steps and returns a table's checksum.
+_Steps = Generator[None, None, int]
+
+_encode = msgspec.msgpack.Encoder().encode
+_encode_sorted = msgspec.msgpack.Encoder(order="deterministic").encode
+
+
+def drained(rows: dict[str, Row | None] | Iterator[Item]) -> Iterator[Item]:
+    """Iterate over rows, emptying a dictionary on the way: freeing a large one at once would stall the node."""
+    if not isinstance(rows, dict):
+        return rows
+    return map(methodcaller("popitem"), repeat(rows, len(rows)))
+
+
+def row_fields(table: Any) -> str:
+    """Describe the row type of a table. Nodes compare only rows with the same description."""
+    return repr(getattr(table.row_type, "__struct_fields__", table.row_type))
+
+
+def _normalized(data: bytes, decode: Callable[[bytes], object]) -> bytes:
+    """Encode a row as it would be read back from a snapshot.
+
+    Otherwise a node that holds 1 in a float field would differ from a restarted one that holds 1.0.
+    """
+    try:
+        return _encode_sorted(decode(data))
+    except (msgspec.MsgspecError, TypeError):  # the row does not match its declared type, or cannot be sorted
+        return data
+
+
+def _hashed(row_type: Any, items: Iterable[Item]) -> Iterator[tuple[str, Row | None, int] | None]:
+    """Yield each key with its row and checksum (0 for a deleted row), and None after each step."""
+    decode, size_bytes = msgspec.msgpack.Decoder(tuple[str, row_type]).decode, 0
+    for item in items:
+        if item is not None:
+            data = b"" if item[1] is None else _normalized(_encode(item), decode)
+            yield item[0], item[1], crc32(data)
+            size_bytes += len(data) + ROW_BYTES
+        if item is None or size_bytes >= STEP_BYTES:
+            size_bytes = 0
+            yield None
+
+
+def _summed(row_type: Any, items: Iterable[Item]) -> _Steps:
+    total = 0
+    for hashed in _hashed(row_type, items):
+        if hashed is None:
+            yield
+        else:
+            total += hashed[2]
+    return total
+
+
+@attrs.define(eq=False)
+class _Batch:
+    """The result of one call of ``changed_rows``.
+
+    :ivar whole: whether these rows replace all earlier ones.
+    :ivar unsaved: collects the rows for the next snapshot.
+    :ivar lazy: the rows that are still to be read from the table's own iterator.
+    :ivar total: the table's checksum after this batch; None until it is hashed.
+    """
+
+    whole: bool
+    unsaved: dict[str, Row | None]
+    lazy: Iterator[Item] | None
+    buffered: deque[Item] = attrs.field(factory=deque)
+    total: int | None = None
+
+    def items(self) -> Iterator[Item]:
+        """Yield the rows, also if :meth:`detach` is called meanwhile."""
+        for item in self.lazy or ():  # noqa: UP028 - yield from would close the table's iterator
+            yield item
+        while self.buffered:
+            yield self.buffered.popleft()
+
+    def detach(self) -> None:
+        """Read the rest of the table's iterator now."""
+        self.buffered.extend(self.lazy or ())
+
+
+class TrackedTable:
+    """Wraps a manager or table that cannot list its rows, and derives its checksum from the changes it reports.
+
+    Snapshots and corruption checks both consume ``changed_rows``, so rows taken for a check are kept for the next
+    snapshot.
+    """
+
+    def __init__(self, table: Any) -> None:
+        self.row_type = table.row_type
+        self._table = table
+        self._reset({})
+
+    def _reset(self, checksums: dict[str, int]) -> None:
+        self._checksums, self._total = checksums, sum(checksums.values())
+        self._unsaved: dict[str, Row | None] = {}
+        self._unsaved_is_whole = False
+        self._batches: deque[tuple[_Batch, Iterator[None]]] = deque()
+        self._lazy: _Batch | None = None
+
+    @property
+    def all_rows_changed(self) -> bool:
+        """Whether :meth:`changed_rows` would return every row."""
+        return self._unsaved_is_whole or bool(getattr(self._table, "all_rows_changed", False))
+
+    def changed_rows(self) -> Iterator[Item]:
+        """Return the rows that changed since the last snapshot."""
+        batch = self._take()
+        self._unsaved, self._unsaved_is_whole = {}, False
+        return self._saved(batch)
+
+    def restore_rows(self, rows: dict[str, Row], seq: int) -> None:
+        """Replace the table's rows."""
+        self._reset({hashed[0]: hashed[2] for hashed in _hashed(self.row_type, rows.items()) if hashed})
+        self._table.restore_rows(rows, seq)
+
+    def checksum(self) -> _Steps:
+        """Return the steps that compute the checksum as of this call."""
+        return self._finish(self._take())
+
+    def _take(self) -> _Batch:
+        if self._lazy is not None:
+            self._lazy.detach()  # a table may assume that its last iterator is exhausted before the next call
+        while len(self._batches) >= BATCHES_MAX:
+            deque(self._finish(self._batches[0][0]), maxlen=0)
+        whole = bool(getattr(self._table, "all_rows_changed", False))
+        rows = self._table.changed_rows()
+        batch = _Batch(whole, self._unsaved, iter(drained(rows)))
+        self._lazy = None if isinstance(rows, dict) else batch
+        self._unsaved_is_whole |= whole
+        self._batches.append((batch, self._hash(batch)))
+        return batch
+
+    def _hash(self, batch: _Batch) -> Iterator[None]:
+        if batch.whole:
+            batch.unsaved.clear()
+            self._checksums, self._total = {}, 0
+        for hashed in _hashed(self.row_type, batch.items()):
+            if hashed is None:
+                yield
+                continue
+            key, row, checksum = hashed
+            batch.unsaved[key] = row
+            self._total += checksum - self._checksums.pop(key, 0)
+            if row is not None:
+                self._checksums[key] = checksum
+        batch.total = self._total
+        self._batches.popleft()
+
+    def _finish(self, batch: _Batch) -> _Steps:
+        """Hash the batches up to this one, in order. A snapshot and a check may both be doing so."""
+        while batch.total is None:
+            next(self._batches[0][1], None)
+            yield
+        return batch.total
+
+    def _saved(self, batch: _Batch) -> Iterator[Item]:
+        yield from self._finish(batch)
+        yield from drained(batch.unsaved)
+
+
+def with_checksum(table: Any) -> Any:
+    """Return the manager or table in a form that :func:`checksum_steps` accepts."""
+    return table if IScannableRows.providedBy(table) else TrackedTable(table)
+
+
+def checksum_steps(tables: Mapping[str, Any], seq: int) -> Iterator[StateSum | None]:
+    """Capture the tables as they are now, after entry ``seq``.
+
+    :return: an iterator that does one short step per item. Its last item is the checksum; all others are None.
+    """
+    layout = "; ".join(f"{name}: {row_fields(table)}" for name, table in sorted(tables.items()))
+    captured = [
+        table.checksum() if isinstance(table, TrackedTable) else _summed(table.row_type, table.all_rows())
+        for _, table in sorted(tables.items())
+    ]
+    return _combined(seq, crc32(layout.encode()), captured)
+
+
+def _combined(seq: int, layout: int, captured: Iterable[_Steps]) -> Iterator[StateSum | None]:
+    digest = sha256()
+    for steps in captured:
+        digest.update(b"%d " % (yield from steps))
+    yield StateSum(0, seq, layout, int.from_bytes(digest.digest()[:6], "big"))  # exact as a JSON number

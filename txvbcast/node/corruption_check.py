@@ -1,0 +1,173 @@
+"""Run corruption checks: put a marker in the log, and checksum this node's data when a marker is applied.
+
+The checksums are exchanged and compared in :mod:`txvbcast.core.sums`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Protocol
+
+from twisted.internet.defer import Deferred, fail
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+
+from txvbcast.clocks import Clock, Timer
+from txvbcast.config import ProtocolConfig
+from txvbcast.core.inputs import Checksummed, Input
+from txvbcast.core.replica import Replica
+from txvbcast.errors import Aborted, Committed, SubmissionError
+from txvbcast.wire.labels import CHECK_MARKER
+from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, StateSum
+
+log = Logger()
+
+#: Time left to other work after each step of hashing.
+PAUSE_S: Final = 0.001
+#: After hashing, the next periodic check waits at least this many times as long, so that slower nodes can finish.
+REST_TIMES: Final = 4
+#: It also waits for this many heartbeats, which carry the checksums.
+REST_HEARTBEATS: Final = 6
+#: A periodic check that could not be started is tried again after at most this long.
+RETRY_S: Final = 10.0
+#: Time allowed for committing a marker.
+SUBMIT_S: Final = 5.0
+
+
+class CheckHost(Protocol):
+    """The parts of the driver that corruption checks use."""
+
+    config: ProtocolConfig
+    replica: Replica
+
+    def submit(self, rm: str, payload: bytes, mode: Mode, timeout_s: float, /) -> Deferred[Committed]:
+        """Submit a transaction."""
+
+    def behind(self, level: int, /) -> str:
+        """Return why the cluster has not reached a feature level, or an empty string if it has."""
+
+
+class CorruptionCheck:
+    """The corruption checks of one node.
+
+    :param step: passes an input to the replica.
+    :param failed: called with an error after which the node cannot continue.
+    """
+
+    def __init__(
+        self, host: CheckHost, clock: Clock, step: Callable[[Input], None], failed: Callable[[BaseException], None]
+    ) -> None:
+        self._host = host
+        self._clock = clock
+        self._step = step
+        self._failed = failed
+        self._schedule: Timer | None = None
+        self._hashing: Timer | None = None
+        self._polling: Timer | None = None
+        self._waiters: dict[Deferred[dict[str, Any]], tuple[int, float]] = {}  # the marker's seq, and a deadline
+        self._last_s = clock.seconds()
+        self._took_s = 0.0
+        self._stopped = False
+
+    def stop(self) -> None:
+        """Cancel all timers, and give callers who are waiting the results so far."""
+        self._stopped = True
+        for timer in (self._schedule, self._hashing, self._polling):
+            _cancel(timer)
+        self._poll()
+
+    # --- starting a check ---
+
+    def reschedule(self) -> None:
+        """Set the timer of the next periodic check from the current configuration."""
+        config = self._host.config
+        rest_s = max(REST_TIMES * self._took_s, REST_HEARTBEATS * config.heartbeat.interval_s)
+        self._schedule_in(self._last_s + max(config.check_interval_s, rest_s) - self._clock.seconds())
+
+    def _schedule_in(self, delay_s: float) -> None:
+        _cancel(self._schedule)
+        if self._host.config.check_interval_s and not self._stopped:
+            self._schedule = self._clock.callLater(max(delay_s, 0.0), self._on_due)
+
+    def _on_due(self) -> None:
+        """Every node keeps the timer, so that a new master continues the schedule."""
+        config = self._host.config
+        self._schedule_in(max(min(config.check_interval_s, RETRY_S), config.heartbeat.timeout_s))
+        if self._host.replica.master == config.node_id and self._hashing is None and not self._obstacle():
+            self._submit(SUBMIT_S).addErrback(self._on_not_started)
+
+    def _on_not_started(self, failure: Failure) -> None:
+        failure.trap(SubmissionError)
+        log.debug("could not start a corruption check, retrying later: {reason}", reason=failure.getErrorMessage())
+
+    def _obstacle(self) -> str:
+        if self._host.config.witness:
+            return "this node is a witness and holds no data; ask another node"
+        return self._host.behind(INTEGRITY_LEVEL)
+
+    def _submit(self, timeout_s: float) -> Deferred[Committed]:
+        return self._host.submit(CHECK_MARKER, b"", Mode.BROADCAST, timeout_s)
+
+    def run(self, timeout_s: float) -> Deferred[dict[str, Any]]:
+        """Run a check now.
+
+        :return: fires with the results once every normal member has reported, or with those so far after
+            ``timeout_s``. Fails with a :class:`~txvbcast.errors.SubmissionError` if the check cannot be started.
+        """
+        if obstacle := self._obstacle():
+            return fail(Aborted(f"cannot run a corruption check: {obstacle}"))
+        deadline_s = self._clock.seconds() + timeout_s
+        return self._submit(min(timeout_s, SUBMIT_S)).addCallback(lambda marker: self._wait(marker.seq, deadline_s))
+
+    def _wait(self, seq: int, deadline_s: float) -> Deferred[dict[str, Any]]:
+        waiter: Deferred[dict[str, Any]] = Deferred(self._forget)
+        self._waiters[waiter] = seq, deadline_s
+        self._poll()
+        return waiter
+
+    def _forget(self, waiter: Deferred[dict[str, Any]]) -> None:
+        del self._waiters[waiter]
+
+    def _poll(self) -> None:
+        for waiter, (seq, deadline_s) in tuple(self._waiters.items()):
+            report = self._host.replica.sums.checks.report(seq)
+            is_over = not report.pending or self._stopped or self._clock.seconds() >= deadline_s
+            if is_over and waiter in self._waiters:  # an earlier callback may have cancelled it
+                self._forget(waiter)
+                waiter.callback(report.to_json())
+        _cancel(self._polling)
+        if self._waiters:
+            self._polling = self._clock.callLater(self._host.config.heartbeat.interval_s / 2, self._poll)
+
+    # --- hashing ---
+
+    def begin(self, steps: Iterator[StateSum | None]) -> None:
+        """Work through the steps of a checksum, abandoning an earlier one that is not finished."""
+        self.abandon()
+        self._last_s = self._clock.seconds()
+        self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)
+
+    def abandon(self) -> None:
+        """Stop hashing. This node then has no result for the current check."""
+        _cancel(self._hashing)
+        self._hashing = None
+
+    def _hash(self, steps: Iterator[StateSum | None]) -> None:
+        try:
+            checksum = next(steps)
+        except Exception as error:  # noqa: BLE001 - as for a snapshot: the manager's rows may be lost
+            log.failure("cannot checksum the rows of the resource managers")
+            self._failed(error)
+            return
+        if checksum is None:
+            self._hashing = self._clock.callLater(PAUSE_S, self._hash, steps)
+            return
+        now_s = self._clock.seconds()
+        self._hashing, self._took_s, self._last_s = None, now_s - self._last_s, now_s
+        self.reschedule()
+        self._step(Checksummed(checksum))
+
+
+def _cancel(timer: Timer | None) -> None:
+    if timer is not None and timer.active():
+        timer.cancel()
