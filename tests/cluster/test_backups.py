@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
@@ -185,6 +186,8 @@ class Damaged(BackupsCase):
             self.check_told(data_dir, f"byte {place} of {state}")
         before = self.content(data_dir)
         segment = segments.named(str(inspect(data_dir)["segments"]))[-1].path(data_dir)
+        used = len(segment.read_bytes().rstrip(b"\0"))
+        os.truncate(segment, used + 4096)  # most of a closed segment can be a hole, which it does not need
         found = sum(self.count_found(path, data_dir, before, random) for path in (data_dir / DATABASE_NAME, segment))
         self.assertGreater(found, 10)  # the rest is space that is not used, or of entries that were dropped
 

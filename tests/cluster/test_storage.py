@@ -99,7 +99,8 @@ class StorageTests(ClusterCase):
         with self.load(1, 2, 3) as load:
             load.wait_committed(50)
             for node in cluster.nodes.values():
-                self.give_room(node, max(path.stat().st_size for path in node.data_dir.rglob("*")))
+                used = (path.stat().st_blocks * 512 for path in node.data_dir.rglob("*"))  # segments are sparse
+                self.give_room(node, max(used))
             running = {node_id: node.process for node_id, node in cluster.nodes.items()}
             cluster.wait("two have ended", lambda: sum(each.poll() is None for each in running.values()) < 2)
         left = [node_id for node_id, process in running.items() if process.poll() is None]

@@ -932,6 +932,10 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             "begin": 0,
             "state": "",
             "segments": "",
+            "transaction": 0,
+            "log_end": 0,
+            "last_row": 0,
+            "segment_bytes": 0,
             "last_seq": 5,
         }
         with mock.patch.object(sqlite, "_DUMP_BYTES", 2 * ENTRY_BYTES):
@@ -1328,13 +1332,7 @@ class SqliteRefusals(SqliteCase):
         data[data.index(b"<13>...") + 100] ^= 0x04
         self.path.write_bytes(data)
         self.assertIn("entry 13 of the log", str(self.assertRaises(StoreError, list, dump(self.data_dir))))
-        store, _ = self.open()
-        pieces = store.entries(1)
-        self.assertEqual(tuple(next(pieces)[0] for _ in range(12)), entries(1, 12))
-        text = str(self.assertRaises(StoreError, next, pieces))
-        self.assertIn(f"{self.path}: entry 13 of the log", text)
-        self.assertIn("restore a backup", text)
-        await store.close()
+        self.refusal(f"{self.path}: entry 13 of the log", "restore a backup", corrupt=True)
 
     async def test_wrong_entry(self) -> None:
         """A whole entry in the wrong place, or of the wrong epoch, or no bytes at all."""

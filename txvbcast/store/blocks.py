@@ -32,7 +32,8 @@ def _pass_cache(descriptor: int) -> None:
             fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | getattr(os, "O_DIRECT", 0))
 
 
-def _write(descriptor: int, data: memoryview, offset: int) -> None:
+def write_fully(descriptor: int, data: memoryview, offset: int) -> None:
+    """Write all of ``data`` at ``offset``, continuing after short writes."""
     while data:
         written = os.pwritev(descriptor, (data,), offset)
         data, offset = data[written:], offset + written
@@ -51,7 +52,7 @@ class Writer:
         for begin in range(0, len(data), PIECE_BYTES):
             piece = memoryview(data)[begin : begin + PIECE_BYTES]
             self._buffer[: len(piece)] = piece
-            _write(descriptor, self._buffer[: len(piece)], offset + begin)
+            write_fully(descriptor, self._buffer[: len(piece)], offset + begin)
 
 
 class Appender:
@@ -66,7 +67,18 @@ class Appender:
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
         _pass_cache(self._descriptor)
-        self._file_bytes = os.fstat(self._descriptor).st_size
+        found = os.fstat(self._descriptor)
+        self._file_bytes = min(found.st_size, found.st_blocks * 512)  # a hole costs as much to fill as a new block
+
+    def extend(self, size: int) -> None:
+        """Durably make the file at least ``size`` bytes long, without allocating space for them."""
+        try:
+            if os.fstat(self._descriptor).st_size < size:
+                os.ftruncate(self._descriptor, size)
+            os.fsync(self._descriptor)
+        except OSError as error:
+            error.filename = self._path
+            raise
 
     def append(self, data: bytes) -> None:
         """Add ``data``, durably."""
@@ -92,7 +104,7 @@ class Appender:
 
     def _write(self, blocks: memoryview, offset: int) -> None:
         try:
-            _write(self._descriptor, blocks, offset)
+            write_fully(self._descriptor, blocks, offset)
         except OSError as error:
             error.filename = self._path
             raise

@@ -3,6 +3,8 @@
 Entries that only follow the others are added to the open segment.  Every other step is a transaction of the database:
 its entries go to a new segment first, which that transaction names.  As long as a program that knows no segments may be
 put back, they are rows of the database instead.
+
+From format 8 on, a transaction that a promise or an entry depends on is also recorded in the progress file.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from txvbcast.core.inputs import PastAbsence
 from txvbcast.store import database, records, segments
 from txvbcast.store.deleting import others
 from txvbcast.store.front import KEPT
+from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.store.segments import OpenSegment, Segment
 from txvbcast.wire.messages import Entry
 
@@ -62,6 +65,7 @@ class Changer:
     :param forget: told why records of absences cannot be kept.
     :ivar lent: entries behind these are read by somebody, and not deleted.
     :ivar open: the segment that is added to.
+    :ivar progress_file: None before format 8.
     """
 
     def __init__(
@@ -74,6 +78,7 @@ class Changer:
         self._spares: list[Path] = []
         self.lent: list[int] = []
         self.open: OpenSegment | None = None
+        self.progress_file: ProgressFile | None = None
         self._connection = connection
         self._path = path
         self._delete = delete
@@ -81,11 +86,23 @@ class Changer:
         self._meta = database.read_meta(connection, path)
         self._committed = self._meta.committed
         self._closed = list(segments.named(self._meta.segments))
+        self._log_end = database.last_seq(connection, self._meta)
+        self._durable = Progress(0, 0)  # replaced as a whole, because another thread reads it
 
     def tidy(self) -> None:
         """Before the first step, give up the files of segments that the database does not name."""
         for path in others(self._path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in self._closed]):
             self._give_up(path)
+        self._open_progress_file()
+
+    def _open_progress_file(self) -> None:
+        if self.progress_file is None and self._meta.format >= database.FORMAT_WITH_INTEGRITY_CHECKS:
+            self.progress_file = ProgressFile(self._path.parent)
+
+    def record_progress(self) -> None:
+        """Record the durable end of the log in the progress file.  Any thread may call this."""
+        if self.progress_file is not None:
+            self.progress_file.record(self._durable)
 
     def add(self, step: Step, write: Persist) -> None:
         """Let the next step do what ``write`` says, too."""
@@ -113,18 +130,25 @@ class Changer:
         :raises apsw.Error, OSError: the disk has failed.
         :raises LocalProtocolError: an entry cannot be encoded.
         """
+        self._open_progress_file()
+        if step.truncate_from is not None:
+            self._log_end = min(self._log_end, step.truncate_from - 1)
+        self._log_end = step.entries[-1].seq if step.entries else max(self._log_end, self._meta.begin)
         only_adds = step.entries and step.truncate_from is None and not step.values
         if only_adds and self.open is not None and self.open.takes(step.entries[0].seq):
             self.open.append(step.entries, self._committed)
+            self._durable = Progress(self._durable.transaction, self._log_end)
             return self._transact(step) if step.absences else 0
         if self._meta.format < database.FORMAT_WITH_SEGMENTS:
             return self._transact(step, rows=step.entries)
-        if step.entries or step.truncate_from is not None:
-            self.close()
+        if step.entries or step.truncate_from is not None or "format" in step.values:
+            self._close_segment()
         if step.entries:
             spare = self._spares.pop() if self._spares else None
             self.open = OpenSegment(self._path.parent, step.entries[0].seq, spare)
             self.open.append(step.entries, self._committed)
+            if self.progress_file is not None:
+                self._note(step, [("segment_bytes", self.open.extend())])
             self.open.sync_name()
         return self._name_segments(step)
 
@@ -132,7 +156,8 @@ class Changer:
         before = {segment.name for segment in self._closed}
         self._closed = list(_between(self._closed, self._unneeded, step.truncate_from))
         named = self._closed if self.open is None else [*self._closed, self.open.segment]
-        text = step.values["segments"] = segments.text_of(named)
+        text = segments.text_of(named)
+        self._note(step, [("segments", text)])
         pages = self._transact(step) + len(text) // database.PAGE_BYTES
         for name in before.difference(segment.name for segment in named):
             self._give_up(self._path.parent / segments.DIRECTORY_NAME / name)
@@ -157,8 +182,11 @@ class Changer:
             database.drop_some(connection, self._unneeded, DROPPED_MIN + DROPPED_FOR_EACH * len(rows))
         if step.absences and (problem := records.keep(connection, step.absences)):
             self._forget(f"{self._path}: {problem}")
-        database.write_meta(connection, {**step.values, "committed": self._committed})
-        connection.execute("COMMIT")
+        is_binding = step.values or step.truncate_from is not None
+        progress_file = self.progress_file if is_binding else None
+        database.commit(connection, {**step.values, "committed": self._committed}, progress_file, self._log_end)
+        if progress_file is not None:
+            self._durable = progress_file.recorded
         return _TRANSACTION_PAGES + size // database.PAGE_BYTES + (_RECORDS_PAGES if step.absences else 0)
 
     def finish(self) -> None:
@@ -167,11 +195,16 @@ class Changer:
         :raises apsw.Error: the disk has failed.
         """
         if self.open is not None:
-            self.close()
+            self._close_segment()
             self._name_segments(Step())
 
     def close(self) -> None:
-        """Add no more to the open segment; this writes nothing."""
+        """Close the files without writing anything."""
+        self._close_segment()
+        if self.progress_file is not None:
+            self.progress_file.close()
+
+    def _close_segment(self) -> None:
         was_open, self.open = self.open, None
         if was_open is not None:
             self._closed.append(attrs.evolve(was_open.segment, last=was_open.last))

@@ -17,7 +17,7 @@ from typing import Final
 import attrs
 
 from txvbcast.errors import StoreError
-from txvbcast.store import segments, state_files
+from txvbcast.store import progress, segments, state_files
 from txvbcast.store.database import CONDEMNED_NAME, DATABASE_NAME, UNFINISHED_NAME, refusals
 from txvbcast.store.directory import DirectoryLock, make_directory, sync_directory, sync_file
 
@@ -35,7 +35,7 @@ _STORE_NAMES: Final = (
     DATABASE_NAME,
     UNFINISHED_NAME,
     state_files.DIRECTORY_NAME,
-    "progress",
+    progress.FILE_NAME,
     f"{DATABASE_NAME}-journal",
     f"{DATABASE_NAME}-shm",
     f"{DATABASE_NAME}-wal",

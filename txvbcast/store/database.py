@@ -29,7 +29,8 @@ from txvbcast.core.table import renamed
 from txvbcast.errors import CorruptStore, DiskFull, StoreError
 from txvbcast.store import records, segments
 from txvbcast.store.directory import START_ANEW, Files, doubt_about, signs_of, sync_directory, sync_file
-from txvbcast.store.wal import check_wal
+from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
+from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import (
     BRIEF_HISTORY_LEVEL,
@@ -78,6 +79,11 @@ _SCHEMA = (
     "CREATE TABLE log (seq INTEGER PRIMARY KEY, epoch INTEGER NOT NULL, body BLOB NOT NULL)",
 )
 
+#: The row of ``meta`` that covers all the others, from format 8 on.
+_CHECKSUM_KEY = "checksum"
+#: A database file that is shorter than SQLite's header holds nothing.
+HEADER_BYTES = 100
+
 #: What to do, by the second word of SQLite's name for the error.
 _ADVICE = {
     "NOTADB": "move it away, or set another data_dir",
@@ -105,6 +111,10 @@ class Meta:
     :ivar begin: entries up to this one are kept no longer; what there still is of them does not count.
     :ivar state: the names of the files that hold the state on disk, in order, separated by blanks.
     :ivar segments: those that hold the log behind its rows, as :func:`txvbcast.store.segments.text_of` says them.
+    :ivar transaction: the number of the last transaction that :func:`commit` has numbered; 0 before format 8.
+    :ivar log_end: the log's last seq at that transaction.
+    :ivar last_row: the :func:`last_row_checksum` at that transaction.
+    :ivar segment_bytes: the minimum size of the open segment's file; 0 before format 8.
     """
 
     format: int
@@ -121,6 +131,10 @@ class Meta:
     begin: int = 0
     state: str = ""
     segments: str = ""
+    transaction: int = 0
+    log_end: int = 0
+    last_row: int = 0
+    segment_bytes: int = 0
 
 
 def name_of(error: apsw.Error) -> str:
@@ -150,6 +164,16 @@ def refusals(path: Path) -> Iterator[None]:
         raise explain(path, error) from error
 
 
+@contextlib.contextmanager
+def corruption_errors(path: Path) -> Iterator[None]:
+    """Like :func:`refusals`, for reads of a database that has not been checked: a rejected query means corruption."""
+    with refusals(path):
+        try:
+            yield
+        except (UnicodeDecodeError, apsw.SQLError) as error:
+            raise CorruptStore(f"{path}: its header or schema is corrupt: {error}; {START_ANEW}") from error
+
+
 def connect(path: Path, mode: str) -> apsw.Connection:
     """A connection that begins and ends its transactions only when told to.
 
@@ -166,26 +190,19 @@ def open_for_writing(
 ) -> tuple[apsw.Connection, StoredState]:
     """Open or make the database in ``directory`` and begin a new incarnation in it, durably.
 
+    This overwrites the evidence of corruption, so :func:`txvbcast.store.verifying.check_store` must have passed.
+
     :param machine: what tells this machine from others.
-    :raises StoreError: it is damaged, foreign, of a newer format, or cannot be written; except for what SQLite
-        repairs by itself, nothing was changed then.
+    :raises StoreError: it cannot be written.
     """
     path = directory / DATABASE_NAME
-    _refuse_condemned(directory)
-    _refuse_unfinished(path)
-    _refuse_orphans(path)
     with refusals(path), contextlib.ExitStack() as undo:
-        check_wal(path)  # SQLite would silently discard everything after a corrupt frame
-        connection = connect(path, "rwc")
+        refuse_incomplete(path)  # a new database would hide the loss
+        _make_private(path)
+        connection = connect(path, "rw")
         undo.callback(connection.close)
         file = signs_of(path)
-        is_new = not _has_tables(connection, path)
-        if not is_new:
-            meta = read_meta(connection, path)
-            _refuse_foreign(path, meta, node_id, cluster_id)
-            _refuse_gaps(connection, path, meta.begin)
-            for segment in segments.named(meta.segments):
-                segment.path(directory).stat()
+        is_new = not has_tables(connection, path)
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")  # one that has tables keeps its own
         _set_durable(connection, path)
         if is_new:
@@ -194,6 +211,17 @@ def open_for_writing(
         sync_directory(directory)  # SQLite itself overlooks a failure to make the names of its files durable
         undo.pop_all()
     return connection, state
+
+
+def _make_private(path: Path) -> None:
+    """Create the database file if necessary, and restrict it to its owner.  SQLite copies its mode to new files."""
+    with contextlib.suppress(FileExistsError):
+        path.touch(mode=0o600, exist_ok=False)
+    for suffix in ("", "-wal", "-shm"):
+        file = path.with_name(path.name + suffix)
+        if file.is_file():
+            with contextlib.suppress(PermissionError):  # it belongs to another user
+                file.chmod(0o600)
 
 
 def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:
@@ -302,16 +330,15 @@ def open_for_reading(directory: Path) -> tuple[apsw.Connection, Path]:
     :raises StoreError: there is none, or it cannot be read.
     """
     path = directory / DATABASE_NAME
-    with refusals(path), contextlib.ExitStack() as undo:
-        _refuse_unfinished(path)
-        _refuse_orphans(path)
+    with corruption_errors(path), contextlib.ExitStack() as undo:
+        refuse_incomplete(path)
         if not path.exists():
             raise StoreError(
                 f"{path} is not there: no node has used {directory} as its data_dir; look that up in its configuration"
             )
         connection = connect(path, "ro")
         undo.callback(connection.close)
-        if not _has_tables(connection, path):
+        if not has_tables(connection, path):
             raise StoreError(f"{path} is empty: the node that made it has not got further; start that node")
         read_meta(connection, path)
         undo.pop_all()
@@ -323,6 +350,11 @@ def read_meta(connection: apsw.Connection, path: Path) -> Meta:
 
     :raises StoreError: its format is newer, a row is missing or was damaged.
     """
+    values = _read_values(connection, path)
+    return Meta(**{field.name: values[field.name] for field in attrs.fields(Meta) if field.name in values})
+
+
+def _read_values(connection: apsw.Connection, path: Path) -> dict[str, Any]:
     values: dict[str, Any] = {}
     try:
         rows: list[Any] = connection.execute("SELECT key, value, crc FROM meta").fetchall()
@@ -341,20 +373,61 @@ def read_meta(connection: apsw.Connection, path: Path) -> Meta:
     missing = [field.name for field in fields if field.default is attrs.NOTHING and field.name not in values]
     if missing:
         raise CorruptStore(f"{path}: the value of {', '.join(missing)} is missing; {START_ANEW}")
-    return Meta(**{field.name: values[field.name] for field in fields if field.name in values})
+    checksum = values.pop(_CHECKSUM_KEY, None)
+    if values["format"] >= FORMAT_WITH_INTEGRITY_CHECKS and checksum != _table_checksum(values):
+        raise CorruptStore(f"{path}: a row of table meta is missing or outdated; {START_ANEW}")
+    return values
 
 
 def write_meta(connection: apsw.Connection, values: Mapping[str, int | str]) -> None:
-    """Set some values of the ``meta`` table, within the transaction under way."""
+    """Set some values of the ``meta`` table, within the transaction under way.
+
+    :raises CorruptStore: the table is corrupt; a new checksum would hide that.
+    """
+    merged = {**_read_values(connection, Path(connection.filename)), **values}
+    if merged["format"] >= FORMAT_WITH_INTEGRITY_CHECKS:
+        values = {**values, _CHECKSUM_KEY: _table_checksum(merged)}
+    _write_values(connection, values)
+
+
+def _write_values(connection: apsw.Connection, values: Mapping[str, int | str]) -> None:
     rows = [(key, value, _meta_crc(key, value)) for key, value in values.items()]
     connection.executemany("INSERT OR REPLACE INTO meta (key, value, crc) VALUES (?, ?, ?)", rows)
 
 
 def replace_meta(connection: apsw.Connection, meta: Meta) -> None:
-    """Set all of them, in a transaction of its own."""
-    connection.execute("BEGIN IMMEDIATE")
-    write_meta(connection, attrs.asdict(meta))
+    """Set all of them, in a transaction of its own; ``meta`` names no open segment."""
+    with contextlib.ExitStack() as at_end:
+        progress = None
+        if meta.format >= FORMAT_WITH_INTEGRITY_CHECKS:
+            progress = at_end.enter_context(contextlib.closing(ProgressFile(Path(connection.filename).parent)))
+        connection.execute("BEGIN IMMEDIATE")
+        commit(connection, attrs.asdict(meta), progress, last_seq(connection, meta))
+
+
+def commit(
+    connection: apsw.Connection, values: Mapping[str, int | str], progress: ProgressFile | None, log_end: int
+) -> None:
+    """Set ``values`` in the ``meta`` table, and commit the open transaction.
+
+    :param progress: if given, the transaction is numbered and then recorded there, so that its loss can be detected.
+    :param log_end: the log's last seq after this transaction.
+    """
+    write_meta(connection, values)
+    if progress is None:
+        connection.execute("COMMIT")
+        return
+    meta = read_meta(connection, Path(connection.filename))
+    number = max(meta.transaction, progress.recorded.transaction) + 1
+    write_meta(connection, {"transaction": number, "log_end": log_end, "last_row": last_row_checksum(connection, meta)})
     connection.execute("COMMIT")
+    progress.record(Progress(number, log_end))
+
+
+def last_row_checksum(connection: apsw.Connection, meta: Meta) -> int:
+    """Return the checksum of the last entry that is kept as a row, or 0 if there is none."""
+    query = "SELECT CAST(body AS BLOB) FROM log WHERE seq > ? ORDER BY seq DESC LIMIT 1"
+    return crc32(connection.execute(query, (meta.begin,)).get or b"")
 
 
 def confirm(connection: apsw.Connection) -> None:
@@ -366,7 +439,9 @@ def shrink(connection: apsw.Connection, meta: Meta) -> None:
     """Give back the space of the log's rows, if none is kept any more and no others will come."""
     last_row = connection.execute("SELECT max(seq) FROM log").get
     if meta.format >= FORMAT_WITH_SEGMENTS and last_row is not None and last_row <= meta.begin:
-        connection.execute("DELETE FROM log; PRAGMA temp_store = MEMORY; VACUUM")
+        connection.execute("DELETE FROM log; PRAGMA temp_store = MEMORY")
+        with contextlib.suppress(apsw.CorruptError):  # in the records of absences, which a node can do without
+            connection.execute("VACUUM")
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
@@ -411,6 +486,10 @@ def _meta_crc(key: str, value: object) -> int:
     return crc32(f"{key}={value!r}".encode())
 
 
+def _table_checksum(values: Mapping[str, object]) -> int:
+    return crc32(repr(sorted(values.items())).encode())
+
+
 def condemn(directory: Path, reason: str) -> None:
     """Have no node use that data directory any more.
 
@@ -418,12 +497,14 @@ def condemn(directory: Path, reason: str) -> None:
     """
     path = directory / CONDEMNED_NAME
     with refusals(path):
+        path.touch(mode=0o600)
         path.write_text(f"{reason}\n", "utf-8")
         sync_file(path)
         sync_directory(directory)
 
 
-def _refuse_condemned(directory: Path) -> None:
+def refuse_condemned(directory: Path) -> None:
+    """Raise StoreError if :func:`condemn` has quarantined ``directory``."""
     path = directory / CONDEMNED_NAME
     if path.exists():
         with refusals(path):
@@ -431,48 +512,51 @@ def _refuse_condemned(directory: Path) -> None:
         raise StoreError(f"{directory} must not be used any more: {reason}; {START_ANEW}")
 
 
-def _refuse_unfinished(path: Path) -> None:
+def refuse_incomplete(path: Path) -> None:
+    """Check that the database file at ``path`` exists, or that the directory is new.  Call this before connecting.
+
+    :raises StoreError: a restore was interrupted.
+    :raises CorruptStore: the database file was lost.
+    """
     if not path.exists() and path.with_name(UNFINISHED_NAME).exists():
         raise StoreError(f"{path.parent} is not complete: 'vbcast restore' was interrupted; run it again")
-
-
-def _refuse_orphans(path: Path) -> None:
+    if path.exists() and path.stat().st_size >= HEADER_BYTES:
+        return
     # SQLite would take the database for a new one and throw the write-ahead log away, even if it is only to read.
     wal = path.with_name(f"{path.name}-wal")
-    has_database = path.exists() and path.stat().st_size > 0
-    if not has_database and wal.exists() and wal.stat().st_size > 0:
+    if wal.exists() and wal.stat().st_size > 0:
         raise CorruptStore(f"{path} is missing or empty, but {wal} is there: the log was lost; {START_ANEW}")
-    folder = path.with_name(segments.DIRECTORY_NAME)
-    if not has_database and folder.is_dir():
-        raise CorruptStore(f"{path} is missing or empty, but {folder} is there: the log was lost; {START_ANEW}")
+    _refuse_orphans(path, "is missing or empty")
 
 
-def _has_tables(connection: apsw.Connection, path: Path) -> bool:
+def _refuse_orphans(path: Path, problem: str) -> None:
+    for other in (path.with_name(segments.DIRECTORY_NAME), path.with_name(PROGRESS_NAME)):
+        if other.exists():
+            raise CorruptStore(f"{path} {problem}, but {other} is there: the log was lost; {START_ANEW}")
+
+
+def has_tables(connection: apsw.Connection, path: Path) -> bool:
+    """Return whether the database has its tables; False means that it is new.
+
+    :raises StoreError: it belongs to another program, or has lost its tables.
+    """
     names = {name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
-    if names and not {"meta", "log"} <= names:
+    if {"meta", "log"} <= names:
+        return True
+    _refuse_orphans(path, "lacks its tables")
+    if names:
         raise StoreError(f"{path} is the database of another program; move it away, or set another data_dir")
-    return bool(names)
+    return False
 
 
-def _refuse_foreign(path: Path, meta: Meta, node_id: int, cluster_id: str) -> None:
+def refuse_foreign(path: Path, meta: Meta, node_id: int, cluster_id: str) -> None:
+    """Raise StoreError if the database belongs to another node or cluster."""
     for name, found, wanted in (("cluster", meta.cluster_id, cluster_id), ("node", meta.node_id, node_id)):
         if found != wanted:
             raise StoreError(
                 f"{path} belongs to {name} {found}, this node is configured as {name} {wanted}; "
                 "set the data_dir that belongs to this node"
             )
-
-
-def _refuse_gaps(connection: apsw.Connection, path: Path, begin: int) -> None:
-    query = "SELECT count(*), min(seq), max(seq) FROM log WHERE seq > ?"
-    count, first, last = connection.execute(query, (begin,)).get
-    if count == 0 or (first == begin + 1 and last == begin + count):
-        return
-    missing = begin + 1
-    if first == missing:
-        query = "SELECT min(seq) + 1 FROM log WHERE seq > ? AND seq + 1 NOT IN (SELECT seq FROM log)"
-        missing = connection.execute(query, (begin,)).get
-    raise CorruptStore(f"{path}: entry {missing} of the log is missing, though there are later ones; {START_ANEW}")
 
 
 def _set_durable(connection: apsw.Connection, path: Path) -> None:
@@ -495,7 +579,7 @@ def _sync_all(connection: apsw.Connection) -> None:
 
 def _make_tables(connection: apsw.Connection, node_id: int, cluster_id: str) -> None:
     connection.execute("BEGIN IMMEDIATE")
-    for statement in _SCHEMA:
+    for statement in (*_SCHEMA, records.SCHEMA):
         connection.execute(statement)
     meta = Meta(
         format=FORMAT_WITH_MEMBERS,
@@ -507,7 +591,7 @@ def _make_tables(connection: apsw.Connection, node_id: int, cluster_id: str) -> 
         log_epoch=0,
         committed=0,
     )
-    write_meta(connection, attrs.asdict(meta))
+    _write_values(connection, attrs.asdict(meta))
     connection.execute("COMMIT")
 
 
@@ -522,10 +606,8 @@ def _begin_incarnation(
     else:
         meta = attrs.evolve(_told_from_backups(meta), signs=json.dumps({**known, **file, **machine}))
     meta = attrs.evolve(meta, incarnation=meta.incarnation + 1, begun=meta.incarnation + 1)
-    connection.execute("BEGIN IMMEDIATE")
     connection.execute(records.SCHEMA)
-    write_meta(connection, attrs.asdict(meta))
-    connection.execute("COMMIT")
+    replace_meta(connection, meta)
     return StoredState(
         incarnation=meta.incarnation,
         disk_id=meta.disk_id,

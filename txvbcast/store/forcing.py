@@ -16,6 +16,7 @@ from txvbcast.store import database, segments
 from txvbcast.store.changing import Changer, Step
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.verifying import check_store
 from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, Standing
 
 
@@ -79,6 +80,7 @@ def _locked(config: Config) -> Iterator[None]:
         raise StoreError(f"{path} is not there: this node has no data")
     lock = DirectoryLock.take(config.data_dir)
     try:
+        check_store(config.data_dir)
         yield
     finally:
         lock.release()

@@ -51,7 +51,7 @@ def read(connection: apsw.Connection) -> tuple[tuple[PastAbsence, ...], str]:
     problem = ""
     for (row,) in reversed(rows):
         try:
-            records.append(msgspec.json.decode(row, type=PastAbsence))
-        except msgspec.DecodeError as error:
+            records.append(msgspec.json.decode(row or b"", type=PastAbsence))
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
             problem = str(error)
     return tuple(records), problem

@@ -85,7 +85,9 @@ class OpenSegment:
         self.path = self.segment.path(data_dir)
         self.last = first - 1
         self._full_bytes = SEGMENT_BYTES - secrets.randbelow(SEGMENT_BYTES // 16)
-        self.path.parent.mkdir(mode=0o700, exist_ok=True)
+        if not self.path.parent.exists():
+            self.path.parent.mkdir(mode=0o700)
+            sync_directory(data_dir)
         if spare is not None:
             spare.rename(self.path)
         self._file = blocks.Appender(self.path)
@@ -110,10 +112,17 @@ class OpenSegment:
         self._file.append(b"".join(parts))
         self.last += len(entries)
 
+    def extend(self) -> int:
+        """Give the file its full size and return that size.  From then on, a shorter file cannot be a torn write.
+
+        Every write but the segment's last one ends within that size.
+        """
+        self._file.extend(SEGMENT_BYTES)
+        return SEGMENT_BYTES
+
     def sync_name(self) -> None:
         """Have the file found after a crash."""
         sync_directory(self.path.parent)
-        sync_directory(self.path.parent.parent)
 
     def close(self) -> None:
         """Nothing more is added."""

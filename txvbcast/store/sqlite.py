@@ -31,8 +31,10 @@ from txvbcast.store.directory import DirectoryLock, Files, make_directory
 from txvbcast.store.entries import read_log_in_pieces
 from txvbcast.store.front import Answer, Operation, Read, StoreFront, Write
 from txvbcast.store.mailbox import Mailbox, ReactorMailbox
+from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
 from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, read_all
+from txvbcast.store.verifying import check_store
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -99,13 +101,15 @@ class SqliteStore(StoreFront):
         :param signs: what tells this machine from others.
         :param on_failure: called at most once, in the reactor thread: nothing after that is
             ever answered, and the node has to stop.
-        :raises StoreError: the directory cannot be used, is in use, holds something else, or
-            what it holds is damaged.
+        :raises CorruptStore: a file is corrupt, missing or outdated; the files are left as they are.
+        :raises StoreError: the directory cannot be used, is in use, or holds something else.
         """
         make_directory(data_dir)
         with contextlib.ExitStack() as undo:
             lock = DirectoryLock.take(data_dir)
             undo.callback(lock.release)
+            database.refuse_condemned(data_dir)
+            check_store(data_dir, owner=(node_id, cluster_id))
             writing, state = database.open_for_writing(data_dir, node_id, cluster_id, signs())
             undo.callback(writing.close)
             reading, path = database.open_for_reading(data_dir)
@@ -167,9 +171,10 @@ class SqliteStore(StoreFront):
 
     def lost(self) -> str:
         """Which file that is written to is another one by now, or none, and what to do; from any thread."""
-        segment = self._writer.changer.open
+        segment, progress_file = self._writer.changer.open, self._writer.changer.progress_file
         lost = "" if segment is None else segment.files.lost()
-        return self._files.lost() or (lost if segment is self._writer.changer.open else "")
+        lost = self._files.lost() or (lost if segment is self._writer.changer.open else "")
+        return lost or ("" if progress_file is None else progress_file.files.lost())
 
     def entries(self, bytes_max: int, after: int = 0) -> Iterator[tuple[Entry, ...]]:
         """What the disk holds of the log, behind ``after``, in pieces of about ``bytes_max`` encoded bytes.
@@ -267,12 +272,14 @@ class _Writer:
         self._stopping = False
         self._broken = False
         self._was_in_database = False  # the last step
+        self._recorder = ProgressRecorder(partial(self._unless_broken, self.changer.record_progress))
 
     def run(self) -> None:
         """Write what comes, until None comes."""
         self._unless_broken(self.changer.tidy)
         while not self._stopping:
             self._unless_broken(self._perform, self._take_waiting())
+        self._recorder.stop()
         self._unless_broken(self.changer.finish)
         self._close()
         self._report_stop()
@@ -315,7 +322,9 @@ class _Writer:
         if pages:
             self._checkpoints.pages += pages
             self._checkpoints.go_on(self._writing)
-        elif self._was_in_database:
+        if self.changer.progress_file is not None:
+            self._recorder.appended()
+        elif self._was_in_database and not pages:
             database.confirm(self._writing)
         self._was_in_database = pages > 0
         self.work = 0
@@ -380,6 +389,7 @@ def draw_disk_id(data_dir: Path, signs: Callable[[], Mapping[str, str]] = machin
     inspect(data_dir)  # first: where there is no store, no lock is left
     lock = DirectoryLock.take(data_dir)
     try:
+        check_store(data_dir, may_be_rolled_back=True)
         meta = database.draw_disk_id(data_dir / database.DATABASE_NAME, signs())
     finally:
         lock.release()

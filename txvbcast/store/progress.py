@@ -1,0 +1,141 @@
+"""The progress file: a record, outside the database and the segments, of how far both have durably come.
+
+A truncated WAL or an older copy of a file is valid in itself.  Only a second file can show that it went back in time.
+The progress file never runs ahead of what is durable, so a crash can leave it behind but cannot make it accuse the
+other files.  Everything here may raise :class:`OSError`.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.store.blocks import BLOCK_BYTES, write_fully
+from txvbcast.store.directory import Files, sync_directory
+
+FILE_NAME: Final = "progress"
+#: The end of the log is recorded once no entry has been appended for this long.
+IDLE_S: Final = 0.1
+#: Under constant load, it is recorded after this many periods of IDLE_S.
+BUSY_PERIODS_MAX: Final = 5
+
+#: Writes alternate between two slots in separate blocks, so a torn write leaves the previous value.
+_SLOTS: Final = 2
+_FIELDS = struct.Struct("!QQ")
+
+
+class Progress(NamedTuple):
+    """The number of a database transaction, and a seq that the log reached before the next one.  It only increases."""
+
+    transaction: int
+    seq: int
+
+
+def _encode(progress: Progress) -> bytes:
+    fields = _FIELDS.pack(*progress)
+    return (fields + crc32(fields).to_bytes(4, "big")).ljust(BLOCK_BYTES, b"\0")
+
+
+def _latest_slot(path: Path) -> tuple[Progress, int] | None:
+    try:
+        with path.open("rb") as file:
+            blocks = [file.read(BLOCK_BYTES) for _ in range(_SLOTS)]
+    except FileNotFoundError:
+        return None
+    if any(len(block) < BLOCK_BYTES for block in blocks):
+        return None
+    slots = [(Progress(*_FIELDS.unpack_from(block)), slot) for slot, block in enumerate(blocks)]
+    return max(((progress, slot) for progress, slot in slots if _encode(progress) == blocks[slot]), default=None)
+
+
+def read_progress(data_dir: Path) -> Progress | None:
+    """Return the recorded progress, or None if the file is missing, truncated, or corrupt in both slots."""
+    latest = _latest_slot(data_dir / FILE_NAME)
+    return None if latest is None else latest[0]
+
+
+class ProgressFile:
+    """The writer of the progress file, which it creates if there is no valid one.  Any thread may use it.
+
+    :ivar recorded: the latest progress in the file.
+    :ivar files: detects that the file is deleted or replaced.
+    """
+
+    def __init__(self, data_dir: Path) -> None:
+        self._path = data_dir / FILE_NAME
+        self._lock = threading.Lock()
+        latest = _latest_slot(self._path)
+        self.recorded, self._slot = latest or (Progress(0, 0), 0)
+        self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC | os.O_CLOEXEC, 0o600)
+        try:
+            # A valid slot is rewritten too: after a failed write it may exist only in the page cache.
+            self._write(_encode(self.recorded) * (1 if latest else _SLOTS), self._slot)
+            sync_directory(data_dir)
+            self.files = Files([self._path])
+        except OSError:
+            self.close()
+            raise
+
+    def record(self, progress: Progress) -> None:
+        """Durably record ``progress``, unless later progress is already recorded."""
+        with self._lock:
+            if progress > self.recorded:
+                slot = (self._slot + 1) % _SLOTS
+                self._write(_encode(progress), slot)
+                self.recorded, self._slot = progress, slot
+
+    def _write(self, data: bytes, slot: int) -> None:
+        try:
+            write_fully(self._descriptor, memoryview(data), slot * BLOCK_BYTES)
+        except OSError as error:
+            error.filename = self._path
+            raise
+
+    def close(self) -> None:
+        """Close the file."""
+        os.close(self._descriptor)
+
+
+class ProgressRecorder:
+    """A thread that records the end of the log shortly after an append, so that no commit waits for it.
+
+    :param record: called in that thread to record the current progress.
+    """
+
+    def __init__(self, record: Callable[[], object]) -> None:
+        self._record = record
+        self._appends = 0
+        self._pending = threading.Event()
+        self._stopping = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="txvbcast-progress", daemon=True)
+        self._thread.start()
+
+    def appended(self) -> None:
+        """Note that the log has grown."""
+        self._appends += 1
+        if not self._pending.is_set():
+            self._pending.set()
+
+    def stop(self) -> None:
+        """Wait for a write in progress, and start no other."""
+        self._stopping.set()
+        self._pending.set()
+        self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stopping.is_set():
+            self._pending.wait()
+            for _ in range(BUSY_PERIODS_MAX):
+                appends = self._appends
+                if self._stopping.wait(IDLE_S):
+                    return
+                if self._appends == appends:
+                    break
+            self._pending.clear()
+            self._record()
