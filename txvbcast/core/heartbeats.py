@@ -132,7 +132,7 @@ class Heartbeats:
             incarnation=self.context.incarnation,
             disk_id=self.context.disk_id,
             state_sum=self.sums.told,
-            check_sum=self.sums.checks.own,
+            check_sum=self.sums.checks.own or UNSET,
         )
 
     def _compare_tables(self, message: Heartbeat) -> None:

@@ -30,7 +30,7 @@ def majority(sums: Collection[StateSum], members: int) -> StateSum | UnsetType:
     return most if count > 1 and 2 * count > members else UNSET
 
 
-def _stop_if_outvoted(own: StateSum | UnsetType, agreed: StateSum | UnsetType) -> None:
+def _stop_if_outvoted(own: StateSum | None, agreed: StateSum | UnsetType) -> None:
     if own and agreed and own.place == agreed.place and own != agreed:
         raise StateDiffers(
             f"the state of this node as of seq {agreed.seq} is not that of the others: a resource manager does not "
@@ -53,7 +53,7 @@ class CheckSums:
 
     context: ReplicaContext
     journal: Journal
-    own: StateSum | UnsetType = UNSET
+    own: StateSum | None = None
     collected: dict[int, StateSum] = attrs.field(factory=dict)
     published: dict[int, StateSum] = attrs.field(factory=dict)
     last: CheckReport | None = None
@@ -75,7 +75,7 @@ class CheckSums:
             that the other nodes know why.
         """
         _stop_if_outvoted(self.own, self._agreed())
-        self.on_reply(self.context.me, self.own)
+        self.on_reply(self.context.me, self.own or UNSET)
         collected, self.collected = self.collected, {}
         self._merge(collected)
         groups = [
@@ -202,4 +202,4 @@ class StateSums:
         :raises StateDiffers: this node has something else.
         """
         if agreed:
-            _stop_if_outvoted(self.own.get(agreed.place, UNSET), agreed)
+            _stop_if_outvoted(self.own.get(agreed.place), agreed)
