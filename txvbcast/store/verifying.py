@@ -202,6 +202,8 @@ def _read_state(directory: Path, names: list[str]) -> int:
                         check_order(frame, seq)
                         seq = frame.prefix.seq
             unpacker.finish()
+            if not unpacker.position:
+                unpacker.refuse_end()
         except StoreError as error:
             named = str(error).startswith(str(directory))
             raise error if named else type(error)(f"{directory / name}: {error}") from error
