@@ -201,7 +201,7 @@ class IScannableRows(Interface):
     """An incremental resource manager or a table that can list all the rows it has in memory.
 
     Corruption checks hash these rows. Without this interface they hash each row as ``changed_rows`` last reported it,
-    which misses a later change in memory.
+    which misses a later change in memory. They also replace a corrupt snapshot, so ``restore_rows`` must accept them.
     """
 
     def all_rows() -> Iterator[tuple[str, Row] | None]:

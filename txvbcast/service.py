@@ -230,7 +230,7 @@ class Service(service.Service):
             self._run(stored, snapshot, set_aside)
 
     def _open(self, applications: Applications) -> tuple[StoredState, Loaded | None]:
-        """Open the store, and verify all that will be replayed before any resource manager has seen a part of it."""
+        """Open the store, which verifies its log, and read the snapshot.  No resource manager has seen either yet."""
         config = self.config
         self._store, stored = SqliteStore.open(
             config.data_dir, config.node_id, config.cluster_id, self._reactor, self._store_failed, self._turn
@@ -239,8 +239,6 @@ class Service(service.Service):
         if damaged.was_repaired(config.data_dir):
             stored = msgspec.structs.replace(stored, may_bootstrap=False)
         snapshot = self._make_driver(self._store, stored, applications).read_snapshot(self._store.state())
-        for _ in self._store.entries(RESTORE_BYTES, 0 if snapshot is None else snapshot.prefix.seq):
-            pass
         return stored, snapshot
 
     def _make_driver(self, store: Store, stored: StoredState, applications: Applications) -> Driver:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 from click.testing import CliRunner
@@ -18,6 +20,8 @@ from tests.test_tap import TWISTD
 from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.cli.main import root
 from txvbcast.store.damaged import list_set_aside
+from txvbcast.store.sqlite import inspect
+from txvbcast.store.verifying import verify
 
 
 class RepairCase(unittest.TestCase):
@@ -99,3 +103,67 @@ class RunTimeTests(RepairCase):
         cluster[5].start()
         cluster.wait("node 1 has set its files aside", lambda: bool(list_set_aside(cluster[1].data_dir)))
         self.assert_same_keys(10)
+
+
+class SnapshotTests(RepairCase):
+    """Nodes replace a corrupt snapshot, or drop entries that it covers, without a repair."""
+
+    def fill(self, count: int) -> None:
+        for number in range(count):
+            self.put(str(number), b"value %d " % number * 1000)
+
+    def corrupt_snapshot(self, node: LocalNode) -> str:
+        """Overwrite a few bytes of a snapshot file, and return its name."""
+        path = node.data_dir / "states" / str(inspect(node.data_dir)["state"]).split()[0]
+        with path.open("r+b") as file:
+            file.seek(path.stat().st_size // 2)
+            file.write(b"corrupt")
+        return path.name
+
+    def assert_recovered_in_place(self, node: LocalNode) -> None:
+        """Check that the node has reported corruption, and that its next start needs no repair."""
+        node.stop()
+        self.assertIn("disk_corrupt", node.log.read_text())
+        verify(node.data_dir)
+        self.assertEqual(list_set_aside(node.data_dir), ())
+
+    def wait_snapshots(self) -> None:
+        def are_done() -> bool:
+            before = [inspect(node.data_dir) for node in self.cluster.nodes.values()]
+            time.sleep(0.5)  # a merge may follow a snapshot
+            after = [inspect(node.data_dir) for node in self.cluster.nodes.values()]
+            return before == after and all(meta["begin"] for meta in after)
+
+        self.cluster.wait("every node has compacted its log", are_done)
+
+    def test_wiped_node_catches_up_although_the_masters_snapshot_is_corrupt(self) -> None:
+        cluster = self.start(3, "state_every: 64KiB")
+        self.fill(30)
+        self.wait_snapshots()
+        cluster[3].kill()
+        shutil.rmtree(cluster[3].data_dir)
+        corrupt = self.corrupt_snapshot(cluster[1])
+        cluster[3].start()
+        self.assert_same_keys(30)
+        cluster.wait("the snapshot is replaced", lambda: corrupt not in str(inspect(cluster[1].data_dir)["state"]))
+        self.assert_recovered_in_place(cluster[1])
+
+    def test_backup_succeeds_after_one_has_found_the_snapshot_corrupt(self) -> None:
+        node = self.start(1, "state_every: 64KiB")[1]
+        self.fill(30)
+        self.wait_snapshots()
+        self.corrupt_snapshot(node)
+        backup = ["--node", node.api.url, "backup", str(self.cluster.directory / "backup")]
+        self.assertNotEqual(CliRunner().invoke(root, backup).exit_code, 0)
+        self.cluster.wait("a backup succeeds", lambda: CliRunner().invoke(root, backup).exit_code == 0)
+        self.assert_recovered_in_place(node)
+
+    def test_lagging_node_gets_the_snapshot_in_place_of_corrupt_entries(self) -> None:
+        cluster = self.start(3, "state_every: 64KiB")
+        cluster[3].kill()
+        self.fill(30)
+        cluster.wait("there is a snapshot", lambda: cluster[1].status()["state_on_disk"]["seq"] > 20)
+        flip_payload(cluster[1].data_dir, b"value 3 ")
+        cluster[3].start()
+        self.assert_same_keys(30)
+        self.assert_recovered_in_place(cluster[1])

@@ -5,10 +5,10 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, entry, only, stored
-from txvbcast.core.effects import TakeState
-from txvbcast.core.inputs import Identity, PeerUp, Received, Restored, StateKept
+from txvbcast.core.effects import Send, TakeState
+from txvbcast.core.inputs import Identity, PeerUp, Received, Restored, SnapshotCorrupt, StateKept, StateTaken
 from txvbcast.core.replica import Replica
-from txvbcast.wire.messages import Start, StatePiece
+from txvbcast.wire.messages import FetchState, Start, StatePiece
 
 
 class OlderSnapshotTests(unittest.SynchronousTestCase):
@@ -33,3 +33,22 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
 
     def test_newer_snapshot_is_taken(self):
         self.assertEqual(len(self.offer(18)), 1)
+
+    def asked(self, now_s):
+        self.replica.context.now_s = now_s
+        self.replica.copies.on_tick()
+        return [send.to for send in only(Send, self.replica.context.take_effects()) if type(send.message) is FetchState]
+
+    def test_corrupt_snapshot_is_copied_from_another_member(self):
+        self.replica.step(0.0, PeerUp(2, Identity(1, "disk-2")))
+        self.offer(18)
+        self.assertEqual(only(Send, self.replica.step(0.0, StateTaken("snapshot", 0, is_corrupt=True))), [])
+        self.assertEqual(self.asked(60.0), [2])
+
+    def test_own_corrupt_snapshot_is_replaced_by_a_copy_of_the_same_seq(self):
+        self.replica.copies.is_wanted = False
+        self.replica.context.take_effects()
+        self.assertEqual(self.asked(60.0), [])
+        self.replica.step(0.0, SnapshotCorrupt())
+        self.assertEqual(self.asked(60.0), [1])
+        self.assertEqual(len(self.offer(15)), 1)

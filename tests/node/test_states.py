@@ -9,6 +9,7 @@ from unittest import mock
 
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 from twisted.internet import task
 from twisted.logger import capturedLogs
 from twisted.trial import unittest
@@ -524,11 +525,9 @@ class Sending(StatesCase):
         piece = self.piece(taken.name, taken.offset)
         self.assertEqual((piece.seq, piece.offset), (500, 0))
 
-    def test_damaged(self) -> None:
-        """It is asked for again, after a while."""
+    def test_chunk_corrupted_on_its_way_is_rejected(self) -> None:
         first = self.piece("", 0)
-        self.node.files.update({name: bytes(len(data)) for name, data in self.node.files.items()})
-        self.node.told.clear()
         with capturedLogs() as events:
-            taken = self.take()
-        self.assertEqual((taken.offset, taken.name, len(events)), (0, first.name, 1))
+            self.other.states.take(replace(first, data=bytes(len(first.data))))
+            self.other.settle()
+        self.assertEqual((self.other.told, len(events)), ([StateTaken(first.name, 0, is_corrupt=True)], 1))

@@ -127,3 +127,35 @@ class Spared(StatesCase):
         self.assertGreater(sent[2], 4)
         self.assertLessEqual(sent[1], 1)
         world.check()
+
+
+class CorruptSnapshotTests(StatesCase):
+    """Node 3 needs a snapshot, but too few entries to prefer another source to the master."""
+
+    def corrupt(self, *node_ids: int) -> World:
+        world = self.world(queue=QueueConfig(max_bytes=50_000))
+        world.crash(3)
+        self.write(world, 150)
+        world.run(1)
+        for disk in (world.disks[node_id] for node_id in node_ids):
+            name = disk.state.split()[0]
+            disk.files[name] = disk.files[name][:100] + b"corrupt" + disk.files[name][107:]
+        return world
+
+    def assert_recovers(self, world: World, corrupt: list[int]) -> None:
+        world.restart(3)
+        world.run_until(world.quiet, 5, "node 3 is back")
+        world.run(1)
+        self.assertEqual([event["node_id"] for *_, event in world.events if event["kind"] == "disk_corrupt"], corrupt)
+        for node_id in (1, 2):
+            world.crash(node_id)
+            world.restart(node_id)
+            world.run_until(world.quiet, 20, "the node has started from its snapshot")
+        self.assertEqual([len(node.recorder.performed) for node in world.nodes.values()], [150] * 3)
+        world.check()
+
+    def test_master_replaces_its_snapshot(self) -> None:
+        self.assert_recovers(self.corrupt(1), [1])
+
+    def test_every_source_replaces_its_snapshot(self) -> None:
+        self.assert_recovers(self.corrupt(1, 2), [1, 2])

@@ -913,6 +913,18 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertIn(f"{self.path}: entry 2 of the log", str(self.failures[0]))
         self.assertEqual(self.found, [])
 
+    async def test_corrupt_read_with_a_handler_does_not_fail_the_store(self) -> None:
+        store, _ = self.open()
+        await self.written(store, 1, entries=entries(1, 3))
+        self.execute("UPDATE log SET body = x'00' WHERE seq = 2")
+        corruptions: list[CorruptStore] = []
+        store.read(1, 3, 10**6, self.found.append, corruptions.append)
+        await self.until(lambda: corruptions)
+        await self.written(store, 2, entries=entries(4, 4))
+        await store.close()
+        self.assertIn("entry 2 of the log", str(corruptions[0]))
+        self.assertEqual((self.found, self.failures), ([], []))
+
     async def test_dump_and_inspect(self) -> None:
         """Both look into a running and into a stopped store, and do not disturb it."""
         store, state = self.open()

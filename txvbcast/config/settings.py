@@ -21,7 +21,7 @@ EVENT_KINDS = (
     "node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added", "member_removed", "node_disk",
     "master_changed", "quorum_lost", "quorum_regained", "state_differs", "own_standing", "mastership", "lease_held",
     "adapter_connected", "adapter_lost", "adapter_refused", "adapter_full", "adapter_contradiction", "program_refused",
-    "node_repaired",
+    "disk_corrupt", "node_repaired",
 )  # fmt: skip
 
 #: What a hook may name for all of them.

@@ -24,7 +24,7 @@ from txvbcast.core.inputs import StateRead
 from txvbcast.core.journal import Journal
 from txvbcast.core.prefix import State
 from txvbcast.core.signals import Advanced
-from txvbcast.wire.messages import Entries, Entry, Fetch, FetchRefused, FetchState, StatePiece
+from txvbcast.wire.messages import STATES_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchState, StatePiece
 
 #: Payload bytes and entries of one Entries message, and of what a node that has much to make up writes at a time: few,
 #: because all that is in it costs a moment, in which its server answers no client.
@@ -176,7 +176,8 @@ class Server:
             self.context.out.append(ReadState(self._token, "", 0))
         else:
             last = min(fetch.last, self.journal.tail, fetch.first + self.window - 1)
-            self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES))
+            is_covered = fetch.first <= self.journal.snapshot_seq and self.journal.committed_table.level >= STATES_LEVEL
+            self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES, is_covered))
 
     def on_read(self, token: int, entries: tuple[Entry, ...]) -> None:
         """The store has answered."""
@@ -199,6 +200,13 @@ class Server:
             self.sent[peer] = event.seq, self.context.now_s
             place = (event.name, event.seq, event.epoch, event.size, event.offset)
             self.context.send(peer, StatePiece(fetch.epoch, fetch.log_epoch, *place, event.data))
+
+    def on_snapshot_unreadable(self, token: int) -> None:
+        """Reject the request, so that the peer asks another member."""
+        asked = self._take(token)
+        if asked is not None:
+            peer, fetch = asked
+            self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, "this node's snapshot is corrupt"))
 
     def _take(self, token: int) -> tuple[int, Fetch | FetchState] | None:
         """Who wants what was read, and as the answer to what."""

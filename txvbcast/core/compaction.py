@@ -56,10 +56,24 @@ class Compaction:
         if self.context.started and self._times > self.passed:
             self.passed = self._times
             self.journal.mark()
-            if self.context.config.witness:
-                self.copies.want()
-            else:
-                self.context.out.append(Cut(self.journal.prefix()))
+            self._take_snapshot()
+
+    def on_snapshot_corrupt(self) -> None:
+        """Replace the snapshot now; a witness copies one from another member."""
+        if self.journal.is_founded:
+            self._take_snapshot()
+
+    def _take_snapshot(self) -> None:
+        if self.context.config.witness:
+            self.copies.want()
+        else:
+            self.context.out.append(Cut(self.journal.prefix()))
+
+    def on_entries_corrupt(self, token: int) -> None:
+        """Drop the entries that the snapshot covers, and answer the member that asked for some with the snapshot."""
+        if self.journal.snapshot_seq > self.journal.begin:
+            self.journal.drop(self.journal.snapshot_seq)
+        self.server.on_read(token, ())
 
     @property
     def _times(self) -> int:

@@ -82,7 +82,9 @@ class Copies:
         """A piece is on disk, or all of it; False if it is not from here."""
         if not self.is_wanted or event.name != self.name or self._is_busy:
             return False
-        if event.state is None:
+        if event.is_corrupt:
+            self.name, self.offset = "", 0  # on_tick turns to the next member, as after silence
+        elif event.state is None:
             self._ask()
         else:
             self.context.reach(CoverageMark.STATE_COPIED)

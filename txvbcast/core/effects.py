@@ -85,12 +85,16 @@ class MembersKnown(msgspec.Struct, frozen=True):
 
 
 class ReadLog(msgspec.Struct, frozen=True):
-    """Read entries ``first`` to ``last`` from the store; answered by LogRead(token, ...)."""
+    """Read entries ``first`` to ``last`` from the store; answered by LogRead(token, ...).
+
+    :ivar is_covered: the snapshot can be sent instead, so corruption is answered by CoveredEntriesCorrupt.
+    """
 
     token: int
     first: int
     last: int
     bytes_max: int
+    is_covered: bool = False
 
 
 class Cut(msgspec.Struct, frozen=True):

@@ -36,6 +36,8 @@ from txvbcast.wire.messages import (
 AHEAD_MAX = 10_000
 #: Who lacks more entries asks another member than the master, which has enough to do.
 SPARED_ENTRIES = 4 * WINDOW_ENTRIES
+#: The pause after a corrupt snapshot if there is no other member left to ask.
+RETRY_S = 10.0
 
 
 @attrs.define(eq=False)
@@ -50,6 +52,7 @@ class Following:
     :ivar beat: the number of that master's last heartbeat.
     :ivar ahead: its orders, by seq, that cannot be appended yet.
     :ivar founding: the entry that the log which is being adopted ends with, if that has founded it.
+    :ivar avoided: members that have rejected a request or sent a corrupt snapshot since the last complete transfer.
     """
 
     context: ReplicaContext
@@ -67,6 +70,7 @@ class Following:
     tail_at_tick: int = -1
     said: tuple[int, int] = (0, 0)
     beat: int = 0
+    avoided: set[int] = attrs.field(factory=set)
 
     @property
     def adopted(self) -> bool:
@@ -89,6 +93,7 @@ class Following:
         self.ordered = self.committed = self.everywhere = self.beat = 0
         self.risen = False
         self.ahead.clear()
+        self.avoided.clear()
         self.transfer = None
 
     # --- adopting a log ------------------------------------------------------------
@@ -157,7 +162,9 @@ class Following:
         transfer = self._transfer_wanted()
         if transfer is None or event.name != transfer.name:
             return
-        if event.state is not None:
+        if event.is_corrupt:
+            self._change_source(transfer)
+        elif event.state is not None:
             transfer.take_state(event.state)
             self._go_on()
         else:
@@ -176,6 +183,7 @@ class Following:
         transfer = self.transfer
         if transfer is None or (transfer.epoch, transfer.log_epoch) != (refused.epoch, refused.log_epoch):
             return
+        self._avoid(transfer.source)
         if transfer.source != self.master:
             self._ask_master(transfer)
         else:
@@ -185,8 +193,25 @@ class Following:
 
     def _source(self, missing: int) -> int:
         """Whom to ask for so many entries."""
-        others = self.context.links.keys() - {self.master}
-        return max(others, default=self.master) if missing > SPARED_ENTRIES else self.master
+        others = self.context.links.keys() - {self.master} - self.avoided
+        spares_master = missing > SPARED_ENTRIES or self.master in self.avoided
+        return max(others, default=self.master) if spares_master else self.master
+
+    def _avoid(self, source: int) -> bool:
+        """Prefer other members to ``source``.  Return False if none is left; all are then tried again."""
+        self.avoided.add(source)
+        if self.context.links.keys() <= self.avoided:
+            self.avoided.clear()
+        return bool(self.avoided)
+
+    def _change_source(self, transfer: Transfer) -> None:
+        """Start over with another member after a corrupt snapshot, or after a pause if there is none."""
+        has_other = self._avoid(transfer.source)
+        transfer.source, transfer.name, transfer.offset = self._source(0), "", 0
+        if has_other:
+            self.context.send(transfer.source, transfer.fetch(self.context.now_s))
+        else:
+            transfer.asked_s = self.context.now_s + RETRY_S  # on_tick asks again
 
     def _ask_master(self, transfer: Transfer) -> None:
         """Whoever was asked does not help, or not soon enough."""
@@ -208,6 +233,7 @@ class Following:
         if not transfer.go_on(self.context, self.journal, self.committed):
             return
         self.transfer = None
+        self.avoided.clear()
         if transfer.adopting:
             found = self._found() if transfer.next_seq == transfer.last + 1 else None  # else it is in the state
             self.journal.adopt(transfer.match, transfer.got, transfer.adopting, found, transfer.state)

@@ -130,11 +130,29 @@ class StateTaken(msgspec.Struct, frozen=True):
     """The answer to a TakeState effect: of the state ``name`` all up to ``offset`` is on disk.
 
     :ivar state: once it is complete, and loaded.
+    :ivar is_corrupt: the snapshot failed its checks, and all of it was discarded.
     """
 
     name: str
     offset: int
     state: State | None = None
+    is_corrupt: bool = False
+
+
+class SnapshotCorrupt(msgspec.Struct, frozen=True):
+    """The snapshot on this node's disk is corrupt, and a new one must replace it."""
+
+
+class SnapshotUnreadable(msgspec.Struct, frozen=True):
+    """The answer to a ReadState effect if the snapshot is corrupt."""
+
+    token: int
+
+
+class CoveredEntriesCorrupt(msgspec.Struct, frozen=True):
+    """The answer to a ReadLog effect that began at an entry which the snapshot covers, and found corruption."""
+
+    token: int
 
 
 class Submitted(msgspec.Struct, frozen=True):
@@ -260,6 +278,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerRefused, TimerFired, Persisted, LogRead,
     StateLoaded, StateKept, Checksummed, StateRead, StateTaken, Submitted, Prepared,
+    SnapshotCorrupt, SnapshotUnreadable, CoveredEntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, Doubted, ReplaceRequested,
     MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip

@@ -136,7 +136,9 @@ class UsersManager:
         return changed
 
     def all_rows(self) -> Iterator[tuple[str, AccountRow]]:
-        """Return all users and roles as they are now."""
+        """Return all users and roles; none before they can change, as :meth:`restore_rows` expects."""
+        if not self._has_begun:
+            return iter(())
         users = ((_USER + name, _row(user)) for name, user in self._users.users.copy().items())
         roles = ((_ROLE + name, _role_row(permissions)) for name, permissions in self._users.roles.copy().items())
         return chain(users, roles)

@@ -26,6 +26,7 @@ from txvbcast.interfaces import (
     ILevelManager,
     IResourceManager,
     IRevisionedResourceManager,
+    IScannableRows,
     PrepareAnswer,
     Refused,
     Run,
@@ -200,6 +201,19 @@ class Applications:
         tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
         window = Part(WINDOW, True, self._window.rows(), most=1)
         return () if self._stateless else (*tables, *filter(None, parts), window)
+
+    @property
+    def unscannable(self) -> str:
+        """The name of a manager that prevents a :meth:`full_snapshot` because it cannot list its rows, or empty."""
+        tables = (self._incremental | self._tables).items()
+        return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
+
+    def full_snapshot(self) -> tuple[Part, ...]:
+        """Like :meth:`cut`, but with all rows instead of the changed ones."""
+        tables = self._incremental | self._tables
+        return tuple(
+            Part(part.name, True, tables[part.name].all_rows()) if part.name in tables else part for part in self.cut()
+        )
 
     def _changed(self, name: str) -> Part | None:
         held = self._held_at_start[name]

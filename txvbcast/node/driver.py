@@ -74,7 +74,14 @@ class Store(Protocol):
     def persist(self, write: effects.Persist, done: Callable[[int], None]) -> None:
         """Write as one step; ``done(token)`` once it is durable, tokens in order."""
 
-    def read(self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None]) -> None:
+    def read(
+        self,
+        first: int,
+        last: int,
+        bytes_max: int,
+        done: Callable[[tuple[Entry, ...]], None],
+        on_corrupt: Callable[[errors.CorruptStore], None] | None = None,
+    ) -> None:
         """Read a part of the log; sees every earlier ``persist``, and perhaps later ones."""
 
     def remember(self, record: PastAbsence) -> None:
@@ -281,6 +288,7 @@ class Driver:
             self._step,
             self.tell,
             self._stop_with,
+            stored.start,
         )
         self._check = CorruptionCheck(self, clock, self._step, self._stop_with)
         self.absences = Absences(self.replica, self._step, clock, wall_s, self.events, self._remember)
@@ -515,12 +523,19 @@ class Driver:
         self._states.install()
 
     def _read_log(self, effect: effects.ReadLog) -> None:
-        self._store.read(
-            effect.first,
-            effect.last,
-            effect.bytes_max,
-            lambda entries: self._step(inputs.LogRead(effect.token, entries)),
-        )
+        def done(entries: tuple[Entry, ...]) -> None:
+            self._step(inputs.LogRead(effect.token, entries))
+
+        def on_corrupt(error: errors.CorruptStore) -> None:
+            reason = f"dropping corrupt log entries that the snapshot covers: {str(error).partition(';')[0]}"
+            log.warn("{reason}", reason=reason)
+            self.tell("disk_corrupt", reason, {})
+            self._step(inputs.CoveredEntriesCorrupt(effect.token))
+
+        if effect.is_covered:
+            self._store.read(effect.first, effect.last, effect.bytes_max, done, on_corrupt)
+        else:
+            self._store.read(effect.first, effect.last, effect.bytes_max, done)
 
     # --- transactions ------------------------------------------------------------------
 

@@ -7,6 +7,7 @@ written again stays in proportion to what has changed.  All of it is done in sma
 from __future__ import annotations
 
 import gc
+import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -21,13 +22,22 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.clocks import Clock
+from txvbcast.clocks import Clock, Timer
 from txvbcast.core.effects import Persist, ReadState
-from txvbcast.core.inputs import Input, StateKept, StateLoaded, StateRead, StateTaken
+from txvbcast.core.inputs import (
+    Input,
+    SnapshotCorrupt,
+    SnapshotUnreadable,
+    StateKept,
+    StateLoaded,
+    StateRead,
+    StateTaken,
+)
 from txvbcast.core.prefix import Prefix, State
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.key_set import KeySet
 from txvbcast.node.applications import Applications, Part
+from txvbcast.node.block_checksums import BlockChecksums
 from txvbcast.node.state_format import (
     FRAMES,
     PACKED_FRAMES,
@@ -64,8 +74,8 @@ OUTDATED_SHARE: Final = 0.75
 PIECE_BYTES: Final = 128 << 10
 #: A state that a member is sent is kept for so long after its last question.
 SERVED_S: Final = 60.0
-#: After so long a state that came damaged is asked for again.
-RETRY_S: Final = 10.0
+#: A request for a corrupt snapshot is rejected after this delay: a member without another source asks again at once.
+REJECT_DELAY_S: Final = 0.1
 #: Resource managers whose snapshots take longer hold everybody up, and people are told.
 SLOW_S: Final = 0.05
 #: Snapshots take no more than this part of the time.
@@ -84,7 +94,7 @@ class StateFiles(Protocol):
         """
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        """Read up to ``count`` bytes."""
+        """Read up to ``count`` bytes; none if the file is missing or the disk cannot read them."""
 
     def keep(self, names: Collection[str]) -> None:
         """Give up all files but these."""
@@ -92,9 +102,18 @@ class StateFiles(Protocol):
 
 @attrs.frozen
 class Stored:
-    """A complete state on disk: runs that follow each other."""
+    """A complete state on disk: runs that follow each other.
+
+    :ivar checksums: of each of its files, by name.
+    """
 
     runs: tuple[Run, ...] = ()
+    checksums: Mapping[str, BlockChecksums] = attrs.field(factory=dict)
+
+    @property
+    def corruption(self) -> CorruptStore | None:
+        """The error that a read of one of its files has found, or None."""
+        return next((each.corruption for each in self.checksums.values() if each.corruption is not None), None)
 
     @property
     def files(self) -> tuple[str, ...]:
@@ -175,6 +194,7 @@ class States:
     :param step: hears what has come of it.
     :param tell: raises an event about this node.
     :param failed: told of an error with which the node cannot go on.
+    :param start: a random number that is unique to this start of the node, for file names; None draws one.
     """
 
     def __init__(
@@ -188,6 +208,7 @@ class States:
         step: Callable[[Input], None],
         tell: Callable[[str, str, Mapping[str, object]], None],
         failed: Callable[[BaseException], None],
+        start: int | None = None,
     ) -> None:
         self._node_id = node_id
         self._applications = applications
@@ -212,6 +233,12 @@ class States:
         self._incoming: Incoming | None = None
         self._keeping = DeferredLock()
         self._unfinished: set[str] = set()
+        self._start = secrets.randbits(64) if start is None else start
+        self._files_named = 0
+        self._partial_file = ""  # of an incomplete transfer; the next transfer overwrites it
+        self._checksums: dict[str, BlockChecksums] = {}
+        self._rejections: dict[int, Timer] = {}
+        self._reported: CorruptStore | None = None
 
     def stop(self) -> None:
         """Leave everything as it is."""
@@ -219,6 +246,8 @@ class States:
             if work is not None:
                 work.cancel()
         self._making = self._merging = self._loading = None
+        while self._rejections:
+            self._rejections.popitem()[1].cancel()
 
     def document(self) -> dict[str, object]:
         """What ``status`` says: up to which entry there is a state on disk, and how much of one has come; bytes.
@@ -244,7 +273,9 @@ class States:
         loaded = self._applications.empty()
         for name, pieces in files:
             unpacker = Unpacker(FRAMES)
+            checksums = self._checksums[name] = BlockChecksums(name)
             for piece in pieces:
+                checksums.add(piece)
                 for frame in unpacker.feed(piece):
                     loaded.add(frame, name, unpacker.position)
             unpacker.finish()
@@ -270,20 +301,33 @@ class States:
 
     def _go_on_from(self, loaded: Loaded) -> None:
         self._applications.restore(loaded)
-        self._latest, self._cut_at = Stored(tuple(loaded.runs)), loaded.prefix.seq
+        self._latest, self._cut_at = self._stored(loaded.runs), loaded.prefix.seq
+
+    def _stored(self, runs: Sequence[Run]) -> Stored:
+        return Stored(tuple(runs), {run.file: self._checksums[run.file] for run in runs})
+
+    def _unique_suffix(self) -> str:
+        """Return a part of a file name that no other file has, in this or any other start of the node."""
+        self._files_named += 1
+        return f"{self._wall_s():.0f}-{self._start:x}.{self._files_named}"
 
     # --- making states -------------------------------------------------------------------
 
     def cut(self, prefix: Prefix) -> None:
-        """Put the state on disk as it is now; it is left out while an earlier one is being made."""
+        """Put the state on disk as it is now; it is left out while an earlier one is being made.
+
+        If the snapshot on disk is corrupt, a full snapshot replaces it if the resource managers can provide one.
+        """
         began_s, self._resumed = self._clock.seconds(), (_collections(), thread_time())
-        if self._making is not None or began_s < self._rests_until_s:
+        is_full = self._latest.corruption is not None and not self._applications.unscannable
+        if self._making is not None or (began_s < self._rests_until_s and not is_full):
             return
-        parts = self._applications.cut()
+        parts = self._applications.full_snapshot() if is_full else self._applications.cut()
         self._heed_time(self._clock.seconds() - began_s)
         if parts:
             whole = tuple(part.name for part in parts if part.whole)
-            head = Head(VERSION, prefix, self._cut_at, whole, self._applications.lacking, self._wall_s())
+            since = 0 if is_full else self._cut_at
+            head = Head(VERSION, prefix, since, whole, self._applications.lacking, self._wall_s())
             self._cut_at = prefix.seq
             self._making = self._do(self._make(head, parts))
 
@@ -304,12 +348,38 @@ class States:
         self._making = None
         self._made += 1
         self._step(StateKept(head.prefix.seq, adding.result(head)))
+        self._replace_if_corrupt()
         self._begin_merging()
+
+    def _replace_if_corrupt(self) -> None:
+        """Ask the core for a new snapshot if a read has found the latest one corrupt.
+
+        The node keeps running if it cannot take one: its memory may hold the only intact copy of the data.
+        """
+        corruption, unscannable = self._latest.corruption, self._applications.unscannable
+        if corruption is None:
+            return
+        if corruption is not self._reported:
+            self._reported = corruption
+            restart = f"resource manager {unscannable} cannot list its rows; restart this node to repair it"
+            reason = f"{corruption}; {restart if unscannable else 'replacing the snapshot'}"
+            log.warn("{reason}", reason=reason)
+            self._tell("disk_corrupt", reason, {})
+        if not unscannable:
+            self._step(SnapshotCorrupt())
 
     async def _write(self, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int) -> Run:
         """Write a run of the state as of that seq to a file of its own, with pauses."""
-        name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self._wall_s():.0f}"
+        name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self._unique_suffix()}"
         self._unfinished.add(name)
+        self._checksums[name] = BlockChecksums(name)
+        try:
+            return await self._write_frames(name, head, rows)
+        except CorruptStore:
+            self._unfinished.discard(name)
+            raise
+
+    async def _write_frames(self, name: str, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]) -> Run:
         packer, size, spans = Packer(), 0, list[Span]()
         waiting = bytearray(packer.pack(head))
         async for some in rows:
@@ -326,6 +396,7 @@ class States:
 
     async def _append(self, name: str, size: int, data: bytearray, ends: bool) -> int:
         written: Deferred[None] = Deferred()
+        self._checksums[name].add(data)
         self._files.write(name, size, data, partial(written.callback, None), ends)
         await self._wait(written)
         return size + len(data)
@@ -348,13 +419,14 @@ class States:
     async def _keep(self, replaced: Sequence[Run], run: Run) -> None:
         """From now on a start begins with that run, too, instead of those that it replaces."""
         async with self._keeping:
-            runs = self._latest.runs
-            at = runs.index(replaced[0]) if replaced else len(runs)
-            state = Stored((*runs[:at], run, *runs[at + len(replaced) :]))
-            kept: Deferred[int] = Deferred()
-            self._persist(Persist(0, state=" ".join(state.files)), kept.callback)
-            await self._wait(kept)
-            self._latest = state
+            runs = self._latest.runs if replaced or run.head.since else ()  # a full snapshot replaces all
+            if not replaced or replaced[0] in runs:  # otherwise a full snapshot has overtaken this merge
+                at = runs.index(replaced[0]) if replaced else len(runs)
+                state = self._stored((*runs[:at], run, *runs[at + len(replaced) :]))
+                kept: Deferred[int] = Deferred()
+                self._persist(Persist(0, state=" ".join(state.files)), kept.callback)
+                await self._wait(kept)
+                self._latest = state
             self._unfinished.discard(run.file)
             self._tidy()
 
@@ -364,27 +436,33 @@ class States:
         self._served = {name: asked for name, asked in self._served.items() if asked[1] + SERVED_S > now_s}
         served = [state for state, _ in self._served.values()]
         names = {name for state in (self._latest, *served, *self._lent) for name in state.files}
-        self._files.keep(names | self._unfinished | ({self._incoming.file} if self._incoming is not None else set()))
+        names |= self._unfinished | ({self._incoming.file} if self._incoming is not None else set())
+        self._checksums = {name: checksums for name, checksums in self._checksums.items() if name in names}
+        self._files.keep(names)
 
     # --- merging runs ----------------------------------------------------------------------
 
     def _begin_merging(self) -> None:
-        if self._merging is None and self._latest.runs and _to_merge(self._latest.runs):
+        if self._merging is None and self._runs_to_merge():
             self._merging = self._do(self._merge_all())
+
+    def _runs_to_merge(self) -> Sequence[Run]:
+        return _to_merge(self._latest.runs) if self._latest.runs and self._latest.corruption is None else ()
 
     async def _merge_all(self) -> None:
         """Until there is nothing to merge."""
-        while runs := _to_merge(self._latest.runs):
+        while runs := self._runs_to_merge():
             seen: defaultdict[str, KeySet] = defaultdict(KeySet)
-            await self._keep(runs, await self._merge(runs, seen))
+            if (merged := await self._merge(runs, seen)) is not None:
+                await self._keep(runs, merged)
             for known in seen.values():
                 while known.sets:
                     known.forget_some()
                     await self._pause()
         self._merging = None
 
-    async def _merge(self, runs: Sequence[Run], seen: defaultdict[str, KeySet]) -> Run:
-        """Make one run of several: of each row the latest.
+    async def _merge(self, runs: Sequence[Run], seen: defaultdict[str, KeySet]) -> Run | None:
+        """Make one run of several: of each row the latest.  Return None if one of their files is corrupt.
 
         :param seen: is given the keys of each part, and takes long to go.
         """
@@ -392,7 +470,15 @@ class States:
         head = msgspec.structs.replace(runs[-1].head, since=runs[0].head.since, whole=whole)
         latest = self._latest.runs[-1]
         outdated = () if latest is runs[-1] else latest.head.whole
-        return await self._write(head, self._merged(runs, seen, set(outdated)), latest.head.prefix.seq)
+        source = self.lend()
+        try:
+            return await self._write(head, self._merged(runs, seen, set(outdated)), latest.head.prefix.seq)
+        except CorruptStore:
+            if source.corruption is None:
+                raise
+            return None
+        finally:
+            self.take_back(source)
 
     async def _merged(
         self, runs: Sequence[Run], seen: defaultdict[str, KeySet], complete: set[str]
@@ -428,8 +514,9 @@ class States:
 
     async def _read(self, name: str, offset: int, count: int) -> bytes:
         read: Deferred[bytes] = Deferred()
-        self._files.read(name, offset, count, read.callback)
-        return await self._wait(read)
+        checksums = self._checksums[name]
+        self._files.read(name, *checksums.blocks(offset, count), read.callback)
+        return checksums.verified(offset, count, await self._wait(read))
 
     # --- for backups ---------------------------------------------------------------------
 
@@ -439,31 +526,53 @@ class States:
         return self._latest
 
     def take_back(self, state: Stored) -> None:
-        """Whoever has read the files of a state needs them no longer."""
+        """Whoever has read the files of a state needs them no longer; it is replaced if the reads found it corrupt."""
         self._lent.remove(state)
+        if state.corruption is not None:
+            self._replace_if_corrupt()
 
     # --- for other members -----------------------------------------------------------------
 
     def read(self, effect: ReadState) -> None:
-        """Read a piece of a state that a member is sent: of the latest if that one is not kept any more."""
+        """Read a piece of a state that a member is sent: of the latest if that one is not kept any more.
+
+        The request is rejected if the snapshot turns out to be corrupt.
+        """
         name, offset = effect.name, effect.offset
-        if name not in self._served or offset >= self._served[name][0].size:
+        served, _ = self._served.get(name, (Stored(), 0.0))
+        if offset >= served.size or served.corruption is not None:
             name, offset = f"{self._node_id}:{' '.join(self._latest.files)}", 0
         state, _ = self._served.get(name, (self._latest, 0.0))
         self._served[name] = state, self._clock.seconds()
-        file, begin, count = state.find(offset)
-        prefix = state.prefix
+        file, begin, left = state.find(offset)
+        prefix, checksums, count = state.prefix, state.checksums[file], min(left, PIECE_BYTES)
+
+        def reject() -> None:
+            self._rejections[effect.token] = self._clock.callLater(REJECT_DELAY_S, self._reject, effect.token)
+            self._replace_if_corrupt()
 
         def done(data: bytes) -> None:
-            self._step(StateRead(effect.token, name, prefix.seq, prefix.epoch, state.size, offset, data))
+            try:
+                chunk = checksums.verified(begin, count, data)
+            except CorruptStore:
+                reject()
+            else:
+                self._step(StateRead(effect.token, name, prefix.seq, prefix.epoch, state.size, offset, chunk))
 
-        self._files.read(file, begin, min(count, PIECE_BYTES), done)
+        if state.corruption is None:
+            self._files.read(file, *checksums.blocks(begin, count), done)
+        else:
+            reject()
+
+    def _reject(self, token: int) -> None:
+        del self._rejections[token]
+        self._step(SnapshotUnreadable(token))
 
     def take(self, piece: StatePiece) -> None:
         """Keep a piece of a state that another node sends, and read it: what there is stays until it is installed."""
         incoming = self._incoming
         if incoming is None or incoming.name != piece.name:
-            incoming = self._await(piece.name, f"0-{piece.seq}-{self._wall_s():.0f}-sent", piece.size)
+            incoming = self._await(piece)
         if incoming.is_busy:
             return  # it was begun over another link; the answer is to come
         if piece.offset == incoming.taken < incoming.size:
@@ -472,29 +581,33 @@ class States:
         else:
             self._step(incoming.answer())
 
-    def _await(self, name: str, file: str, size: int) -> Incoming:
+    def _await(self, piece: StatePiece) -> Incoming:
         """Another state, from its beginning."""
         if self._loading is not None:
             self._loading.cancel()
-        self._incoming = Incoming(name, file, size, self._applications.empty(), Unpacker(FRAMES))
+        file = self._partial_file = self._partial_file or f"0-{piece.seq}-{self._unique_suffix()}-sent"
+        self._checksums[file] = BlockChecksums(file)
+        self._incoming = Incoming(piece.name, file, piece.size, self._applications.empty(), Unpacker(FRAMES))
         return self._incoming
 
     async def _take(self, incoming: Incoming, data: bytes) -> None:
         """Write and read a piece, in steps; who sends it hears when it is done, and so goes no faster."""
         written: Deferred[None] = Deferred()
+        self._checksums[incoming.file].add(data)
         self._files.write(incoming.file, incoming.taken, data, partial(written.callback, None))
         await self._wait(written)
         try:
+            if not data:  # from an earlier version whose file is truncated
+                incoming.unpacker.refuse_end()
             for frame in incoming.unpacker.feed(data):
                 incoming.read.add(frame, incoming.file, incoming.unpacker.position)
                 await self._pause(0.0)  # nobody waits for this node
             if incoming.taken + len(data) == incoming.size:
                 incoming.unpacker.finish()
         except StoreError as error:
-            log.error("a state that another node has sent is asked for again: {reason}", reason=str(error))
-            self._loading = None  # it is what has led here
-            again = self._await(incoming.name, incoming.file, incoming.size)
-            self._clock.callLater(RETRY_S, self._step, again.answer())
+            log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
+            self._incoming = self._loading = None
+            self._step(StateTaken(incoming.name, 0, is_corrupt=True))
             return
         self._taken(incoming, len(data))
 
@@ -503,7 +616,7 @@ class States:
         self._tell_progress(before, incoming)
         if incoming.taken == incoming.size:
             self._check(incoming.read)
-            incoming.loaded = incoming.read
+            incoming.loaded, self._partial_file = incoming.read, ""
         self._step(incoming.answer())
 
     def _tell_progress(self, before: int, incoming: Incoming) -> None:
@@ -524,7 +637,7 @@ class States:
             kept: Deferred[int] = Deferred()
             self._persist(Persist(0, state=incoming.file), kept.callback)
             await self._wait(kept)
-            self._latest, self._incoming = Stored(tuple(incoming.loaded.runs)), None
+            self._latest, self._incoming = self._stored(incoming.loaded.runs), None
             self._tidy()
         self._making = None
         self._step(StateKept(self._latest.prefix.seq))

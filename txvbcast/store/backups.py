@@ -24,7 +24,7 @@ from txvbcast.node.states import Stored
 from txvbcast.store import database
 from txvbcast.store.entries import read_lent
 from txvbcast.store.sqlite import Reactor, SqliteStore
-from txvbcast.store.state_files import DIRECTORY_NAME
+from txvbcast.store.state_files import DIRECTORY_NAME, read_verified
 
 #: So much is read at a time, and so many entries of the log.
 PIECE_BYTES: Final = 128 << 10
@@ -100,7 +100,8 @@ class Backups:
         origin = (config.cluster_name, config.cluster_id, config.node_id, members)
         level = self._driver.replica.journal.table.level
         title = Title(seq, *origin, time.time(), state.size, without_quorum, level)
-        parts = pack(title, _state(config.data_dir, state), _log(config.data_dir, after, seq))
+        snapshot = read_verified(config.data_dir / DIRECTORY_NAME, state, PIECE_BYTES)
+        parts = pack(title, snapshot, _log(config.data_dir, after, seq))
         backup = Backup(_cut(parts), self._reactor)
         backup.over.addCallback(lambda _: self._give_back(state, after))
         return backup
@@ -113,21 +114,6 @@ class Backups:
 def _cut(parts: Iterable[bytes]) -> Generator[bytes, None, None]:
     """The same in pieces that cost nobody more than a moment."""
     return (part[at : at + PIECE_BYTES] for part in parts for at in range(0, len(part), PIECE_BYTES))
-
-
-def _state(data_dir: Path, state: Stored) -> Iterator[bytes]:
-    """The runs, byte by byte as they are on disk."""
-    for run in state.runs:
-        path = data_dir / DIRECTORY_NAME / run.file
-        with database.refusals(path), path.open("rb", buffering=0) as file:
-            file.seek(run.begin)
-            left = run.size
-            while left:
-                piece = file.read(min(left, PIECE_BYTES))
-                if not piece:
-                    raise StoreError(f"{path} was cut off: {left} bytes are missing")
-                left -= len(piece)
-                yield piece
 
 
 def _log(data_dir: Path, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:

@@ -23,7 +23,7 @@ from twisted.logger import Logger
 from txvbcast.clocks import Turn
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
-from txvbcast.errors import LocalProtocolError
+from txvbcast.errors import CorruptStore, LocalProtocolError
 from txvbcast.node.absence_records import ABSENCES_KEPT
 from txvbcast.wire.messages import Entry
 
@@ -51,6 +51,7 @@ class Read(msgspec.Struct, frozen=True):
     last: int
     bytes_max: int
     done: Callable[[tuple[Entry, ...]], None]
+    on_corrupt: Callable[[CorruptStore], None] | None = None
 
 
 class Remember(msgspec.Struct, frozen=True):
@@ -143,16 +144,24 @@ class StoreFront(abc.ABC):
         else:
             self._queue(Write(write, done))
 
-    def read(self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None]) -> None:
+    def read(
+        self,
+        first: int,
+        last: int,
+        bytes_max: int,
+        done: Callable[[tuple[Entry, ...]], None],
+        on_corrupt: Callable[[CorruptStore], None] | None = None,
+    ) -> None:
         """Read entries ``first`` to ``last``, as they are after every earlier :meth:`persist`, and perhaps later ones.
 
         :param bytes_max: stop before the encoded entries exceed this; the first one is
             given whatever its size.
         :param done: called with a run of entries that begins at ``first`` and has no gap; empty
             when the log ends before ``first``.
+        :param on_corrupt: called instead of ``done`` if the entries are corrupt.  Without it, the store fails.
         """
         if self._taking:
-            self._queue(Read(first, last, bytes_max, done))
+            self._queue(Read(first, last, bytes_max, done, on_corrupt))
 
     def remember(self, record: PastAbsence) -> None:
         """Keep the record of an absence for the next lives, among the last ABSENCES_KEPT.

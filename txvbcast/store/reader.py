@@ -10,7 +10,8 @@ from pathlib import Path
 
 import apsw
 
-from txvbcast.errors import StoreError
+from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.store.database import refusals
 from txvbcast.store.entries import read_log
 from txvbcast.store.front import Answer, Read
 
@@ -49,8 +50,12 @@ class Reader:
     def _run(self) -> None:
         while (wanted := self._asked.get()) is not None:
             try:
-                entries = read_log(self._connection, self._path, wanted.first, wanted.last, wanted.bytes_max)
-            except (StoreError, apsw.Error, OSError) as error:
-                self._fail(error)
+                with refusals(self._path):
+                    entries = read_log(self._connection, self._path, wanted.first, wanted.last, wanted.bytes_max)
+            except StoreError as error:
+                if isinstance(error, CorruptStore) and wanted.on_corrupt is not None:
+                    self._answer([partial(wanted.on_corrupt, error)])
+                else:
+                    self._fail(error)
             else:
                 self._answer([partial(wanted.done, entries)])

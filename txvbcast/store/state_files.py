@@ -16,8 +16,9 @@ from functools import partial
 from pathlib import Path
 
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.node.states import Stored
 from txvbcast.store import blocks
-from txvbcast.store.database import explain
+from txvbcast.store.database import explain, refusals
 from txvbcast.store.deleting import others
 from txvbcast.store.directory import sync_directory
 from txvbcast.store.front import Answer
@@ -29,6 +30,8 @@ _PIECE_BYTES = 1 << 20
 #: One file of such a size that is needed no longer is written over by the next large run: to free its space and to take
 #: other space keeps a disk busy, and commits wait.  None is kept while a large run is written: that leaves one over.
 SPARE_BYTES = range(1 << 20, 64 << 20)
+#: Errors of a read which mean that the data is gone.
+_DATA_LOST = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 
 
 class StateFiles:
@@ -67,7 +70,7 @@ class StateFiles:
         self._asked.put(partial(self._write, name, offset, data, done, ends))
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        """Read up to ``count`` bytes."""
+        """Read up to ``count`` bytes; none if the file is missing or the disk cannot read them."""
         self._asked.put(partial(self._read, name, offset, count, done))
 
     def keep(self, names: Collection[str]) -> None:
@@ -125,12 +128,18 @@ class StateFiles:
                 self._delete(spare)
 
     def _read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        descriptor = os.open(self._directory / name, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            data = os.pread(descriptor, count, offset)
-        finally:
-            os.close(descriptor)
-        self._answer([partial(done, data)])
+        self._answer([partial(done, _read_part(self._directory / name, offset, count))])
+
+
+def _read_part(path: Path, offset: int, count: int) -> bytes:
+    """Read up to ``count`` bytes.  Lost data gives none, which the caller's checksums report as corruption."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            return os.pread(file.fileno(), count, offset)
+    except OSError as error:
+        if error.errno in _DATA_LOST:
+            return b""
+        raise
 
 
 def _may_be_spare(path: Path) -> bool:
@@ -147,6 +156,22 @@ def read_all(directory: Path, names: Collection[str]) -> Iterator[tuple[str, Ite
     :raises StoreError: one cannot be read.
     """
     return ((name, _pieces(directory / name)) for name in names)
+
+
+def read_verified(directory: Path, snapshot: Stored, chunk_bytes: int) -> Iterator[bytes]:
+    """Read a snapshot of a running node in chunks, and verify each.
+
+    :raises CorruptStore: a chunk differs from what was written.
+    :raises StoreError: a file cannot be read for another reason.
+    """
+    offset = 0
+    while offset < snapshot.size:
+        name, begin, left = snapshot.find(offset)
+        checksums, count = snapshot.checksums[name], min(left, chunk_bytes)
+        with refusals(directory / name):
+            data = _read_part(directory / name, *checksums.blocks(begin, count))
+        yield checksums.verified(begin, count, data)
+        offset += count
 
 
 def _pieces(path: Path) -> Iterator[bytes]:

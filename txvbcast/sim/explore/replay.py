@@ -110,7 +110,14 @@ class HeldDisk:
 
         self._ask(write, perform)
 
-    def read(self, first: int, last: int, bytes_max: int, done: Callable[[tuple[Entry, ...]], None]) -> None:
+    def read(
+        self,
+        first: int,
+        last: int,
+        bytes_max: int,
+        done: Callable[[tuple[Entry, ...]], None],
+        on_corrupt: object = None,
+    ) -> None:
         """Read, later or now."""
         self._ask(ReadLog(0, first, last, bytes_max), lambda: done(self.durable.entries[first - 1 : last]))
 

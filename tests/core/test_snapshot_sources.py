@@ -1,0 +1,57 @@
+"""A node turns to another member when a snapshot is corrupt or its request is rejected."""
+
+from __future__ import annotations
+
+from twisted.trial import unittest
+
+from tests.core.samples import E1_1, config, only, stored
+from txvbcast.core.effects import Effect, Send
+from txvbcast.core.following import RETRY_S
+from txvbcast.core.inputs import Identity, Input, PeerUp, Received, Restored, StateTaken
+from txvbcast.core.replica import Replica
+from txvbcast.wire.messages import Fetch, FetchRefused, FetchState, Run, Start, StatePiece
+
+START = Received(1, Start(E1_1, 0, (Run(1, E1_1),), 20))
+
+
+def asked(effects: list[Effect]) -> list[int]:
+    """Return the members that are asked for entries or for a snapshot."""
+    return [send.to for send in only(Send, effects) if isinstance(send.message, Fetch | FetchState)]
+
+
+class SourceTests(unittest.SynchronousTestCase):
+    """Node 3 is empty, and has asked the master, node 1, for 20 entries."""
+
+    def setUp(self) -> None:
+        self.replica = Replica(config(node_id=3), stored())
+        self.step(Restored((), last=True))
+        for peer in (1, 2):
+            self.step(PeerUp(peer, Identity(1, f"disk-{peer}")))
+        self.step(START)
+        self.replica.following._fetch_missing()
+
+    def step(self, event: Input) -> list[Effect]:
+        return self.replica.step(0.0, event)
+
+    def receive_corrupt(self, peer: int) -> list[int]:
+        self.step(Received(peer, StatePiece(E1_1, E1_1, f"of {peer}", 15, E1_1, 1, 0, b"x")))
+        return asked(self.step(StateTaken(f"of {peer}", 0, is_corrupt=True)))
+
+    def tick(self, now_s: float) -> list[int]:
+        self.replica.context.now_s = now_s
+        self.replica.following.on_tick(0.4)
+        return asked(self.replica.context.take_effects())
+
+    def test_corrupt_snapshot_is_requested_from_another_member(self) -> None:
+        self.assertEqual(self.receive_corrupt(1), [2])
+
+    def test_node_pauses_after_every_member_has_sent_a_corrupt_snapshot(self) -> None:
+        self.receive_corrupt(1)
+        self.assertEqual(self.receive_corrupt(2), [])
+        self.assertEqual(self.tick(RETRY_S), [])
+        self.assertEqual(self.tick(RETRY_S + 1), [1])
+
+    def test_request_that_the_master_rejects_goes_to_another_member(self) -> None:
+        self.step(Received(1, FetchRefused(E1_1, E1_1, "this node's snapshot is corrupt")))
+        self.replica.following._fetch_missing()
+        self.assertEqual(self.replica.following.transfer.source, 2)

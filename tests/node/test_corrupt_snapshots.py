@@ -1,0 +1,218 @@
+"""A snapshot is verified whenever a running node reads it, and replaced from memory if it is corrupt."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+from twisted.trial import unittest
+from zope.interface import implementer
+
+from tests.node.test_states import Node, StatesCase, Sum, prefix
+from txvbcast.core.effects import ReadState
+from txvbcast.core.inputs import SnapshotCorrupt, SnapshotUnreadable, StateKept, StateRead, StateTaken
+from txvbcast.errors import CorruptStore
+from txvbcast.interfaces import IIncrementalResourceManager
+from txvbcast.managers.users import UsersManager
+from txvbcast.node import states
+from txvbcast.node.applications import Applications
+from txvbcast.node.block_checksums import BLOCK_BYTES, BlockChecksums
+from txvbcast.security.users import Users
+from txvbcast.store.state_files import read_verified
+from txvbcast.wire.kv import delete_payload, put_payload
+from txvbcast.wire.messages import LEVEL, StatePiece
+
+
+def flipped(data: bytes, offset: int) -> bytes:
+    return data[:offset] + bytes([data[offset] ^ 1]) + data[offset + 1 :]
+
+
+class BlockChecksumTests(unittest.SynchronousTestCase):
+    def test_any_range_is_verified_however_the_file_was_added(self) -> None:
+        chance = random.Random(3)
+        data, checksums, added = chance.randbytes(5 * BLOCK_BYTES + 17), BlockChecksums("file"), 0
+        while added < len(data):
+            size = chance.choice([0, 1, 1000, BLOCK_BYTES, BLOCK_BYTES + 1])
+            checksums.add(data[added : added + size])
+            added += size
+        for _ in range(100):
+            offset = chance.randrange(len(data))
+            count = chance.randint(1, len(data) - offset)
+            begin, length = checksums.blocks(offset, count)
+            read = data[begin : begin + length]
+            self.assertTrue(checksums.verified(offset, count, read) == data[offset : offset + count])
+            for bad in (flipped(read, chance.randrange(length)), read[:-1]):
+                self.assertRaises(CorruptStore, checksums.verified, offset, count, bad)
+
+
+@implementer(IIncrementalResourceManager)
+class ChangesOnly(Sum):
+    """An incremental resource manager that cannot list its rows."""
+
+    row_type = int
+
+    def changed_rows(self) -> dict[str, int]:
+        return {"sum": self.value}
+
+    def restore_rows(self, rows: dict[str, int], seq: int) -> None:
+        self.value = rows["sum"]
+
+
+class CorruptSnapshotTests(StatesCase):
+    """The node has a snapshot at seq 40 of several chunks, and has applied two more entries."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.fill()
+
+    def fill(self) -> None:
+        node = self.node
+        node.applications.on_level(LEVEL, 1)
+        for seq in range(2, 41):
+            node.apply(seq, put_payload(f"key{seq % 30}", b"%d" % seq * 5000))
+        node.states.cut(prefix(40))
+        node.settle()
+        node.apply(41, delete_payload("key7"))
+        node.apply(42, b"5", "sum")
+        node.told.clear()
+        self.file, self.intact = node.names, node.files[node.names]
+
+    def corrupt(self) -> None:
+        self.node.files[self.file] = flipped(self.intact, 2 * states.PIECE_BYTES + 5)
+
+    def send(self) -> list[StateRead]:
+        """Request one chunk after the other, until the end or a rejection."""
+        chunks: list[StateRead] = []
+        while not chunks or chunks[-1].offset + len(chunks[-1].data) < chunks[-1].size:
+            name, offset = (chunks[-1].name, chunks[-1].offset + len(chunks[-1].data)) if chunks else ("", 0)
+            self.node.states.read(ReadState(7, name, offset))
+            self.node.settle()
+            if not isinstance(self.node.told[-1], StateRead):
+                break
+            chunks.append(self.node.told.pop())
+        return chunks
+
+    def assert_replaced(self, seq: int) -> None:
+        """Take the snapshot that the core would ask for: it alone restores everything, and deltas can follow it."""
+        node = self.node
+        self.assertIn(SnapshotCorrupt(), node.told)
+        node.states.cut(prefix(seq))
+        node.settle()
+        self.assertEqual(node.told[-1], StateKept(seq))
+        self.assertTrue(node.names.startswith(f"0-{seq}-") and " " not in node.names, node.names)
+        self.assertEqual({chunk.seq for chunk in self.send()}, {seq})
+        self.assert_restorable()
+        node.apply(seq + 1, delete_payload("key8"))
+        node.states.cut(prefix(seq + 1))
+        node.settle()
+        self.assert_restorable()
+        self.assertEqual(([kind for kind, _ in node.events], node.failures), (["disk_corrupt"], []))
+
+    def assert_restorable(self) -> None:
+        def data(node: Node) -> Any:
+            store = node.kv.store
+            return store.values, store.revision, store.history.parts, node.sum.value, node.applications.outcome("s#42")
+
+        self.assertTrue(data(self.node.again()) == data(self.node))
+
+    def test_corrupt_chunk_is_not_sent(self) -> None:
+        self.corrupt()
+        self.assertTrue(b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * states.PIECE_BYTES])
+        self.assertEqual(self.node.told, [SnapshotCorrupt(), SnapshotUnreadable(7)])
+        self.assertEqual(self.send(), [])
+        self.assert_replaced(42)
+
+    def test_truncated_file_is_replaced(self) -> None:
+        self.node.files[self.file] = self.intact[:-1]
+        self.send()
+        self.assert_replaced(42)
+
+    def test_snapshot_loaded_at_the_start_is_verified_too(self) -> None:
+        self.node = self.node.again()
+        self.assertTrue(b"".join(chunk.data for chunk in self.send()) == self.intact)
+        self.corrupt()
+        self.send()
+        self.assert_replaced(40)
+
+    def test_merge_that_finds_corruption_is_abandoned(self) -> None:
+        self.corrupt()
+        with mock.patch.object(states, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+            self.node.states.cut(prefix(42))
+            self.node.settle()
+        self.assert_replaced(42)
+        self.assertEqual(set(self.node.files), set(self.node.names.split()))
+
+    def test_full_snapshot_overtakes_a_merge(self) -> None:
+        node = self.node
+        self.patch(states, "READ_BYTES", 500)  # which makes the merge slow
+        with mock.patch.object(states, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+            node.states.cut(prefix(42))
+            while not node.told:
+                self.clock.advance(0.001)
+            snapshot = node.states.lend()
+            self.assertRaises(CorruptStore, snapshot.checksums[self.file].verified, 0, 1, b"")
+            node.states.take_back(snapshot)
+            node.apply(43, put_payload("later", b"value"))
+        self.assert_replaced(43)
+
+    def test_corruption_found_while_a_delta_is_written_is_replaced_afterwards(self) -> None:
+        self.node.files[self.file] = b""
+        self.node.states.read(ReadState(7, "", 0))
+        self.node.states.cut(prefix(42))
+        self.node.settle()
+        told = [type(each) for each in self.node.told if not isinstance(each, SnapshotUnreadable)]
+        self.assertEqual(told, [SnapshotCorrupt, StateKept, SnapshotCorrupt])
+        self.assert_replaced(42)
+
+    def test_backup_that_finds_corruption_has_the_snapshot_replaced(self) -> None:
+        directory = Path(self.mktemp())
+        directory.mkdir()
+        snapshot = self.node.states.lend()
+        (directory / self.file).write_bytes(self.intact)
+        self.assertTrue(b"".join(read_verified(directory, snapshot, 50_000)) == self.intact)
+        (directory / self.file).unlink()
+        self.assertRaises(CorruptStore, list, read_verified(directory, snapshot, 50_000))
+        self.node.states.take_back(snapshot)
+        self.assert_replaced(42)
+
+    def test_full_snapshot_keeps_users_unchangeable_below_their_level(self) -> None:
+        users, _ = Applications([UsersManager(Users())]).full_snapshot()
+        restored = UsersManager(Users())
+        restored.restore_rows(dict(users.rows), 1)
+        self.assertIn("cannot change yet", restored.objection)
+
+    def test_node_keeps_running_if_a_manager_cannot_list_its_rows(self) -> None:
+        self.node = Node(self.clock, {}, rm=ChangesOnly())
+        self.fill()
+        self.corrupt()
+        self.send()
+        self.node.states.cut(prefix(42))
+        self.node.settle()
+        self.assertEqual(
+            ([type(told) for told in self.node.told], self.node.failures), ([SnapshotUnreadable, StateKept], [])
+        )
+        ((_, reason),) = self.node.events
+        self.assertIn("resource manager sum cannot list its rows", reason)
+
+    def receive(self, receiver: Node, name: str, data: bytes) -> StateTaken:
+        receiver.states.take(StatePiece(1, 1, name, 40, 1, len(self.intact), 0, data))
+        receiver.settle()
+        return receiver.told.pop()
+
+    def test_receiver_rejects_a_corrupt_snapshot_and_keeps_one_file(self) -> None:
+        receiver = Node(self.clock, {})
+        for data in (flipped(self.intact, 5000), b""):
+            self.assertEqual(self.receive(receiver, "bad", data), StateTaken("bad", 0, is_corrupt=True))
+            self.assertIsNone(receiver.states.document()["receiving_bytes"])
+        self.assertTrue(receiver.files == {self.receive(receiver, "good", self.intact).state.files: self.intact})
+
+    def test_same_snapshot_received_again_within_a_second_gets_another_file(self) -> None:
+        receiver, names = Node(self.clock, {}), set()
+        restarted = Node(self.clock, receiver.files)
+        for node in (receiver, receiver, restarted):
+            node.states._wall_s = lambda: 1000.0
+            names.add(self.receive(node, "same", self.intact).state.files)
+            node.states.install()
+        self.assertEqual(len(names), 3)

@@ -1,0 +1,59 @@
+"""In-memory checksums of a file's blocks, to verify any part of it when it is read back."""
+
+from __future__ import annotations
+
+from array import array
+from typing import Final
+
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.errors import CorruptStore
+
+BLOCK_BYTES: Final = 32 << 10
+
+
+class BlockChecksums:
+    """The CRC-32 of each block of one snapshot file, computed while the file is written, received or loaded.
+
+    The checksums in the file cover frames, which cannot be verified from an arbitrary offset.
+
+    :ivar corruption: the error of the first :meth:`verified` that has failed, in any thread.
+    """
+
+    def __init__(self, name: str) -> None:
+        self.corruption: CorruptStore | None = None
+        self._name = name
+        self._size = 0
+        self._checksums = array("I")
+
+    def add(self, data: bytes | bytearray) -> None:
+        """Include the next bytes of the file."""
+        rest = memoryview(data)
+        while rest:
+            used = self._size % BLOCK_BYTES
+            part, rest = rest[: BLOCK_BYTES - used], rest[BLOCK_BYTES - used :]
+            self._checksums.append(crc32(part, self._checksums.pop() if used else 0))
+            self._size += len(part)
+
+    def blocks(self, offset: int, count: int) -> tuple[int, int]:
+        """Return the offset and the length of the whole blocks that contain ``count`` bytes from ``offset``."""
+        begin, end = offset - offset % BLOCK_BYTES, offset + count
+        return begin, min(end + -end % BLOCK_BYTES, self._size) - begin
+
+    def verified(self, offset: int, count: int, data: bytes) -> bytes:
+        """Return ``count`` bytes from ``offset``, given the ``data`` read at :meth:`blocks` of the same arguments.
+
+        :raises CorruptStore: the data differs from what was written.
+        """
+        begin, length = self.blocks(offset, count)
+        if len(data) < length:
+            raise self._corrupt(f"missing, unreadable or truncated at byte {begin + len(data)}")
+        for at in range(0, length, BLOCK_BYTES):
+            if crc32(memoryview(data)[at : at + BLOCK_BYTES]) != self._checksums[(begin + at) // BLOCK_BYTES]:
+                raise self._corrupt(f"corrupt in the block at byte {begin + at}")
+        return data[offset - begin : offset - begin + count]
+
+    def _corrupt(self, what: str) -> CorruptStore:
+        message = f"snapshot file {self._name} is {what}"
+        self.corruption = self.corruption or CorruptStore(message)  # not the raised one, whose traceback holds data
+        return CorruptStore(message)
