@@ -65,7 +65,7 @@ from txvbcast.security import credentials, identity
 from txvbcast.security.needs import check_manager
 from txvbcast.security.users import Users
 from txvbcast.security.validity import Validity, now
-from txvbcast.store import damaged
+from txvbcast.store import damaged, permit
 from txvbcast.store.backups import Backups
 from txvbcast.store.database import condemn
 from txvbcast.store.directory import DirectoryLock
@@ -236,7 +236,7 @@ class Service(service.Service):
             config.data_dir, config.node_id, config.cluster_id, self._reactor, self._store_failed, self._turn
         )
         super().startService()  # type: ignore[no-untyped-call]
-        if damaged.was_repaired(config.data_dir):
+        if damaged.was_repaired(config.data_dir) or not permit.has_permit(config.bootstrap_permit):
             stored = msgspec.structs.replace(stored, may_bootstrap=False)
         snapshot = self._make_driver(self._store, stored, applications).read_snapshot(self._store.state())
         return stored, snapshot
@@ -280,6 +280,7 @@ class Service(service.Service):
             self._driver.on_lease_message = self._leases.received
             self._leases.start()
         self._hooks.start(self._driver.events)
+        self._use_up_permit(stored)
         self._network.receiver = self._driver
         self._network.told = self._on_members
         loaded = self._driver.restore(snapshot)
@@ -305,6 +306,19 @@ class Service(service.Service):
         self._adapters.start(self._driver, time.monotonic)
         if not self._driver.halted:  # an adapter may find that this is not the machine that it was
             Deferred.fromCoroutine(self._listen()).addErrback(self._cannot_start)
+
+    def _use_up_permit(self, stored: StoredState) -> None:
+        """Delete the bootstrap permit as soon as this node has a log or a master."""
+
+        def on_event(event: Mapping[str, object]) -> None:
+            if event["kind"] == "master_changed":
+                unsubscribe()
+                permit.use_up(self.config.bootstrap_permit)
+
+        if stored.last_seq:
+            permit.use_up(self.config.bootstrap_permit)
+        else:
+            unsubscribe = self._events.subscribe(on_event)
 
     def _begin_repair(self, corruption: errors.CorruptStore, applications: Applications) -> None:
         super().startService()  # type: ignore[no-untyped-call]

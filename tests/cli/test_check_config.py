@@ -31,7 +31,8 @@ class CheckConfigTests(unittest.TestCase):
         result = self.check("")
         self.assertEqual((result.exit_code, result.stderr), (0, ""))
         self.assertEqual(result.stdout, f"{self.path} is in order: node 1 (node1) of cluster Büro\n")
-        self.assertEqual(list((self.directory / "node1").iterdir()), [])  # nothing was started
+        found = [path.name for path in (self.directory / "node1").iterdir()]
+        self.assertEqual(found, ["bootstrap-permit"])  # nothing was started
 
     def test_good_in_json(self) -> None:
         expected = {"file": str(self.path), "node_id": 1, "cluster": "Büro", "warnings": []}

@@ -245,7 +245,7 @@ class SystemdTests(unittest.TestCase):
     def test_nothing_is_overwritten(self) -> None:
         directory = self.write("cluster")
         for path in (*directory.glob("*.yaml"), *directory.glob("node?")):
-            path.rmdir() if path.is_dir() else path.unlink()
+            shutil.rmtree(path) if path.is_dir() else path.unlink()
         error = self.assertRaises(ConfigError, self.write_again, directory)
         self.assertIn("vbcast-node1.service", str(error))
         self.assertFalse((directory / "node1.yaml").exists())

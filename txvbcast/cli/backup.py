@@ -192,7 +192,7 @@ def _config(directory: Path, node_id: int | None) -> Config:
     try:
         configs = {config.node_id: config for config in map(load, files)}
         for config in configs.values():
-            refuse_used(config.data_dir)
+            refuse_used(config)
     except (ConfigError, StoreError) as error:
         raise _refused(str(error)) from error
     if node_id is not None and node_id not in configs:

@@ -32,6 +32,16 @@ NODES_MAX: Final = 1000
 #: The folder with the certificates, beside the configurations.
 CERTS: Final = "certs"
 
+#: The bootstrap permit in a data directory, and its text.
+PERMIT: Final = "bootstrap-permit"
+_PERMIT_TEXT: Final = (
+    "This file allows the node to start a new, empty cluster. The node deletes it once it has joined one.\n"
+)
+_PERMIT_KEY: Final = """\
+  # Without data, this node starts a new cluster only if this file exists. It is deleted after the first start.
+  bootstrap_permit: {path}
+"""
+
 #: Who may connect to a node, by the ``mode`` that its status shows, and what its configuration says of that.
 _MODES: Final[Mapping[str, str]] = {
     "tls": """\
@@ -96,6 +106,7 @@ class Cluster:
     """What the files of all nodes of one cluster say alike.
 
     :ivar mode: one of :data:`_MODES`; heartbeat: that part of the files.
+    :ivar is_new: whether the cluster has yet to be bootstrapped.
     """
 
     name: str
@@ -103,6 +114,7 @@ class Cluster:
     members: Sequence[Line]
     mode: str
     heartbeat: str = DEFAULT_HEARTBEAT
+    is_new: bool = False
 
 
 def write_cluster(
@@ -138,7 +150,7 @@ def write_cluster(
         raise ConfigError(f"{directory}: ~ is not replaced by your home folder here: write the path out")
     placed = _nodes(nodes, [bare(host) for host in hosts], base_port, witness)
     members = [Line(node.number, node.name, node.address(0)) for node in placed]
-    cluster = Cluster(name, secrets.token_hex(16), members, "plain" if insecure else "tls")
+    cluster = Cluster(name, secrets.token_hex(16), members, "plain" if insecure else "tls", is_new=True)
     if insecure:
         return write_nodes(directory, placed, cluster, systemd, data)
     _refuse_what_is_there([directory / CERTS])
@@ -171,12 +183,13 @@ def write_nodes(
     configs = {directory / f"{node.name}.yaml": _yaml(node, cluster, data) for node in nodes}
     units = _units(directory.absolute(), nodes, cluster.mode, data) if systemd else {}
     folders = [directory / node.name for node in nodes] if data is None else []
+    permits = {folder / PERMIT: _PERMIT_TEXT for folder in folders if cluster.is_new}
     try:
         _refuse_what_is_there([*configs, *folders, *units])
         directory.mkdir(parents=True, exist_ok=True)
         for folder in folders:
             folder.mkdir(mode=0o700)
-        for path, text in (configs | units).items():
+        for path, text in (configs | units | permits).items():
             with path.open("x", encoding="utf-8") as file:
                 file.write(text)
     except OSError as error:
@@ -253,6 +266,7 @@ def _yaml(node: Node, cluster: Cluster, data: Path | None) -> str:
         witness="witness: true" if node.witness else "#witness: false",
         cluster_name=json.dumps(cluster.name, ensure_ascii=False),
         cluster_id=json.dumps(cluster.cluster_id),
+        permit=_PERMIT_KEY.format(path=f"{node.name}/{PERMIT}") if cluster.is_new and data is None else "",
         data_dir=node.name if data is None else json.dumps(str(data / node.name), ensure_ascii=False),
     )
 
@@ -266,11 +280,11 @@ _TEMPLATE: Final = """\
 # Node {node.number} of a txvbcast cluster. Start it with: twistd -n vbcast --config {node.name}.yaml
 # Lines that begin with '#key: value' show the defaults.
 
-# The same on every node; nodes with another id are refused.
+# Name and id are the same on every node; nodes with another id are refused.
 cluster:
   name: {cluster_name}
   id: {cluster_id}
-
+{permit}
 node:
   id: {node.number}
   name: {node.name}

@@ -162,7 +162,13 @@ _INTERVAL: Final = scalar(_parse_interval, f"{DURATION_WANTED}, or off", "str", 
 _FILE: Final = section(
     {
         "cluster": Key(
-            section({"name": Key(TEXT, required=True), "id": Key(TEXT, required=True)}),
+            section(
+                {
+                    "name": Key(TEXT, required=True),
+                    "id": Key(TEXT, required=True),
+                    "bootstrap_permit": Key(_path_of("file")),
+                }
+            ),
             required=True,
         ),
         "node": Key(
@@ -272,6 +278,7 @@ _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\}|\([^)]*\))", re.ASCII)
 def _doubtful_paths(values: Mapping[str, Any], folder: Path) -> Iterator[Problem]:
     """Paths that are hardly meant as they are written; something that is there may be called so."""
     named = {"data_dir": values["data_dir"], "log.file": values.get("log", {}).get("file")}
+    named["cluster.bootstrap_permit"] = values["cluster"].get("bootstrap_permit")
     named |= {f"security.{name}": path for name, path in values.get("security", {}).items()}
     for key, path in named.items():
         if path is None or os.path.exists(folder / path):  # False for a name that is too long
@@ -305,6 +312,7 @@ def _build(values: Mapping[str, Any], folder: Path) -> Config:
         adapters=tuple(PluginConfig(name=adapter["plugin"], **adapter) for adapter in values.get("adapters", ())),
         hooks=tuple(_hook(node["id"], folder, **hook) for hook in values.get("hooks", ())),
         log=_log(folder, **values.get("log", {})),
+        bootstrap_permit=folder / cluster["bootstrap_permit"] if "bootstrap_permit" in cluster else None,
     )
 
 

@@ -36,6 +36,7 @@ AT_ONCE: Final[Mapping[str, str]] = {
 AT_START: Final[Mapping[str, str]] = {
     "cluster.name": "cluster_name",
     "cluster.id": "cluster_id",
+    "cluster.bootstrap_permit": "bootstrap_permit",
     "node.id": "protocol.node_id",
     "node.name": "node_name",
     "node.vms": "vms",

@@ -21,7 +21,7 @@ EVENT_KINDS = (
     "node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added", "member_removed", "node_disk",
     "master_changed", "quorum_lost", "quorum_regained", "state_differs", "own_standing", "mastership", "lease_held",
     "adapter_connected", "adapter_lost", "adapter_refused", "adapter_full", "adapter_contradiction", "program_refused",
-    "disk_corrupt", "node_repaired",
+    "disk_corrupt", "node_repaired", "log_diverged",
 )  # fmt: skip
 
 #: What a hook may name for all of them.
@@ -260,6 +260,7 @@ class Config:
 
     :ivar insecure: whoever comes without TLS is let in, and may do everything; security: of TLS, None: there is none.
     :ivar file: from which it was read; None: it was made in Python.
+    :ivar bootstrap_permit: a file without which this node never starts a new cluster; None: it needs no permit.
     """
 
     cluster_id: str
@@ -278,6 +279,7 @@ class Config:
     hooks: tuple[HookConfig, ...] = ()
     log: LogConfig = LogConfig()
     file: Path | None = attrs.field(default=None, eq=False)
+    bootstrap_permit: Path | None = None
 
     @property
     def node_id(self) -> int:

@@ -34,16 +34,17 @@ BATCH_ENTRIES: Final = 1000
 BATCH_BYTES: Final = 4 << 20
 
 
-def refuse_used(data_dir: Path) -> None:
+def refuse_used(config: Config) -> None:
     """Refuse a data directory in which there is something, but for what an interrupted :func:`restore` has left.
 
     :raises StoreError: there is.
     """
+    data_dir = config.data_dir
     with database.refusals(data_dir):
         found = set(os.listdir(data_dir)) if data_dir.exists() else set()
     if UNFINISHED_NAME in found and DATABASE_NAME not in found:
         return
-    if found - {LOCK_NAME}:
+    if any(data_dir / name != config.bootstrap_permit for name in found - {LOCK_NAME}):
         raise StoreError(
             f"{data_dir} is not empty: its node has run, or was restored; "
             "make a new cluster with 'vbcast init' in another directory, and restore to that"
@@ -61,7 +62,7 @@ def restore(pieces: Iterable[bytes], config: Config) -> Title:
     make_directory(data_dir)
     with contextlib.ExitStack() as at_end, database.refusals(data_dir):
         at_end.callback(DirectoryLock.take(data_dir).release)
-        refuse_used(data_dir)
+        refuse_used(config)
         _clear(data_dir)
         draft = data_dir / UNFINISHED_NAME
         draft.mkdir(mode=0o700)

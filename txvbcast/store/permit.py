@@ -1,0 +1,37 @@
+"""The bootstrap permit: a file that allows a node without data to start a new cluster, once.
+
+A node cannot tell its first start from a start after its disk was wiped.  The permit can, because it is deleted as soon
+as the node belongs to a cluster.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from twisted.logger import Logger
+
+from txvbcast.store.directory import sync_directory
+
+log = Logger()
+
+
+def has_permit(path: Path | None) -> bool:
+    """Return whether the node may bootstrap.  A configuration that names no permit always allows it."""
+    return path is None or os.path.isfile(path)
+
+
+def use_up(path: Path | None) -> None:
+    """Delete the permit durably, if there is one.  A failure is logged, because the node can run regardless."""
+    if path is None or not os.path.isfile(path):
+        return
+    try:
+        path.unlink()
+        sync_directory(path.parent)
+    except OSError as error:
+        log.warn(
+            "cannot delete the bootstrap permit {path}: {reason}; delete it, or this node could start a second cluster "
+            "after losing its data",
+            path=str(path),
+            reason=error.strerror,
+        )
