@@ -253,6 +253,8 @@ class FakeNode:
     def outcome(self, request_id: str) -> Committed | None:
         return self.outcomes.get(request_id)
 
+    serves_local_reads = True
+
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         self.asked.append(("barrier", timeout_s))
         return self._failing() or succeed(self.applied)

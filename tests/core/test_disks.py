@@ -336,7 +336,8 @@ class Levels(DisksCase):
         raised = self.disks.raised_level()
         names = ("disk-1", "disk-2", NO_DISK)
         rows = tuple(row(k, disk_id, True, NORMAL) for k, disk_id in enumerate(names, 1))
-        self.assertEqual(raised, MembersEntry(rows, reason=f"every member's program understands level {LEVEL}"))
+        reason = f"every member's program understands level {LEVEL}"
+        self.assertEqual(raised, MembersEntry(rows, reason=reason, starts_chain=True))
         self.append(raised)
         self.assertIsNone(self.disks.raised_level())
         self.assertEqual([self.taken_in(node_id) is None for node_id in (1, 2, 3)], [True, True, False])

@@ -221,6 +221,12 @@ class Notes:
     def objection(self, peer: int, identity: Identity) -> str | None:
         return None
 
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        return None
+
+    def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        pass
+
     def farewell(self, peer: int) -> str | None:
         return None
 

@@ -130,6 +130,8 @@ class Notes:
         self.objections: dict[int, str] = {}
         self.farewells: dict[int, str] = {}
         self.named: set[str] = set()
+        self.conflicts: dict[int, str] = {}
+        self.diverged: list[tuple[int, str, str]] = []
         self._changed = changed
 
     def received(self, peer: int, message: Message) -> None:
@@ -147,6 +149,13 @@ class Notes:
 
     def peer_refused(self, peer: int) -> None:
         self.refused.append(peer)
+        self._changed()
+
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        return self.conflicts.get(peer)
+
+    def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        self.diverged.append((peer, identity.disk_id, reason))
         self._changed()
 
     def farewell(self, peer: int) -> str | None:

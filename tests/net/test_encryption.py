@@ -16,7 +16,7 @@ from tests.security.samples import DAY
 from tests.security.test_contexts import NOW, OTHER, shown
 from txvbcast.config import Config
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net import link, links
+from txvbcast.net import encryption, link, links
 from txvbcast.net.encryption import STARTING_BYTES_MAX
 from txvbcast.net.network import Network
 from txvbcast.security.credentials import Credentials
@@ -195,6 +195,15 @@ class Modes(ModesCase):
         why = "node 2 has no certificate: write 'security:' into its configuration"
         self.assertEqual(first.objections(), {2: f"it refused the link: {why}"})
         self.assertEqual([note.said for note in notes], [[], []])
+
+    async def test_conflict_reported_without_a_certificate_is_ignored(self) -> None:
+        listed = members(2)
+        _, notes = await self.one(1, listed, TLS)
+        with mock.patch.object(encryption, "STARTING_BYTES_MAX", encryption.HELLO_BYTES_MAX):
+            stranger = await self.dial(listed[0].peer)
+            stranger.say(HelloRefused("the logs differ", diverged=hello(2, listed)))
+            await self.until(lambda: self.log_has("the logs differ"))
+        self.assertEqual(notes.diverged, [])
 
     async def test_no_certificate_at_the_node_that_is_dialled(self) -> None:
         (first, second), notes = await self.pair(PLAIN, TLS)

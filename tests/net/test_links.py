@@ -219,6 +219,22 @@ class Together(NetCase):
         await self.until(lambda: self.log_has("link with node 1", wanted) and self.log_has("link with a peer", wanted))
         self.assertEqual(first.said + second.said, [])
 
+    async def test_conflict_that_the_listener_finds_is_reported_on_both_sides(self) -> None:
+        await self.diverged(1)
+
+    async def test_conflict_that_the_dialler_finds_is_reported_on_both_sides(self) -> None:
+        await self.diverged(2)
+
+    async def diverged(self, finder: int) -> None:
+        listed, other = members(2), 3 - finder
+        network, notes = await self.network(config(finder, listed))
+        notes.conflicts[other] = "the logs differ"
+        _, others_notes = await self.network(config(other, listed))
+        await self.until(lambda: bool(notes.diverged and others_notes.diverged))
+        self.assertEqual(notes.diverged[0], (other, f"disk{other}", "the logs differ"))
+        self.assertEqual(others_notes.diverged[0], (finder, f"disk{finder}", "the logs differ"))
+        self.assertEqual((notes.said, network.objections()), ([], {other: "the logs differ"}))
+
     async def test_an_old_program_that_dials_is_refused(self) -> None:
         await self.objected(2)
 
@@ -371,6 +387,15 @@ class ByHandCase(NetCase):
         peer.say(Read(nonce=1))
         await self.until(lambda: bool(notes.got))
         self.assertEqual(notes.said, [("up", 2, 1, "disk2")])
+
+    async def test_conflict_reported_in_the_name_of_another_node_is_ignored(self) -> None:
+        _, notes, address, listed = await self.node(3)
+        stranger = await self.dial(address)
+        stranger.say(HelloRefused("the logs differ", diverged=hello(2, listed, cluster_id="decaf")))
+        member = await self.linked(address, hello(3, listed))
+        member.say(HelloRefused("the logs still differ", diverged=hello(2, listed)))
+        await self.until(lambda: self.log_has("the logs differ") and self.log_has("the logs still differ"))
+        self.assertEqual(notes.diverged, [])
 
     async def test_a_refusing_peer_is_heard_and_tried_again(self) -> None:
         listed = members(2)

@@ -109,6 +109,25 @@ class Sent(StatesCase):
         world.check()
 
 
+class WitnessTests(StatesCase):
+    def test_member_far_behind_becomes_master_with_the_snapshot_of_the_witness(self) -> None:
+        world = World(config=small(queue=QueueConfig(max_bytes=50_000)), witnesses=frozenset({3}))
+        world.run_until(world.quiet, 10, "the cluster has a master")
+        self.write(world, 5)
+        world.crash(2)
+        while world.disks[3].begin <= len(world.disks[2].entries):
+            self.write(world, 30)
+            world.run(1)
+        world.crash(1)
+        world.restart(2)
+        world.run_until(lambda: world.nodes[2].driver.replica.has_quorum, 10, "node 2 is master")
+        self.write(world, 1, node_id=2)
+        self.assertEqual(len(world.nodes[2].recorder.performed), len(world.outcomes))
+        world.restart(1)
+        world.run_until(world.quiet, 20, "node 1 is back")
+        world.check()
+
+
 class Spared(StatesCase):
     def test_another_member_serves(self) -> None:
         """Who lacks much asks another member than the master for it."""

@@ -79,6 +79,10 @@ class QueryNode(Protocol):
     def outcome(self, request_id: str) -> errors.Committed | None:
         """What became of a transaction with that ``request_id``, if it is known."""
 
+    @property
+    def serves_local_reads(self) -> bool:
+        """Whether a read may skip the read barrier."""
+
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Fires when a read here is linearizable."""
 
@@ -162,10 +166,10 @@ class Queries:
             reason = f"the timeout is {query.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}"
             self._say(m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason))
         elif isinstance(query, m.ListKeys | m.ReadSpans):
-            is_linearizable = isinstance(query, m.ReadSpans) or query.linearizable
+            is_linearizable = isinstance(query, m.ReadSpans) or self._needs_barrier(query)
             barrier = self._node.read_barrier(query.timeout_ms / 1000) if is_linearizable else succeed(0)
             self._wait(query, barrier.addCallback(self._arrange, query.rm))
-        elif isinstance(query, m.GetKeys) and query.linearizable:
+        elif isinstance(query, m.GetKeys) and self._needs_barrier(query):
             self._wait(query, self._node.read_barrier(query.timeout_ms / 1000))
         elif self._is_behind(query):
             self._wait(query, self._node.read_barrier(FOLLOW_S))
@@ -405,6 +409,9 @@ class Queries:
         members = self._node.status()["members"]
         inactive = tuple(member["node_id"] for member in members if member["standing"] == "inactive")
         return m.Place(seq=self._node.applied + 1, epoch=next(epochs, 0), inactive=inactive)
+
+    def _needs_barrier(self, query: m.GetKeys | m.ListKeys) -> bool:
+        return query.linearizable or not self._node.serves_local_reads
 
     def _is_behind(self, query: Any) -> bool:
         """Whether this node has still to perform what the client knows of by another one."""

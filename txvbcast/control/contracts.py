@@ -107,6 +107,10 @@ class Node(Protocol):
     def outcome(self, request_id: str) -> Committed | None:
         """What became of a transaction with that ``request_id``, if it is known."""
 
+    @property
+    def serves_local_reads(self) -> bool:
+        """Whether a read may skip the read barrier."""
+
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
         """Fires when a read here is linearizable."""
 

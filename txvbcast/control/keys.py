@@ -104,7 +104,7 @@ class KeyRequests:
         """Wait until this node has everything that was committed by now, unless the client does not mind."""
         consistency = reading.choice("consistency", query.get("consistency", "linearizable"), CONSISTENCIES)
         timeout_s = reading.timeout_s(query)
-        if consistency == "linearizable":
+        if consistency == "linearizable" or not self._node.serves_local_reads:
             await self._node.read_barrier(timeout_s)
 
     # --- many keys ---

@@ -19,8 +19,8 @@ import attrs
 
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import ReadLog, ReadState, Send
-from txvbcast.core.inputs import StateRead
+from txvbcast.core.effects import ReadLog, ReadState, Send, TakeState
+from txvbcast.core.inputs import StateRead, StateTaken
 from txvbcast.core.journal import Journal
 from txvbcast.core.prefix import State
 from txvbcast.core.signals import Advanced
@@ -87,6 +87,27 @@ class Transfer:
                 self.got.append(entry)
         return len(self.got) > before
 
+    def on_piece(self, context: ReplicaContext, journal: Journal, piece: StatePiece) -> bool:
+        """Handle a chunk of a snapshot.  Return True if the snapshot is not needed, and :meth:`go_on` is due."""
+        if not self.take_piece(piece):
+            context.reach(CoverageMark.STATE_PIECE_IN_VAIN)
+            return False
+        if journal.epoch_at(piece.seq) != piece.at_epoch:
+            context.out.append(TakeState(piece))
+            return False
+        context.reach(CoverageMark.STATE_NOT_NEEDED)  # up to there the own log is the same
+        self.match, self.name, self.got = piece.seq, "", []
+        return True
+
+    def on_taken(self, context: ReplicaContext, event: StateTaken) -> bool:
+        """Request the chunk after a stored one.  Return True if the snapshot is complete, and :meth:`go_on` is due."""
+        if event.state is not None:
+            self.take_state(event.state)
+            return True
+        self.offset = event.offset
+        context.send(self.source, self.fetch(context.now_s))
+        return False
+
     def take_piece(self, piece: StatePiece) -> bool:
         """Take note of a piece of a state; False if it is not the next one, nor the first one of another state."""
         if (piece.epoch, piece.log_epoch) != (self.epoch, self.log_epoch):
@@ -107,8 +128,11 @@ class Transfer:
         """Write what has come and ask for the next window; True if there is none, and ``got`` has the rest to write.
 
         :param committed: up to here the source's log is committed, and so is this node's as far as it is the same.
+        :raises LogDiverged: the entries do not continue this node's log.
         """
         self._pass_over_known(journal)
+        if self.got and self.state is None:
+            journal.check_hash(self.source, self.got[0].seq - 1, self.got[0].parent)
         if self.match < journal.tail and (self.got or self.complete):
             is_start = self.epoch == self.log_epoch
             context.reach(CoverageMark.TAIL_DROPPED_FOR_START if is_start else CoverageMark.TAIL_DROPPED_FOR_BEST_LOG)
@@ -206,7 +230,8 @@ class Server:
         asked = self._take(token)
         if asked is not None:
             peer, fetch = asked
-            self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, "this node's snapshot is corrupt"))
+            reason = f"the snapshot of node {self.context.me} is corrupt"
+            self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
     def _take(self, token: int) -> tuple[int, Fetch | FetchState] | None:
         """Who wants what was read, and as the answer to what."""

@@ -60,6 +60,7 @@ class ReplicaContext:
     now_s: float = 0.0
     started: bool = False
     started_s: float = 0.0
+    _unix_offset_us: int | None = None
     links: dict[int, Identity] = attrs.field(factory=dict)
     mute_to: set[int] = attrs.field(factory=set)
     out: list[Effect] = attrs.field(factory=list)
@@ -88,6 +89,16 @@ class ReplicaContext:
         for past in self.stored.absences:
             if past.member == self.me:
                 self.learn(past.kind, past.source, past.actual_s, past.outcome)
+
+    def set_wall_clock(self, unix_s: float) -> None:
+        """Note the present wall-clock time; 0 means that it is unknown."""
+        if unix_s:
+            self._unix_offset_us = round(1e6 * (unix_s - self.now_s))
+
+    @property
+    def unix_us(self) -> int:
+        """The wall-clock time in microseconds, or 0 if it is unknown.  It only chooses the size of a revision jump."""
+        return 0 if self._unix_offset_us is None else max(0, round(1e6 * self.now_s) + self._unix_offset_us)
 
     def is_member(self, node_id: int) -> bool:
         """Whether that node belongs to the cluster."""

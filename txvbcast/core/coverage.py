@@ -93,7 +93,7 @@ class CoverageMark(Enum):
     STATE_NOT_NEEDED = "A state is offered to a node whose own log is the same up to there."
     STATE_PIECE_IN_VAIN = "A piece of a state comes that is not waited for, or not any more."
     FLIGHT_PASSED_OVER = "A flight of this node is in a state that it gets: what came of it is not known here."
-    CANDIDATE_LACKS_BEGINNING = "A candidate gives up because the best log does not go back to where its own ends."
+    CANDIDATE_LACKS_BEGINNING = "A candidate needs a snapshot, because the best log starts after its own ends."
     QUEUE_DROPPED = "What is kept for an absent member is more, or older, than queue allows, and goes."
     TRANSFER_DROPPED_FOR_PROMISE = "A follower stops fetching a log because it has promised a higher epoch."
 

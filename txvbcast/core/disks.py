@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 import msgspec
+from msgspec import UNSET
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
@@ -19,12 +20,27 @@ from txvbcast.core.effects import ResetLinks
 from txvbcast.core.electorate import Electorate, Voice
 from txvbcast.core.inputs import Identity
 from txvbcast.core.journal import Journal
-from txvbcast.core.table import NO_DISK, Member, is_same_disk, renamed
-from txvbcast.wire.messages import LEVEL, MEMBERS_LEVEL, NEW_DISK, Doubt, Grant, MemberRow, MembersEntry, Role, Standing
+from txvbcast.core.table import NO_DISK, RESTORED, Member, is_same_disk, renamed
+from txvbcast.wire.messages import (
+    INTEGRITY_LEVEL,
+    LEVEL,
+    MEMBERS_LEVEL,
+    NEW_DISK,
+    Doubt,
+    Grant,
+    MemberRow,
+    MembersEntry,
+    Role,
+    Standing,
+)
 
 _RESTORED_APART = (
     "has another log than the backup from which this node was restored: keep the data directory of one node, and empty "
     "those of all others"
+)
+_MAY_NOT_BOOTSTRAP = (
+    "this node has no data and no permit to bootstrap a cluster, so it waits for the other members; to start a new, "
+    "empty cluster, see cluster.bootstrap_permit in the manual"
 )
 
 
@@ -125,6 +141,8 @@ class Disks:
         """Why these members, and this node, cannot have a master, by the log as it is here; empty if they can."""
         if not self.journal.tail and any(identity.stored for identity in self.context.links.values()):
             return "this node's disk is new, and no master is there that takes it in"
+        if not self.journal.tail and not self.context.stored.may_bootstrap:
+            return _MAY_NOT_BOOTSTRAP
         electorate = self._electorate(Electorate.of_log(self.journal))
         voices = self._present(there)
         if electorate.is_restored:
@@ -357,7 +375,8 @@ class Disks:
         rows = tuple(member.row(level=levels[member.node_id], disk_id=self._named(member)) for member in table.members)
         if level >= MEMBERS_LEVEL:
             rows = tuple(map(self._addressed, rows))
-        return MembersEntry(rows, reason=f"every member's program understands level {level}")
+        reason = f"every member's program understands level {level}"
+        return MembersEntry(rows, reason=reason, starts_chain=level >= INTEGRITY_LEVEL or UNSET)
 
     def _named(self, member: Member) -> str:
         """What to call the disk that a member has, where only those of level 1 spoke for any."""
@@ -367,9 +386,17 @@ class Disks:
     def founding(self, founders: Mapping[int, Identity]) -> MembersEntry:
         """The entry that names the disks of all who go on together; each of them will have the whole log."""
         rows = tuple(self._founder(member, founders.get(member.node_id)) for member in self.journal.table.members)
-        if min(row.level for row in rows) >= MEMBERS_LEVEL:
+        level = min(row.level for row in rows)
+        if level >= MEMBERS_LEVEL:
             rows = tuple(self._with_part(self._addressed(row), founders.get(row.node_id)) for row in rows)
-        return MembersEntry(rows, founding=True, reason="every member is there")
+        entry = MembersEntry(rows, founding=True, reason="every member is there")
+        if level < INTEGRITY_LEVEL:
+            return entry
+        absent = (member for member in self.journal.table.members if member.node_id not in founders)
+        given_up = tuple(member.disk_id for member in absent if member.disk_id not in ("", NO_DISK, RESTORED))
+        may_have_lost_writes = given_up or self.journal.table.is_restored
+        min_revision = self.context.unix_us if may_have_lost_writes else UNSET
+        return msgspec.structs.replace(entry, starts_chain=True, given_up=given_up or UNSET, min_revision=min_revision)
 
     def _with_part(self, row: MemberRow, identity: Identity | None) -> MemberRow:
         """Nobody is a learner who is needed to found the log."""

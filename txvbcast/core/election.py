@@ -23,6 +23,7 @@ from txvbcast.core.table import claim_rank, is_quorum
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,
+    FetchRefused,
     Handoff,
     HandoverWhy,
     Probe,
@@ -281,12 +282,16 @@ class Election:
             self.context.reach(CoverageMark.TERM_BELOW_PROMISE if core.term else CoverageMark.OWN_CLAIM_BELOW_PROMISE)
             self.mastership.machine.stand_down(f"epoch {epochs.text(refuse.promised)} is promised: {refuse.reason}")
 
-    def on_fetch_refused(self, epoch: int, log_epoch: int) -> None:
+    def on_fetch_refused(self, refused: FetchRefused) -> None:
         """A granter has moved on while this candidate fetched its log: claim anew."""
         candidacy = self.mastership.core.candidacy
         if candidacy is None or candidacy.transfer is None:
             return
-        if (candidacy.transfer.epoch, candidacy.transfer.log_epoch) == (epoch, log_epoch):
+        if (candidacy.transfer.epoch, candidacy.transfer.log_epoch) != (refused.epoch, refused.log_epoch):
+            return
+        if refused.corrupt:  # an immediate new claim would meet the same answer
+            self.mastership.give_up(refused.reason)
+        else:
             self.context.reach(CoverageMark.GRANTER_MOVED_ON)
             self.mastership.machine.claim(candidacy.why, candidacy.of_epoch, None)
 

@@ -12,8 +12,6 @@ from txvbcast.core import epochs
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, Transfer
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import TakeState
-from txvbcast.core.electorate import Electorate
 from txvbcast.core.inputs import StateTaken
 from txvbcast.core.journal import Journal, payload_bytes
 from txvbcast.core.ordering import accepted_part, fits
@@ -102,8 +100,8 @@ class Following:
         """The log that this epoch starts with."""
         self._check_origin(start)
         journal = self.journal
-        if start.epoch > journal.log_epoch and journal.contradicts(start.runs, start.last):
-            raise StateDiffers(f"entry {journal.committed} is committed here, but the master has another one or none")
+        if start.epoch > journal.log_epoch:
+            journal.check_includes_committed(self.master, start.runs, start.last)
         if journal.log_epoch == start.epoch:
             self.said = (0, 0)  # over an earlier link it may be lost
             self.say_stored()
@@ -126,7 +124,7 @@ class Following:
 
         :raises StateDiffers: they have begun without this node, so its log may be another one than theirs.
         """
-        if not Electorate.of_log(self.journal).is_restored:
+        if not self.journal.table.is_restored:
             return
         context = self.context
         founders = start.founding.rows if start.founding else ()
@@ -148,14 +146,8 @@ class Following:
     def on_state_piece(self, piece: StatePiece) -> None:
         """A part of a state, because entries that are missing here are kept no longer."""
         transfer = self._transfer_wanted()
-        if transfer is None or not transfer.take_piece(piece):
-            self.context.reach(CoverageMark.STATE_PIECE_IN_VAIN)
-        elif self.journal.epoch_at(piece.seq) == piece.at_epoch:
-            self.context.reach(CoverageMark.STATE_NOT_NEEDED)  # up to there the own log is the same
-            transfer.match, transfer.name, transfer.got = piece.seq, "", []
+        if transfer is not None and transfer.on_piece(self.context, self.journal, piece):
             self._go_on()
-        else:
-            self.context.out.append(TakeState(piece))
 
     def on_state_taken(self, event: StateTaken) -> None:
         """A piece is on disk, or the whole state is loaded."""
@@ -164,12 +156,8 @@ class Following:
             return
         if event.is_corrupt:
             self._change_source(transfer)
-        elif event.state is not None:
-            transfer.take_state(event.state)
+        elif transfer.on_taken(self.context, event):
             self._go_on()
-        else:
-            transfer.offset = event.offset
-            self.context.send(transfer.source, transfer.fetch(self.context.now_s))
 
     def _transfer_wanted(self) -> Transfer | None:
         """What is under way; a higher promise made meanwhile ends that."""
@@ -322,6 +310,8 @@ class Following:
         entries: list[Entry] = []
         space = WINDOW_BYTES
         seq = self.journal.tail + 1
+        if seq in self.ahead:
+            self.journal.check_hash(self.master, seq - 1, self.ahead[seq].parent)
         while seq in self.ahead and space > 0 and len(entries) < WINDOW_ENTRIES:
             entry = self._entry(self.ahead[seq])
             if entry is None:

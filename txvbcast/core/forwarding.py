@@ -73,7 +73,8 @@ class Forwarding:
 
     def _takes(self, peer: int) -> bool:
         again_s = self.refused_s.get(peer, -inf) + self.context.config.heartbeat.interval_s
-        return self.context.links[peer].level >= FORWARD_LEVEL and self.context.now_s >= again_s
+        identity = self.context.links[peer]
+        return identity.level >= FORWARD_LEVEL and not identity.witness and self.context.now_s >= again_s
 
     def forward(self, to: int, name: FlightId, batch: Batch) -> None:
         """Let that member submit a batch."""

@@ -15,7 +15,7 @@ from txvbcast.core.disks import Disks
 from txvbcast.core.effects import SendDatagram
 from txvbcast.core.election import Election
 from txvbcast.core.following import Following
-from txvbcast.core.journal import Journal
+from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
@@ -23,7 +23,6 @@ from txvbcast.core.ordering import MasterTerm
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.standing import OwnLife, Peer
 from txvbcast.core.sums import StateSums
-from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, QuorumCheck, QuorumCheckReply, Read, Standing
 
 #: What a node says of itself in its replies, by the state of its own life; in any other it is catching up.
@@ -97,12 +96,15 @@ class Heartbeats:
             incarnation=member.incarnation,
             change_id=member.change_id,
             table_digest=self.journal.committed_table.digest,
+            chain=self.journal.chain.at(self.journal.committed) or UNSET,
         )
 
     def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
         """The master's: it tells how far its log is, and what it believes of this node."""
-        if not self.watch.is_master(peer, message.epoch):
+        if self._is_unchecked(peer, message.epoch) or not self.watch.is_master(peer, message.epoch):
             return
+        if self.following.adopted:
+            self.journal.check_hash(peer, message.committed, message.chain)
         if message.beat < self.following.beat:
             self.context.reach(CoverageMark.HEARTBEAT_OVERTAKEN)
             return  # overtaken on the way
@@ -111,7 +113,7 @@ class Heartbeats:
         self.following.heard(message.ordered, message.committed, message.everywhere)
         self.following.drain()
         if self.following.adopted:
-            self._compare_tables(message)
+            self._compare_tables(peer, message)
             self.sums.compare(message.state_sum)
             self.sums.checks.on_published(message.check_sums)
         reply = self._reply(peer, message)
@@ -119,6 +121,10 @@ class Heartbeats:
         if message.urgent:
             self.context.send(peer, reply)
         self.absence.on_heartbeat(message)
+
+    def _is_unchecked(self, peer: int, epoch: int) -> bool:
+        """A datagram needs no link, but a new epoch is only trusted from a peer whose log was compared on a link."""
+        return peer not in self.context.links and epoch != self.following.epoch and bool(self.journal.chain.last)
 
     def _reply(self, peer: int, message: Heartbeat) -> HeartbeatReply:
         durable = self.journal.stored >= 0
@@ -135,11 +141,11 @@ class Heartbeats:
             check_sum=self.sums.checks.own or UNSET,
         )
 
-    def _compare_tables(self, message: Heartbeat) -> None:
+    def _compare_tables(self, peer: int, message: Heartbeat) -> None:
         """Nodes that have committed the same log have the same table; anything else is a defect, and no small one."""
         journal = self.journal
         if journal.committed == message.committed and journal.committed_table.digest != message.table_digest:
-            raise StateDiffers(f"the membership table at seq {journal.committed} is not the master's")
+            raise LogDiverged(peer, f"their membership tables differ at entry {journal.committed}")
 
     def on_reply(self, peer: int, message: HeartbeatReply) -> None:
         """A member's answer: what it has stored and performed."""

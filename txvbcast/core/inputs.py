@@ -6,16 +6,32 @@ from collections.abc import Mapping
 from typing import Union
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from txvbcast.core.prefix import Prefix, State
-from txvbcast.wire.messages import LEVEL, ChangeMember, Entry, FlightId, Label, Message, Mode, Refusal, StateSum
+from txvbcast.wire.messages import (
+    LEVEL,
+    ChangeMember,
+    Entry,
+    FlightId,
+    Label,
+    LogSummary,
+    Message,
+    Mode,
+    Refusal,
+    StateSum,
+)
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """A piece of the log as the store held it at start; ``last`` marks the final piece."""
+    """A piece of the log as the store held it at start; ``last`` marks the final piece.
+
+    :ivar unix_s: the wall-clock time, with the final piece.
+    """
 
     entries: tuple[Entry, ...]
     last: bool
+    unix_s: float = 0.0
 
 
 class StateLoaded(msgspec.Struct, frozen=True):
@@ -49,6 +65,7 @@ class Identity(msgspec.Struct, frozen=True):
     heartbeat_timeout_ms: int = 0
     names_members: bool = False
     witness: bool = False
+    log: LogSummary | UnsetType = UNSET
 
 
 class PeerUp(msgspec.Struct, frozen=True):
@@ -66,6 +83,14 @@ class PeerDown(msgspec.Struct, frozen=True):
     """The link to a peer is gone; what was sent and not answered may be lost."""
 
     peer: int
+    reason: str
+
+
+class PeerDiverged(msgspec.Struct, frozen=True):
+    """This node or the peer has rejected their link, because their logs have diverged."""
+
+    peer: int
+    identity: Identity
     reason: str
 
 
@@ -251,10 +276,14 @@ class Doubted(msgspec.Struct, frozen=True):
 
 
 class ReplaceRequested(msgspec.Struct, frozen=True):
-    """An operator gives the disk of a member up for lost, and with it what only that disk knew."""
+    """An operator gives the disk of a member up for lost, and with it what only that disk knew.
+
+    :ivar unix_s: the wall-clock time.
+    """
 
     ticket: int
     member: int
+    unix_s: float = 0.0
 
 
 class MemberChangeRequested(msgspec.Struct, frozen=True):
@@ -276,7 +305,7 @@ class StopRequested(msgspec.Struct, frozen=True):
 
 
 Input = Union[
-    Restored, Received, PeerUp, PeerDown, PeerRefused, TimerFired, Persisted, LogRead,
+    Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
     StateLoaded, StateKept, Checksummed, StateRead, StateTaken, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, CoveredEntriesCorrupt,
     ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, Doubted, ReplaceRequested,

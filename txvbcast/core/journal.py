@@ -13,7 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 
 import attrs
 import msgspec
+from msgspec import UNSET, UnsetType
 
+from txvbcast.core.chain import Chain
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import Effect, Install, Persist, Send
@@ -28,6 +30,14 @@ RUNS_MAX = 64
 #: An entry that gives a member another disk begins its incarnations anew above the next multiple of 2 to this power: so
 #: no restart of the disk before ever reaches one of them.
 LIFE_BITS = 32
+
+
+class LogDiverged(Exception):
+    """A message shows that the log of ``peer`` contradicts this one.  It is raised before the log is changed."""
+
+    def __init__(self, peer: int, evidence: str) -> None:
+        super().__init__(evidence)
+        self.peer = peer
 
 
 def flight_bytes(flight: Flight) -> int:
@@ -114,6 +124,7 @@ class Journal:
         self.begin = stored.begin
         self.snapshot_seq = 0
         self.marks: deque[Mark] = deque()
+        self.chain = Chain()
         self._first = 0  # the seq to which the first of ``_bytes`` belongs
         self._bytes = array("Q", [0])
         self.applied_table = table
@@ -215,10 +226,22 @@ class Journal:
                 match = min(same_until, end)
         return match
 
-    def contradicts(self, runs: Sequence[Run], last: int) -> bool:
-        """Return whether a log of these ``runs`` that ends at ``last`` lacks the last entry committed here."""
+    def check_includes_committed(self, peer: int, runs: Sequence[Run], last: int) -> None:
+        """Check the newer log of a peer, which has these ``runs`` and ends at ``last``, before it is adopted.
+
+        :raises LogDiverged: it lacks the last entry that is committed here.
+        """
         epoch = next((run.epoch for run in reversed(runs) if run.first <= self.committed), 0)
-        return last < self.committed or epoch not in (0, self.epoch_at(self.committed))
+        if last < self.committed or epoch not in (0, self.epoch_at(self.committed)):
+            raise LogDiverged(peer, f"node {peer} lacks committed entry {self.committed}")
+
+    def check_hash(self, peer: int, seq: int, value: int | UnsetType) -> None:
+        """Check the chain hash of a peer's log that should equal this one up to ``seq``.
+
+        :raises LogDiverged: both hashes are known, and they differ.
+        """
+        if value and self.chain.at(seq) not in (None, value):
+            raise LogDiverged(peer, f"they differ at or before entry {seq}")
 
     def where(self, flight: FlightId) -> int | None:
         """The seq of a flight among the entries that are not applied yet."""
@@ -262,6 +285,8 @@ class Journal:
             marks=tuple(Mark(mark.seq, mark.payload_bytes, mark.at_s - now_s) for mark in self.marks),
             removed=self.applied_table.removed,
             records=self.applied_table.records,
+            given_up=self.applied_table.given_up or UNSET,
+            chain=self.chain.head_at(self.applied) or UNSET,
         )
 
     # --- changing it ---------------------------------------------------------------
@@ -274,6 +299,7 @@ class Journal:
         self.applied_table = self._table_of(prefix)
         self.tail = self.committed = self.applied = self._first = prefix.seq
         self._bytes = array("Q", [prefix.payload_bytes])
+        self.chain.reset(prefix.seq, prefix.chain or None)
         self._runs = list(prefix.runs)
         self._seen = {seen.origin: SeenFlights.of(seen) for seen in prefix.seen}
         self._tables, self._foundings, self._entries, self._flights = [], [], {}, {}
@@ -282,7 +308,7 @@ class Journal:
         self._look_at_members()
 
     def _table_of(self, prefix: Prefix) -> Table:
-        found = Table(prefix.members, prefix.removed, prefix.records)
+        found = Table(prefix.members, prefix.removed, prefix.records, given_up=prefix.given_up or ())
         if found.names_members:
             return found
         configured = sorted(member.id for member in self._context.config.members)
@@ -306,12 +332,14 @@ class Journal:
         self.committed = max(self.committed, min(self._context.stored.committed, self.tail))
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries at the end, and to the disk."""
+        """Add entries of the present epoch at the end, and to the disk; each gets the hash of its predecessor."""
         if not entries:
             return
+        linked = []
         for entry in entries:
-            self._put(entry)
-        self._persist(entries=tuple(entries))
+            linked.append(msgspec.structs.replace(entry, parent=self.chain.last) if self.chain.last else entry)
+            self._put(linked[-1])
+        self._persist(entries=tuple(linked))
 
     def replace(self, match: int, entries: Sequence[Entry], state: State | None = None) -> None:
         """Keep up to ``match``, then ``entries`` of the log of the epoch that is promised, adopted already or not.
@@ -399,6 +427,7 @@ class Journal:
         before = self.marks[-1].seq if self.marks else 0
         if before > self._first:
             del self._bytes[: before - self._first]
+            self.chain.forget_before(before)
             self._first = before
         self.marks.append(Mark(self.applied, self.payload_bytes, self._context.now_s))
 
@@ -445,6 +474,7 @@ class Journal:
         self.tail = entry.seq
         self._entries[entry.seq] = entry
         self._bytes.append(self._bytes[-1] + payload_bytes(entry))
+        self.chain.add(entry)
         if entry.flight is not None:
             self._flights.setdefault(entry.flight.id, entry.seq)
         elif entry.standing is not None:
@@ -467,6 +497,7 @@ class Journal:
         self._foundings = [seq for seq in self._foundings if seq < first]
         self._runs = [run for run in self._runs if run.first < first]
         del self._bytes[first - self._first :]
+        self.chain.truncate(first)
         self.tail = first - 1
         self.stored = min(self.stored, self.tail)
         self._writes = deque(_Write(write.token, min(write.tail, self.tail), write.log_epoch) for write in self._writes)

@@ -20,12 +20,12 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.disks import Disks
 from txvbcast.core.effects import Send
-from txvbcast.core.inputs import Identity
+from txvbcast.core.inputs import Identity, StateTaken
 from txvbcast.core.journal import Journal
 from txvbcast.core.ordering import MasterTerm
 from txvbcast.core.signals import ClaimWon, HandedOver, TermBegun, TermEnded, TermOpened
 from txvbcast.core.table import is_same_disk
-from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy, MembersEntry, Probe
+from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy, MembersEntry, Probe, StatePiece
 
 
 class MastershipInputs(Protocol):
@@ -332,10 +332,31 @@ class Mastership:
             match = journal.tail
         else:
             self.core.context.reach(CoverageMark.BEST_LOG_IS_ANOTHERS)
+            journal.check_includes_committed(holder, best.runs, best.stored)
             base = best.runs[0].first - 1 if best.runs else best.stored
             match = journal.matching(base, best.runs, best.stored)
         candidacy.transfer = Transfer(holder, candidacy.epoch, best.log_epoch, match, best.stored, candidacy.epoch)
         self.go_on()
+
+    def on_state_piece(self, transfer: Transfer, piece: StatePiece) -> None:
+        """Take a snapshot in place of entries that the best log has dropped.
+
+        The candidate cannot leave the election to the holder of that log, because a witness never claims.
+        """
+        self.core.context.reach(CoverageMark.CANDIDATE_LACKS_BEGINNING)
+        if transfer.on_piece(self.core.context, self.core.journal, piece):
+            self.go_on()
+
+    def on_state_taken(self, candidacy: Candidacy, event: StateTaken) -> None:
+        """Continue after a chunk of that snapshot was stored; the claim lasts as long as it makes progress."""
+        assert candidacy.transfer is not None
+        if event.name != candidacy.transfer.name:
+            return
+        candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
+        if event.is_corrupt:
+            self.give_up(f"node {candidacy.transfer.source} has sent a corrupt snapshot")
+        elif candidacy.transfer.on_taken(self.core.context, event):
+            self.go_on()
 
     def go_on(self) -> None:
         """Adopt if everything is there, else write what is, and ask for the next window."""
@@ -348,7 +369,7 @@ class Mastership:
             candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
             return
         if journal.log_epoch != candidacy.epoch:
-            journal.adopt(transfer.match, transfer.got, candidacy.epoch, self._founding(candidacy))
+            journal.adopt(transfer.match, transfer.got, candidacy.epoch, self._founding(candidacy), transfer.state)
             journal.when_durable(signals=(ClaimWon(candidacy.epoch),))
 
     def _founding(self, candidacy: Candidacy) -> Callable[[], MembersEntry] | None:

@@ -100,6 +100,7 @@ class OperatorRequests:
             return
         self.context.reach(CoverageMark.DISK_GIVEN_UP)
         self.election.mastership.machine.stand_down("an operator gives up a disk that it waits for")
+        self.context.set_wall_clock(event.unix_s)
         self.election.disks.lost.add(event.member)
         until_s = self.context.now_s + REPLACE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         self.replaces[event.ticket] = until_s

@@ -123,6 +123,7 @@ class MasterTerm:
         self._order(entry, Order(self.epoch, entry.seq, *self._watermarks(), members=members))
 
     def _order(self, entry: Entry, order: Order) -> None:
+        order = msgspec.structs.replace(order, parent=self.journal.chain.last or UNSET)
         self.journal.append((entry,))
         self.context.send_others(order)
 

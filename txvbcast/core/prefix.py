@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import attrs
 import msgspec
+from msgspec import UNSET, UnsetType
 
+from txvbcast.core.chain import ChainHead
 from txvbcast.core.table import Member
 from txvbcast.wire.messages import Run
 
@@ -36,7 +38,8 @@ class Prefix(msgspec.Struct, frozen=True):
 
     :ivar payload_bytes: of all its entries.
     :ivar runs: the epochs of its entries, the latest ones.
-    :ivar members, removed, records: the table.
+    :ivar members, removed, records, given_up: the table.
+    :ivar chain: absent if the hash chain has not started by ``seq``.
     :ivar seen: by rising origin.
     :ivar marks: where the log may be dropped that this node keeps.
     """
@@ -49,6 +52,8 @@ class Prefix(msgspec.Struct, frozen=True):
     marks: tuple[Mark, ...] = ()
     removed: tuple[int, ...] = ()
     records: tuple[str, ...] = ()
+    given_up: tuple[str, ...] | UnsetType = UNSET
+    chain: ChainHead | UnsetType = UNSET
 
     @property
     def epoch(self) -> int:

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
+
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import inputs, signals
 from txvbcast.core.absence import Absence
@@ -19,6 +21,7 @@ from txvbcast.core.context import NEWS, TICK, TURN, ReplicaContext
 from txvbcast.core.copies import Copies
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.disks import Disks
+from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import (
     Apply,
     DropDatagrams,
@@ -32,8 +35,8 @@ from txvbcast.core.effects import (
 from txvbcast.core.election import Election
 from txvbcast.core.following import Following
 from txvbcast.core.heartbeats import Heartbeats
-from txvbcast.core.inputs import Input, StoredState
-from txvbcast.core.journal import Journal
+from txvbcast.core.inputs import Identity, Input, StoredState
+from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT, Liveness
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
@@ -47,7 +50,7 @@ from txvbcast.core.roster import Roster
 from txvbcast.core.standing import OwnLife, Peers
 from txvbcast.core.submissions import Submissions
 from txvbcast.core.sums import StateSums
-from txvbcast.core.table import initial
+from txvbcast.core.table import initial, is_quorum
 from txvbcast.core.third_party import ThirdParty
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire import messages
@@ -68,6 +71,7 @@ class Replica:
         self.peers = Peers(context)
         self.own = OwnLife.make(context)
         self.disks = Disks(context, journal)
+        self.divergence = Divergence(context, journal, self.disks)
         self.changes = Changes(context)
         self.proposals = Proposals(context, journal)
         self.submissions = Submissions(context, journal)
@@ -156,6 +160,7 @@ class Replica:
             inputs.Received: self._on_received,
             inputs.PeerUp: self._on_peer_up,
             inputs.PeerDown: self._on_peer_down,
+            inputs.PeerDiverged: self._on_peer_diverged,
             inputs.PeerRefused: lambda event: self.election.on_refused(event.peer),
             inputs.TimerFired: self._on_timer,
             inputs.Persisted: self._on_persisted,
@@ -262,7 +267,10 @@ class Replica:
             self._settle()
             if _is_heartbeat(event):
                 return context.take_effects()  # it goes with the other datagrams: what it says of this node may be old
-        self._on_input[type(event)](event)
+        try:
+            self._on_input[type(event)](event)
+        except LogDiverged as error:
+            self._on_log_diverged(error.peer, str(error))
         if context.signals or context.loopback:
             self._settle()
         if context.started and self.watch.look():
@@ -272,12 +280,15 @@ class Replica:
     def _settle(self) -> None:
         context = self.context
         while context.signals or context.loopback:
-            if context.signals:
-                signal = context.signals.popleft()
-                self._on_signal[type(signal)](signal)
-            else:
-                message = context.loopback.popleft()
-                self._on_message[type(message)](context.me, message)
+            try:
+                if context.signals:
+                    signal = context.signals.popleft()
+                    self._on_signal[type(signal)](signal)
+                else:
+                    message = context.loopback.popleft()
+                    self._on_message[type(message)](context.me, message)
+            except LogDiverged as error:
+                self._on_log_diverged(error.peer, str(error))
 
     @property
     def term(self) -> MasterTerm | None:
@@ -288,6 +299,20 @@ class Replica:
     def master(self) -> int:
         """The node id of the master whose log this node has adopted; 0 when none is known."""
         return self.watch.master
+
+    @property
+    def has_quorum(self) -> bool:
+        """Whether this node is, or follows, a master with a quorum."""
+        term = self.term
+        if term is None:
+            return self.master != 0 and self.journal.is_founded
+        heard = filter(self.disks.speaks, (self.context.me, *self.context.links))
+        return term.opened and is_quorum(self.journal.table.voters, heard)
+
+    @property
+    def identity(self) -> Identity:
+        """This node's part of a Hello."""
+        return msgspec.structs.replace(self.disks.identity, log=self.divergence.summary(self.has_quorum))
 
     # --- start ---------------------------------------------------------------------
 
@@ -313,6 +338,7 @@ class Replica:
             return
         now_s = self.context.now_s
         self.context.started, self.context.started_s = True, now_s
+        self.context.set_wall_clock(event.unix_s)
         self.liveness.begin(now_s, self.context.others)
         self.liveness.on_tick(now_s)
         self.mastership.core.quiet_since_s = now_s
@@ -342,12 +368,28 @@ class Replica:
 
     def _on_received(self, event: inputs.Received) -> None:
         is_known = event.peer in self.context.others or event.peer in self.context.links
-        if not self.context.started or not is_known:
+        if not self.context.started or not is_known or event.peer in self.divergence.conflicts:
             return
         self.liveness.on_heard(event.peer, self.context.now_s)
         self._on_message[type(event.message)](event.peer, event.message)
 
+    def _on_log_diverged(self, peer: int, evidence: str) -> None:
+        """Stop listening to the peer.  The next Hello tells it why, and decides which of the two must stop."""
+        reason = self.divergence.describe(peer, evidence)
+        self.divergence.record(peer, self.disks.start_of(peer), reason, was_master=peer == self.following.master)
+        if self.mastership.core.candidacy is not None:
+            self.mastership.give_up(reason)
+        self.following.transfer = None
+        self.following.ahead.clear()
+        self.election.on_master_gone(peer)
+        self._reset_links(reason)
+
+    def _on_peer_diverged(self, event: inputs.PeerDiverged) -> None:
+        self.election.on_master_gone(event.peer)
+        self.divergence.on_link_rejected(event.peer, event.identity, event.reason, self.has_quorum)
+
     def _on_peer_up(self, event: inputs.PeerUp) -> None:
+        self.divergence.on_link(event.peer, event.identity)
         before, identity = self.disks.heard.get(event.peer, event.identity), event.identity
         self.disks.on_link(event.peer, identity)
         if (before.incarnation, before.start) != (identity.incarnation, identity.start):
@@ -624,19 +666,21 @@ class Replica:
             self.following.on_entries(message)
 
     def _on_fetch_refused(self, peer: int, message: messages.FetchRefused) -> None:
-        self.election.on_fetch_refused(message.epoch, message.log_epoch)
+        self.election.on_fetch_refused(message)
         self.following.on_fetch_refused(message)
 
     def _on_state_piece(self, peer: int, message: messages.StatePiece) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None and candidacy.transfer.source == peer:
-            self.context.reach(CoverageMark.CANDIDATE_LACKS_BEGINNING)
-            self.mastership.give_up("the best log does not go back to where that of this node ends")
+            self.mastership.on_state_piece(candidacy.transfer, message)
         elif not self.copies.on_piece(peer, message):
             self.following.on_state_piece(message)
 
     def _on_state_taken(self, event: inputs.StateTaken) -> None:
-        if not self.copies.on_taken(event):
+        candidacy = self.mastership.core.candidacy
+        if candidacy is not None and candidacy.transfer is not None:
+            self.mastership.on_state_taken(candidacy, event)
+        elif not self.copies.on_taken(event):
             self.following.on_state_taken(event)
 
     def _on_installed(self) -> None:

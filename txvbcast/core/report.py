@@ -6,7 +6,7 @@ from typing import Any
 
 from txvbcast.core import epochs
 from txvbcast.core.replica import Replica
-from txvbcast.core.table import is_quorum, needed
+from txvbcast.core.table import needed
 from txvbcast.wire.messages import MemberLine, Standing
 
 OWN_STANDINGS = {
@@ -52,7 +52,7 @@ def status(replica: Replica) -> dict[str, Any]:
         "quorum": {
             "voters": list(voters),
             "needed": needed(voters),
-            "ok": _has_quorum(replica),
+            "ok": replica.has_quorum,
             "hindrance": replica.election.hindrance,
         },
     }
@@ -64,14 +64,6 @@ def absence_of(replica: Replica, member: int) -> str:
     if member == replica.context.me:
         incarnation, number = replica.context.incarnation, replica.changes.last_number
     return f"{member}.{incarnation}.{number}" if number else ""
-
-
-def _has_quorum(replica: Replica) -> bool:
-    term = replica.term
-    if term is None:
-        return replica.master != 0 and replica.journal.is_founded
-    heard = filter(replica.disks.speaks, (replica.context.me, *replica.context.links))
-    return term.opened and is_quorum(replica.journal.table.voters, heard)
 
 
 def _member(replica: Replica, line: MemberLine) -> dict[str, object]:

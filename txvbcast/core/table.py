@@ -128,12 +128,14 @@ class Table:
     :ivar removed: who was a member once, and will never be one again.
     :ivar records: what is to be known of this log for ever, such as how it was begun anew.
     :ivar strangers: members of whom the log spoke before it said who the members are, and who are none by now.
+    :ivar given_up: the ids of the disks that an operator has given up.
     """
 
     members: tuple[Member, ...]
     removed: tuple[int, ...] = ()
     records: tuple[str, ...] = ()
     strangers: tuple[Member, ...] = ()
+    given_up: tuple[str, ...] = ()
 
     # Asked for with every entry, and a table changes seldom.
     @cached_property
@@ -159,6 +161,11 @@ class Table:
     def names_members(self) -> bool:
         """Whether the log says who the members are; else every node's configuration does."""
         return any(member.peer for member in self.members)
+
+    @cached_property
+    def is_restored(self) -> bool:
+        """Whether the log was restored from a backup, and no cluster has been bootstrapped from it yet."""
+        return any(member.disk_id == RESTORED for member in self.members)
 
     @cached_property
     def voters(self) -> tuple[int, ...]:
@@ -245,7 +252,8 @@ def with_members(table: Table, seq: int, entry: MembersEntry) -> Table:
     if entry.level:
         members = tuple(attrs.evolve(member, level=entry.level) for member in members)
     records = (*table.records, entry.record) if entry.record else table.records
-    return Table(members, tuple(sorted({*table.removed, *gone})), records, strangers)
+    given_up = (*table.given_up, *(entry.given_up or ()))
+    return Table(members, tuple(sorted({*table.removed, *gone})), records, strangers, given_up)
 
 
 def _with(members: tuple[Member, ...], changed: Member) -> tuple[Member, ...]:

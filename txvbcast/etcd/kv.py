@@ -66,7 +66,7 @@ class KvService:
     def range(self, request: Any, caller: Caller) -> Any:
         """Read a span of keys."""
         check_range(request)
-        if request.serializable:
+        if request.serializable and self._node.driver.serves_local_reads:
             return self._read(request)
         return self._read_current(request)
 
@@ -91,7 +91,8 @@ class KvService:
         check_txn(request)
         command = transaction(request)
         if command.changes_nothing:
-            if not all(step.serializable for step in _ranges(request)):
+            is_local = all(step.serializable for step in _ranges(request))
+            if not (is_local and self._node.driver.serves_local_reads):
                 await self._node.be_current()
             result = self._node.kv.look(command)
         else:

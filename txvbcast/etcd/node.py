@@ -101,6 +101,10 @@ class Driver(Submitting, Protocol):
     def replica(self) -> Any:
         """What it knows of the cluster."""
 
+    @property
+    def serves_local_reads(self) -> bool:
+        """Whether a read may skip the read barrier."""
+
     def read_barrier(self, timeout_s: float = ..., /) -> Deferred[int]:
         """Fires once this node has applied everything that was committed at the time of the call."""
 

@@ -94,6 +94,12 @@ class Receiver(Protocol):
     def objection(self, peer: int, identity: Identity) -> str | None:
         """Why there is to be no link with a peer that says this of itself; None: there may be one."""
 
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        """Return why the peer's log conflicts with this node's, or None if they may link."""
+
+    def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        """Handle a link that either side has rejected because of such a conflict."""
+
     def farewell(self, peer: int) -> str | None:
         """Why the process of a peer is to end, because it was removed from the cluster; None: it was not."""
 
@@ -135,6 +141,9 @@ class Keeper(Protocol):
 
     def refused(self, link: Link, reason: str) -> None:
         """One of the two sides will not go on; the connection is being closed."""
+
+    def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
+        """Handle a link that either side has rejected because the logs have diverged; ``theirs`` is not checked yet."""
 
     def gone(self, link: Link, reason: str) -> None:
         """The connection is no more; the last that is heard of it."""
@@ -338,6 +347,8 @@ class Link(Securable):
         refusal = self._keeper.refusal(self, hello)
         if refusal is not None:
             self.refuse(refusal)
+            if refusal.diverged:
+                self._keeper.diverged(self, hello, refusal.reason)
             return
         self._drop_deadline()
         if self.dialled is not None:
@@ -357,6 +368,8 @@ class Link(Securable):
             self.said_id = message.node_id
         self.close(reason, b"" if self.shown else self._encryption.excuse(message))
         self._keeper.refused(self, reason)
+        if message.diverged:
+            self._keeper.diverged(self, message.diverged, why)
         if self.peer and isinstance(message.rival_ms, int):
             self._keeper.rivalled(why, message.rival_ms / 1000)
 
@@ -433,7 +446,7 @@ class Link(Securable):
 
 def identity_of(hello: Hello) -> Identity:
     """What a Hello says of its sender's process and disk."""
-    return msgspec.convert(hello, Identity, from_attributes=True)
+    return Identity(**{name: getattr(hello, name) for name in Identity.__struct_fields__})
 
 
 def _printable(text: str) -> str:

@@ -336,6 +336,8 @@ class Links:
         objection = self.encryption.objection(theirs, link.shown)
         if objection is not None:
             return HelloRefused(objection)
+        if self._is_peer(link, theirs) and (conflict := self.receiver.conflict(theirs.node_id, identity_of(theirs))):
+            return HelloRefused(conflict, diverged=own_hello(self._config, self.receiver.identity(), self._members))
         if theirs.cluster_id == self._config.cluster_id:
             dismissal = self._dismissal(theirs.node_id)
             if dismissal is not None:
@@ -347,6 +349,17 @@ class Links:
             return HelloRefused(reason, rival_ms=self._linked_ms() if is_rival else msgspec.UNSET)
         older = self._up.get(theirs.node_id)
         return None if older is None or older.is_closing() else self._twins.contest(older, link, theirs)
+
+    def _is_peer(self, link: Link, theirs: Hello) -> bool:
+        """Whether the Hello is that of another node of this cluster, and of the one that is at the other end."""
+        expected = link.peer or link.dialled or theirs.node_id
+        is_other_node = theirs.cluster_id == self._config.cluster_id and self.node_id != theirs.node_id == expected
+        return is_other_node and self.encryption.objection(theirs, link.shown) is None
+
+    def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
+        """Tell the receiver that the logs have diverged, unless the claim comes from a stranger."""
+        if self._is_peer(link, theirs):
+            self.receiver.peer_diverged(theirs.node_id, identity_of(theirs), reason)
 
     def _learn(self, theirs: Hello) -> None:
         """A newer log may have members that this node does not know yet: without them it might not get that log."""

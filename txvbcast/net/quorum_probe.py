@@ -111,6 +111,13 @@ class QuorumProbe:
         """Accept every peer of this cluster."""
         return None
 
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        """Return None: an empty log conflicts with no other."""
+        return None
+
+    def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        """Do nothing: no peer finds a conflict with an empty log."""
+
     def farewell(self, peer: int) -> str | None:
         """Return None: without a log, no peer is known to be removed."""
         return None

@@ -379,7 +379,7 @@ class Driver:
         """Take over the stored log, behind what :meth:`load` has returned, piece by piece, and begin to act."""
         for piece in pieces:
             self._step(inputs.Restored(piece, last=False))
-        self._step(inputs.Restored((), last=True))
+        self._step(inputs.Restored((), last=True, unix_s=self._wall_s()))
         self.absences.resume(self._stored.absences)
         self._check.reschedule()
 
@@ -446,6 +446,8 @@ class Driver:
                     self.on_step(event, wanted)
                 if wanted:
                     self._carry_out(wanted)
+        except errors.StateDiffers as error:
+            self._stop_with(error)
         except BaseException as error:  # noqa: BLE001
             # A defect in the core, or a resource manager whose state is no longer the
             # others': going on could break what was promised, so the node stops here.
@@ -473,11 +475,19 @@ class Driver:
 
     def identity(self) -> Identity:
         """What this node says of itself on a new link."""
-        return self.replica.disks.identity
+        return self.replica.identity
 
     def objection(self, peer: int, identity: Identity) -> str | None:
         """Why there is to be no link with a peer that says this of itself; None: there may be one."""
         return self.replica.disks.objection(peer, identity)
+
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        """Return why the peer's log conflicts with this node's, or None if they may link."""
+        return self.replica.divergence.check(peer, identity)
+
+    def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        """Handle a link that either side has rejected because of such a conflict."""
+        self._step(inputs.PeerDiverged(peer, identity, reason))
 
     def farewell(self, peer: int) -> str | None:
         """Why the process of a peer is to end, because it was removed from the cluster; None: it was not."""
@@ -623,6 +633,11 @@ class Driver:
     def applied(self) -> int:
         """The seq that this node has applied last."""
         return self.replica.journal.applied
+
+    @property
+    def serves_local_reads(self) -> bool:
+        """Whether a read may skip the read barrier.  A restored log may belong to no cluster before its bootstrap."""
+        return not self.replica.journal.table.is_restored
 
     def _prepare(self, effect: effects.Prepare) -> None:
         def done(refused: tuple[Refusal, ...]) -> None:
@@ -805,7 +820,7 @@ class Driver:
 
         :raises ValueError: there is no such member.
         """
-        return self._ask_for(member, inputs.ReplaceRequested)
+        return self._ask_for(member, partial(inputs.ReplaceRequested, unix_s=self._wall_s()))
 
     def change_member(self, change: ChangeMember) -> Deferred[None]:
         """Add a member, remove one, promote a learner, or give a member another address.

@@ -46,7 +46,7 @@ class RestoredLog:
         self._old.begin_with(prefix, 0.0)
         highest = max((seen.incarnation for seen in prefix.seen), default=0)
         self._life = ((highest >> LIFE_BITS) + 1) << LIFE_BITS
-        return msgspec.structs.replace(prefix, members=(), removed=())
+        return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET)
 
     def follow(self, entry: Entry) -> Entry:
         """The next entry as it is in the new log."""

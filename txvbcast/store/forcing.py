@@ -64,7 +64,9 @@ def force_quorum(config: Config, reason: str) -> None:
         known = (own.id, meta.disk_id, True, Standing.NORMAL, meta.incarnation, 0, LEVEL)
         row = MemberRow(*known, name=own.name, peer=str(own.peer), role=Role.MEMBER)
         now_us = time.time_ns() // 1000
-        members = MembersEntry((row,), founding=True, reason=reason, removed=others, record=reason, min_revision=now_us)
+        members = MembersEntry(
+            (row,), founding=True, reason=reason, removed=others, record=reason, min_revision=now_us, starts_chain=True
+        )
         entries = (Entry(seq + 1, epoch, members=members),)
         database.replace_meta(connection, meta)
         with contextlib.closing(Changer(connection, path)) as changer:

@@ -225,6 +225,8 @@ class MembersEntry(msgspec.Struct, frozen=True):
         that was restored from a backup has it, because such a log does not list its members yet.
     :ivar min_revision: every key-value store raises its revision by 10^9 and to at least this value, and treats its
         earlier history as compacted; absent: revisions stay as they are.
+    :ivar starts_chain: the log's hash chain starts with this entry, unless it has started before.
+    :ivar given_up: the ids of disks that an operator has given up; they never take part again.
     """
 
     rows: tuple[MemberRow, ...]
@@ -234,16 +236,22 @@ class MembersEntry(msgspec.Struct, frozen=True):
     record: str | UnsetType = UNSET
     level: Positive | UnsetType = UNSET
     min_revision: Count | UnsetType = UNSET
+    starts_chain: bool | UnsetType = UNSET
+    given_up: tuple[str, ...] | UnsetType = UNSET
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One place of the log: exactly one of ``flight``, ``standing`` and ``members`` is there."""
+    """One place of the log: exactly one of ``flight``, ``standing`` and ``members`` is there.
+
+    :ivar parent: the chain hash of the entry before this one; absent if that has none, and in bootstrap entries.
+    """
 
     seq: Positive
     epoch: Positive
     flight: Flight | None = None
     standing: StandingEntry | None = None
     members: MembersEntry | UnsetType = UNSET
+    parent: Positive | UnsetType = UNSET
 
     def __post_init__(self) -> None:
         if (self.flight is not None) + (self.standing is not None) + (self.members is not UNSET) != 1:
@@ -255,6 +263,37 @@ class Run(msgspec.Struct, frozen=True):
 
     first: Positive
     epoch: Positive
+
+
+class ChainPoint(msgspec.Struct, frozen=True, order=True):
+    """An entry of a log and its chain hash.
+
+    :ivar epoch: the epoch in which the entry was ordered.
+    :ivar hash: 0 if the chain starts after this entry.
+    """
+
+    seq: Positive
+    epoch: Positive
+    hash: Count
+
+
+class LogSummary(msgspec.Struct, frozen=True):
+    """The facts by which two nodes find out whether their logs have diverged, and which of them must stop.
+
+    :ivar committed: the last entry that the sender knows to be committed.
+    :ivar points: the start of the sender's chain, its last committed entry and its last entry, as far as they exist.
+    :ivar members: the ids of the members in the sender's log.
+    :ivar given_up: the ids of the disks that its log has given up.
+    :ivar has_quorum: whether the sender is, or follows, a master with a quorum.
+    :ivar restored: whether its log was restored from a backup and is not bootstrapped yet; it has no ``points`` then.
+    """
+
+    committed: Count
+    points: tuple[ChainPoint, ...]
+    members: tuple[NodeId, ...]
+    given_up: tuple[str, ...]
+    has_quorum: bool
+    restored: bool
 
 
 class Refusal(msgspec.Struct, frozen=True):
@@ -288,6 +327,7 @@ class Hello(msgspec.Struct, frozen=True):
     :ivar tls: the receiver, which has dialled, may go on with StartTls in place of its Hello.
     :ivar http: as ``client``, for HTTP.
     :ivar page_key: makes the passes with which a browser that watches the receiver goes on at the sender; empty: none.
+    :ivar log: absent in versions below feature level 8.
     """
 
     cluster_id: str
@@ -315,6 +355,7 @@ class Hello(msgspec.Struct, frozen=True):
     tls: bool = False
     http: str = ""
     page_key: str = ""
+    log: LogSummary | UnsetType = UNSET
 
 
 class HelloRefused(msgspec.Struct, frozen=True):
@@ -324,12 +365,14 @@ class HelloRefused(msgspec.Struct, frozen=True):
         the highest number if the receiver is to stop in any case; absent: there is none.
     :ivar node_id: of the sender, which may have said no Hello; absent: nothing is told.
     :ivar tls: only links in plain are refused: the receiver, which has dialled, may go on with StartTls.
+    :ivar diverged: the sender's own Hello, if the reason is that the two logs have diverged.
     """
 
     reason: str
     rival_ms: Count | UnsetType = UNSET
     node_id: NodeId | UnsetType = UNSET
     tls: bool = False
+    diverged: Hello | UnsetType = UNSET
 
 
 class StartTls(msgspec.Struct, frozen=True):
@@ -380,6 +423,7 @@ class Order(msgspec.Struct, frozen=True):
     :ivar accepted: which of its items; None when that is all of them.
     :ivar proposal: instead of a name, all of a flight that the sender coordinates itself and nobody votes on: its
         PROPOSE and its ORDER are this one message.
+    :ivar parent: the chain hash of the entry before ``seq``; absent if that has none.
     """
 
     epoch: Positive
@@ -391,6 +435,7 @@ class Order(msgspec.Struct, frozen=True):
     standing: StandingEntry | None = None
     proposal: Flight | None = None
     members: MembersEntry | UnsetType = UNSET
+    parent: Positive | UnsetType = UNSET
 
     def __post_init__(self) -> None:
         things = (self.flight is not None, self.standing is not None, self.proposal is not None)
@@ -602,11 +647,15 @@ class Entries(msgspec.Struct, frozen=True):
 
 
 class FetchRefused(msgspec.Struct, frozen=True):
-    """The server of a :class:`Fetch` has another log by now."""
+    """The server of a :class:`Fetch` has another log by now, or cannot read it.
+
+    :ivar corrupt: the server still has that log, but its snapshot is corrupt.
+    """
 
     epoch: Positive
     log_epoch: Count
     reason: str
+    corrupt: bool | UnsetType = UNSET
 
 
 class FetchState(msgspec.Struct, frozen=True):
@@ -795,6 +844,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     :ivar urgent: the receiver's datagrams do not come: it answers over the link too.
     :ivar state_sum: the latest one of most members; absent: they have none, or it is not known.
     :ivar check_sums: the members' checksums from the latest corruption check; absent: there are none.
+    :ivar chain: the chain hash of entry ``committed``; absent if it has none.
     """
 
     epoch: Positive
@@ -809,6 +859,7 @@ class Heartbeat(msgspec.Struct, frozen=True):
     urgent: bool = False
     state_sum: StateSum | UnsetType = UNSET
     check_sums: tuple[SumGroup, ...] | UnsetType = UNSET
+    chain: Positive | UnsetType = UNSET
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):

@@ -1,0 +1,87 @@
+"""A hash chain over the log: two logs with the same hash at a seq have the same entries up to that seq."""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from hashlib import blake2b
+
+import attrs
+import msgspec
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.wire import bodies
+from txvbcast.wire.messages import ChainPoint, Entry
+
+#: The hash of every entry before the start of the chain.
+NO_HASH = 0
+
+_INPUT = struct.Struct("!QQQI")
+
+
+def next_hash(parent: int, entry: Entry) -> int:
+    """Return the 63-bit hash of ``entry``, given the hash of the entry before it.
+
+    The payload enters through its CRC-32, which is fast and enough against accidents.
+    """
+    data = _INPUT.pack(parent, entry.seq, entry.epoch, crc32(bodies.encode(entry)))
+    return int.from_bytes(blake2b(data, digest_size=8).digest(), "big") >> 1 or 1
+
+
+class ChainHead(msgspec.Struct, frozen=True):
+    """The part of the chain that a snapshot stores: its origin, and the hash of the snapshot's last entry."""
+
+    origin: ChainPoint
+    hash: int
+
+
+@attrs.define(eq=False)
+class Chain:
+    """The hashes of the most recent entries of one log.
+
+    :ivar origin: the entry with which the chain starts, or None if the log has no such entry.
+    """
+
+    origin: ChainPoint | None = None
+    _first: int = 0
+    _hashes: array[int] = attrs.field(factory=lambda: array("Q", [NO_HASH]))
+
+    @property
+    def last(self) -> int:
+        """The hash of the last entry."""
+        return self._hashes[-1]
+
+    def at(self, seq: int) -> int | None:
+        """Return the hash of the entry at ``seq``, or None if it is past the end or no longer in memory."""
+        if seq >= self._first:
+            return self._hashes[seq - self._first] if seq - self._first < len(self._hashes) else None
+        if self.origin is None or seq < self.origin.seq:
+            return NO_HASH
+        return self.origin.hash if seq == self.origin.seq else None
+
+    def head_at(self, seq: int) -> ChainHead | None:
+        """Return what a snapshot at ``seq`` has to store, or None if the chain starts later."""
+        value = self.at(seq)
+        return ChainHead(self.origin, value) if self.origin is not None and value else None
+
+    def reset(self, seq: int, head: ChainHead | None) -> None:
+        """Continue from a snapshot at ``seq``."""
+        self.origin = None if head is None else head.origin
+        self._first, self._hashes = seq, array("Q", [NO_HASH if head is None else head.hash])
+
+    def add(self, entry: Entry) -> None:
+        """Extend the chain by the next entry of the log."""
+        if self.origin is None and entry.members and entry.members.starts_chain:
+            self.origin = ChainPoint(entry.seq, entry.epoch, next_hash(NO_HASH, entry))
+        self._hashes.append(NO_HASH if self.origin is None else next_hash(self._hashes[-1], entry))
+
+    def truncate(self, first: int) -> None:
+        """Remove the entries from ``first`` on."""
+        del self._hashes[first - self._first :]
+        if self.origin is not None and self.origin.seq >= first:
+            self.origin = None
+
+    def forget_before(self, seq: int) -> None:
+        """Free the hashes of the entries before ``seq``."""
+        del self._hashes[: seq - self._first]
+        self._first = seq

@@ -1,0 +1,153 @@
+"""Detect peers whose log has diverged from this node's, and decide which of the two must stop.
+
+Consensus never lets two committed logs differ.  They can differ after disks have lost committed entries, after a clone
+has run beside its original, or after a second bootstrap.  Such logs must never be joined.  See ``docs/divergence.md``.
+"""
+
+from __future__ import annotations
+
+import attrs
+
+from txvbcast.core import epochs
+from txvbcast.core.context import ReplicaContext
+from txvbcast.core.disks import Disks
+from txvbcast.core.inputs import Identity
+from txvbcast.core.journal import Journal
+from txvbcast.errors import StateDiffers
+from txvbcast.wire.messages import ChainPoint, LogSummary
+
+_ADVICE = "keep this data directory, because it may hold writes that the cluster lacks, and start with an empty one"
+
+
+@attrs.frozen
+class Conflict:
+    """A divergence from one process of a peer.
+
+    :ivar start: identifies that process, as in its Hello.
+    :ivar was_master: whether the peer was this node's master when the conflict was found.
+    """
+
+    start: int
+    reason: str
+    was_master: bool
+
+
+@attrs.define(eq=False)
+class Divergence:
+    """Compares this node's log with those of its peers.
+
+    :ivar conflicts: by peer.  A conflict lasts until the peer restarts, because some evidence is only seen once.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    disks: Disks
+    conflicts: dict[int, Conflict] = attrs.field(factory=dict)
+
+    def summary(self, has_quorum: bool) -> LogSummary:
+        """Describe this node's log for a Hello."""
+        journal = self.journal
+        is_restored = journal.table.is_restored
+        points = {self._point(journal.committed), self._point(journal.tail), journal.chain.origin}
+        return LogSummary(
+            committed=journal.committed,
+            points=() if is_restored else tuple(sorted(point for point in points if point is not None)),
+            members=tuple(member.node_id for member in journal.table.members),
+            given_up=self._given_up,
+            has_quorum=has_quorum,
+            restored=is_restored,
+        )
+
+    def _point(self, seq: int) -> ChainPoint | None:
+        return ChainPoint(seq, self.journal.epoch_at(seq), self.journal.chain.at(seq) or 0) if seq else None
+
+    @property
+    def _given_up(self) -> tuple[str, ...]:
+        # A bootstrap entry at the end of the log may still be dropped.  Once another entry follows, it is committed.
+        return (self.journal.table if self.journal.is_founded else self.journal.committed_table).given_up
+
+    # --- finding conflicts ---
+
+    def check(self, peer: int, identity: Identity) -> str | None:
+        """Return why the log that a peer describes in its Hello conflicts with this one, or None."""
+        known = self.conflicts.get(peer)
+        if known is not None and known.start == identity.start:
+            return known.reason
+        if self._is_peer_given_up(identity):
+            return f"the disk of node {peer} was given up with 'vbcast members replace'"
+        theirs = identity.log
+        if not theirs:
+            return None
+        if self._am_given_up(theirs):
+            return f"the disk of node {self.context.me} was given up with 'vbcast members replace'"
+        evidence = self._compare(peer, identity, theirs)
+        return evidence and self.describe(peer, evidence)
+
+    def describe(self, peer: int, evidence: str) -> str:
+        """Return the reason for a conflict in words that are true on both sides."""
+        return "the logs of nodes {} and {} have diverged: {}".format(*sorted((self.context.me, peer)), evidence)
+
+    def _is_peer_given_up(self, identity: Identity) -> bool:
+        return not {identity.disk_id, *identity.was.split()}.isdisjoint(self._given_up)
+
+    def _am_given_up(self, theirs: LogSummary) -> bool:
+        return not {self.context.disk_id, *self.context.was.split()}.isdisjoint(theirs.given_up)
+
+    def _compare(self, peer: int, identity: Identity, theirs: LogSummary) -> str | None:
+        journal = self.journal
+        if journal.table.is_restored:
+            return None
+        if theirs.restored:
+            # The Hello of a bootstrap member may be older than the bootstrap, which has registered its disk.
+            is_foreign = journal.is_founded and not self.disks.counts(peer, identity.disk_id)
+            return f"node {peer} was restored from a backup, but its cluster already runs" if is_foreign else None
+        if identity.log_epoch > journal.promised and identity.stored < journal.committed:
+            epoch = epochs.text(identity.log_epoch)
+            return f"node {peer} lacks committed entry {journal.committed} in the later epoch {epoch}"
+        committed = min(journal.committed, theirs.committed)
+        differing = (point for point in theirs.points if self._differs(point, point.seq <= committed))
+        return next((f"they differ at or before entry {point.seq}" for point in differing), None)
+
+    def _differs(self, point: ChainPoint, is_committed: bool) -> bool:
+        """Two logs agree up to an entry that both have committed, or that both have from the same epoch."""
+        epoch = self.journal.epoch_at(point.seq)
+        if not is_committed and epoch != point.epoch:
+            return False
+        return epoch not in (0, point.epoch) or self.journal.chain.at(point.seq) not in (None, point.hash)
+
+    # --- acting on them ---
+
+    def record(self, peer: int, start: int, reason: str, was_master: bool = False) -> None:
+        """Remember a conflict with that process of the peer, and report it once."""
+        known = self.conflicts.get(peer)
+        if known is None or known.start != start:
+            self.conflicts[peer] = Conflict(start, reason, was_master)
+            self.context.notify("log_diverged", peer, reason, {})
+
+    def on_link(self, peer: int, identity: Identity) -> None:
+        """Forget the conflict with an earlier process of the peer."""
+        if peer in self.conflicts and self.conflicts[peer].start != identity.start:
+            del self.conflicts[peer]
+
+    def on_link_rejected(self, peer: int, identity: Identity, reason: str, has_quorum: bool) -> None:
+        """Record that this node or the peer has rejected a link because of a conflict.
+
+        :raises StateDiffers: this node is the one that must stop.
+        """
+        self.record(peer, identity.start, reason)
+        if self._must_stop(peer, identity, has_quorum):
+            raise StateDiffers(f"{reason}; the cluster continues with the log of node {peer}; {_ADVICE}")
+
+    def _must_stop(self, peer: int, identity: Identity, has_quorum: bool) -> bool:
+        theirs, me = identity.log, self.context.me
+        if not theirs:  # An older version sends no summary, but a master has a quorum and sends only to members.
+            return self.conflicts[peer].was_master
+        if me not in theirs.members:
+            return False
+        am_given_up = self._am_given_up(theirs)
+        if am_given_up != self._is_peer_given_up(identity):
+            return am_given_up
+        if not theirs.has_quorum:
+            return False
+        could_stop_peer = has_quorum and self.journal.table.get(peer) is not None
+        return not could_stop_peer or (self.journal.log_epoch, -me) < (identity.log_epoch, -peer)
