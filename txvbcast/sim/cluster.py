@@ -39,6 +39,8 @@ class Cluster:
     :ivar given_up: members whose disk an operator has given up for lost.
     :ivar lost_disks: those that nodes have had before, as they were then.
     :ivar removed: nodes that have heard that they are members no longer, and ended.
+    :ivar lossy: whether disks may silently lose committed entries, so that logs can diverge.
+    :ivar quarantined: the nodes that have stopped for that reason, each with its error message.
     :ivar performed: the committed log, as whoever was first has performed it.
     """
 
@@ -74,6 +76,8 @@ class Cluster:
         self.given_up: set[int] = set()
         self.lost_disks: list[tuple[int, Disk]] = []
         self.removed: set[int] = set()
+        self.lossy = False
+        self.quarantined: list[tuple[int, str]] = []
         self._joined: dict[int, tuple[MemberConfig, ...]] = {}
         self._lives = itertools.count(1)
         self.nodes: dict[int, SimNode] = {}
@@ -233,6 +237,12 @@ class Cluster:
         """A node has heard that it was removed: its process ends."""
         self.removed.add(node_id)
         self.crash(node_id)
+
+    def quarantine(self, node_id: int, reason: str) -> None:
+        """End a node whose log has diverged.  As an operator would, give it an empty disk for its next start."""
+        self.quarantined.append((node_id, reason))
+        self.crash(node_id)
+        self.change_disk(node_id, Disk(f"{NEW_DISK}after-quarantine-{len(self.quarantined)}"))
 
     def stop(self, node_id: int) -> Deferred[None]:
         """An operator stops a node in order; fires when nothing keeps it, and the process may end."""

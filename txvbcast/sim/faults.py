@@ -558,6 +558,35 @@ def _remove_clone(disturber: Disturber, node_id: int) -> None:
         disturber.change_disk(node_id, original)
 
 
+@_fault
+def rolled_back(disturber: Disturber, node_id: int) -> None:
+    """Some disks silently lose their latest entries, committed or not.  Nothing tells their nodes.
+
+    The other nodes are killed as well and start later, so they neither object nor supply the lost entries in time.
+    """
+    world, random = disturber.world, disturber.random
+    victims = random.sample(sorted(world.nodes), random.randint(1, len(world.nodes) - 1))
+    past = {victim: world.disks[victim].backup() for victim in victims}
+    disturber.later(random.choice([0.2, 1.0, 3.0]), _roll_back, disturber, past)
+
+
+def _roll_back(disturber: Disturber, past: dict[int, Disk]) -> None:
+    world, random = disturber.world, disturber.random
+    if disturber.peaceful:
+        return
+    for node in world.alive:
+        world.crash(node.node_id)
+    keeps_promises = random.random() < 0.5  # only the end of the log is lost
+    for node_id, disk in past.items():
+        if keeps_promises:
+            present = world.disks[node_id]
+            disk.incarnation, disk.promised_epoch = present.incarnation, max(present.promised_epoch, disk.log_epoch)
+        world.change_disk(node_id, disk)
+        world.restart(node_id)
+    for node_id in sorted(world.nodes.keys() - past.keys()):
+        disturber.later(random.choice([0.0, 1.0, 3.0]), disturber.revive, node_id)
+
+
 # --- the network ------------------------------------------------------------------------------------------
 
 

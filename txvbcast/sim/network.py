@@ -62,6 +62,12 @@ class Host(Protocol):
     def refuses(self, peer: int, identity: Identity) -> bool:
         """Whether there is to be no link with that process."""
 
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        """Return why the peer's log conflicts with this host's, or None."""
+
+    def on_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        """Handle a link that was rejected because of such a conflict."""
+
     def dismisses(self, peer: int) -> bool:
         """Whether it says that the process of a peer is to end."""
 
@@ -171,11 +177,17 @@ class SimNetwork:
 
     def _is_unwanted(self, one: Host, other: Host) -> bool:
         """Whether one of two nodes refuses the other; who is no member any more hears that."""
-        for host, peer in ((one, other), (other, one)):
+        sides = ((one, other, other.identity()), (other, one, one.identity()))
+        for host, peer, identity in sides:
+            if reason := host.conflict(peer.node_id, identity):
+                for told, sender, hello in sides:
+                    told.on_diverged(sender.node_id, hello, reason)
+                return True
+        for host, peer, _ in sides:
             if host.dismisses(peer.node_id):
                 peer.on_dismissal()
                 return True
-        return one.refuses(other.node_id, other.identity()) or other.refuses(one.node_id, one.identity())
+        return any(host.refuses(peer.node_id, identity) for host, peer, identity in sides)
 
     def _is_cut(self, pair: tuple[int, int]) -> bool:
         return pair in self.cut or (pair[1], pair[0]) in self.cut

@@ -11,7 +11,7 @@ from txvbcast.clocks import Turn
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.effects import Effect
 from txvbcast.core.inputs import Identity, Input
-from txvbcast.errors import StoreError
+from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.applications import Applications, Performed
 from txvbcast.node.driver import Driver
@@ -40,6 +40,8 @@ class NodeWorld(Protocol):
     refuse: Callable[[int, Tx], str]
     vote_delay: Callable[[], float] | None
     performed: list[Entry]
+    lossy: bool
+    given_up: set[int]
     further_managers: Callable[[], Sequence[IResourceManager]]
 
     def config_of(self, node_id: int) -> ProtocolConfig:
@@ -50,6 +52,9 @@ class NodeWorld(Protocol):
 
     def retire(self, node_id: int) -> None:
         """A node has heard that it was removed."""
+
+    def quarantine(self, node_id: int, reason: str) -> None:
+        """End a node whose log has diverged."""
 
     def disk_delay(self, node_id: int) -> Callable[[], float]:
         """Says how long the next transaction of a node's store takes."""
@@ -182,6 +187,9 @@ class SimNode:
             hook(self, seq)
 
     def _halted(self, error: BaseException) -> None:
+        if isinstance(error, StateDiffers) and (self.world.lossy or self.world.given_up):
+            self.world.quarantine(self.node_id, str(error))
+            return
         if not isinstance(error, Violation):
             stopped = Violation(f"node {self.node_id} stopped: {error!r}")
             stopped.__cause__ = error
@@ -265,6 +273,14 @@ class SimNode:
     def refuses(self, peer: int, identity: Identity) -> bool:
         """Whether there is to be no link with that process."""
         return bool(self.driver.farewell(peer) or self.driver.objection(peer, identity))
+
+    def conflict(self, peer: int, identity: Identity) -> str | None:
+        """Return why the peer's log conflicts with this node's, or None."""
+        return self.driver.conflict(peer, identity)
+
+    def on_diverged(self, peer: int, identity: Identity, reason: str) -> None:
+        """Handle a link that was rejected because of such a conflict."""
+        self.driver.peer_diverged(peer, identity, reason)
 
     def dismisses(self, peer: int) -> bool:
         """Whether it says that the process of a peer is to end."""

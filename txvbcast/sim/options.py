@@ -27,6 +27,10 @@ from txvbcast.wire.messages import Mode
 
 #: Kinds of fault that are drawn apart.
 MEMBER_FAULTS = frozenset({"joined", "left"})
+#: The fault that loses committed entries, the faults of the runs that have it, and the share of those runs.
+LOSSY_FAULT = "rolled_back"
+LOSSY_RUN_FAULTS = ("crashed", "isolated", LOSSY_FAULT, "split")
+LOSSY_SHARE = 0.06
 #: Transactions a second that clusters of so many nodes and more are spared: each costs messages squared.
 RATE_MAX = {7: 5.0, 5: 10.0}
 
@@ -86,8 +90,8 @@ class Options:
         nodes = random.choice([2, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 5, 6, 7, 8, 9])
         rates = [1.0, 3.0] if soak else [2.0, 2.0, 5.0, 10.0, 10.0, 30.0, 100.0]
         most = min((rate for least, rate in RATE_MAX.items() if nodes >= least), default=100.0)
-        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS)
-        return cls(
+        kinds = sorted(FAULTS.keys() - MEMBER_FAULTS - {LOSSY_FAULT})
+        options = cls(
             nodes=nodes,
             seconds=random.uniform(1500.0, 2500.0) if soak else random.choice([8.0, 15.0, 15.0, 40.0]),
             preset=random.choice(["lan", "lan", "lan", "lan", "test", "wan"]),
@@ -118,6 +122,20 @@ class Options:
             witness=nodes > 2 and Random(f"witness {seed} {soak}").random() < 0.15,
             comings=Random(f"members {seed} {soak}").random() < 0.25,
             queue_bytes=Random(f"queue {seed} {soak}").choice([1000, 10_000, QueueConfig().max_bytes]),
+        )
+        return (
+            options.with_lossy_disks() if not soak and Random(f"lossy disks {seed}").random() < LOSSY_SHARE else options
+        )
+
+    @property
+    def lossy(self) -> bool:
+        """Whether disks silently lose committed entries."""
+        return LOSSY_FAULT in self.faults
+
+    def with_lossy_disks(self) -> Options:
+        """Return these options for a run with such disks, without what relies on ids that are never used twice."""
+        return attrs.evolve(
+            self, faults=LOSSY_RUN_FAULTS, modes=(Mode.BROADCAST,), programs=0, comings=False, upgraded=False
         )
 
     def config(self) -> ProtocolConfig:

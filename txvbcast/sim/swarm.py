@@ -24,6 +24,8 @@ from txvbcast.wire.messages import Mode
 
 #: After the faults have ended everything must be settled within so many heartbeat timeouts.
 SETTLE_TIMEOUTS = 75
+#: A run with disks that lose entries is watched for this many heartbeat timeouts after the faults have ended.
+LOSSY_END_TIMEOUTS = 15
 #: How much of all that happens to a cluster whose members come and go is that.
 MEMBERS_CHANGE = 0.4
 #: So often meanwhile an operator looks whether the cluster waits for a disk that is gone.
@@ -79,6 +81,7 @@ class Swarm:
             vote_delay=self._vote_delay if options.vote_s else None,
             upgraded=options.upgraded,
             witnesses=frozenset({options.nodes} if options.witness else ()),
+            lossy=options.lossy,
         )
         self.world.refuse = self._refuse
         self._disturber = Disturber(self.world, Random(f"faults {seed}"))
@@ -99,6 +102,9 @@ class Swarm:
         self._disturber.make_peace()
         self._windows.make_peace()
         world.network.conditions = attrs.evolve(self.options.conditions, link_break=0.0)
+        if world.lossy:  # Only an operator can choose between histories of which none has a quorum.
+            world.run(LOSSY_END_TIMEOUTS * world.config.heartbeat.timeout_s)
+            return world
         self._settle("everything is settled and every client has an answer")
         self._demand_progress()
         world.check()

@@ -16,6 +16,7 @@ class World(Cluster):
     """A cluster that runs, with all checks on.
 
     :param watchers: whoever wants to see all that happens, besides the checks.
+    :param lossy: whether disks may silently lose committed entries.
 
     The other parameters and the attributes are those of :class:`~txvbcast.sim.cluster.Cluster`.
     """
@@ -31,10 +32,12 @@ class World(Cluster):
         vote_delay: Callable[[], float] | None = None,
         upgraded: bool = False,
         witnesses: frozenset[int] = frozenset(),
+        lossy: bool = False,
     ) -> None:
         conditions = conditions or Conditions()
         super().__init__(Hooks(Watcher), seed, nodes, conditions, disk_s, config, vote_delay, upgraded, witnesses)
-        for watcher in (*all_checks(), *watchers):
+        self.lossy = lossy
+        for watcher in (*all_checks(lossy), *watchers):
             self.watchers.add(watcher)
             watcher.on_world(self)
         self.start()

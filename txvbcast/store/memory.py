@@ -75,11 +75,13 @@ class Disk:
 
     def copy(self, disk_id: str) -> Disk:
         """Another disk with the same content, as it is when a store is opened on it and finds that it is a copy."""
+        doubt = "the disk is another one than at the last start"
+        return attrs.evolve(self.backup(), disk_id=disk_id, was=renamed(self.was, self.disk_id), doubt=doubt)
+
+    def backup(self) -> Disk:
+        """Return a copy that a store cannot tell from this disk."""
         return attrs.evolve(
             self,
-            disk_id=disk_id,
-            was=renamed(self.was, self.disk_id),
-            doubt="the disk is another one than at the last start",
             entries=list(self.entries),
             files=dict(self.files),
             absences=list(self.absences),

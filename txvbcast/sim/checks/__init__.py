@@ -10,6 +10,7 @@ from txvbcast.sim.checks.absences import Absences
 from txvbcast.sim.checks.agreement import Agreement
 from txvbcast.sim.checks.bounds import Bounds, EqualStates
 from txvbcast.sim.checks.facts import Facts
+from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
 from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.promises import Promises
 from txvbcast.sim.checks.reads import Reads
@@ -23,8 +24,13 @@ from txvbcast.sim.watch import Watcher
 __all__ = ["Agreement", "Violation", "all_checks", "check_outcomes"]
 
 
-def all_checks() -> tuple[Watcher, ...]:
-    """Every check that a world is watched by, for one world."""
+def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
+    """Every check that a world is watched by, for one world.
+
+    :param lossy: whether its disks may silently lose committed entries; only invariant 23 holds then.
+    """
+    if lossy:
+        return (SingleHistory(),)
     facts = Facts()
     checks = (
         Promises(facts),
@@ -35,4 +41,4 @@ def all_checks() -> tuple[Watcher, ...]:
         Everywhere(facts),
         Bounds(facts),
     )
-    return (Steps(facts, checks), Agreement(), *checks, EqualStates(), Reads())
+    return (Steps(facts, checks), Agreement(), *checks, EqualStates(), Reads(), NoFalseAlarm())

@@ -1,0 +1,83 @@
+"""Invariant 23: histories that have diverged are never joined, and never served side by side.
+
+These checks also hold when disks silently lose committed entries, which breaks most other invariants.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import combinations
+
+from txvbcast.core.effects import Effect, Notify
+from txvbcast.core.inputs import Input
+from txvbcast.sim.cluster import Cluster
+from txvbcast.sim.node import SimNode
+from txvbcast.sim.violations import Violation
+from txvbcast.sim.watch import Watcher
+from txvbcast.wire.messages import Entry, Flight
+
+#: Two nodes that can reach each other have this many heartbeat timeouts to notice that they differ.
+NOTICE_TIMEOUTS = 3
+
+
+class SingleHistory(Watcher):
+    """Compares the transactions that the nodes' resource managers have applied."""
+
+    def __init__(self) -> None:
+        self._histories_before: defaultdict[tuple[int, int, Flight], set[int]] = defaultdict(set)
+        self._differ_since_s: dict[tuple[SimNode, SimNode], float] = {}
+
+    def on_world(self, world: Cluster) -> None:
+        """Begin to compare the nodes periodically."""
+        super().on_world(world)
+        self._compare()
+
+    def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
+        """Check that the entry follows the same history here as on the master that committed it."""
+        if entry.flight is None or node.node_id not in self.world.serving:
+            return
+        history, known = (
+            hash(tuple(node.recorder.performed)),
+            self._histories_before[entry.seq, entry.epoch, entry.flight],
+        )
+        if node.driver.replica.term is not None:
+            known.add(history)
+        elif known and history not in known:
+            raise Violation(f"invariant 23: node {node.node_id} applies {entry} after another history than its master")
+
+    def _compare(self) -> None:
+        world = self.world
+        now_s, timeout_s = world.clock.seconds(), world.config.heartbeat.timeout_s
+        world.clock.post(timeout_s / 2, self._compare)
+        ready = [node for node in world.serving.values() if _serves_clients(node)]
+        pairs = (pair for pair in combinations(ready, 2) if self._in_contact(*pair) and _differ(*pair))
+        self._differ_since_s = {pair: self._differ_since_s.get(pair, now_s) for pair in pairs}
+        for (one, other), since_s in self._differ_since_s.items():
+            if now_s - since_s > NOTICE_TIMEOUTS * timeout_s:
+                raise Violation(f"invariant 23: nodes {one.node_id} and {other.node_id} serve different histories")
+
+    def _in_contact(self, one: SimNode, other: SimNode) -> bool:
+        return self.world.network.cut.isdisjoint({(one.node_id, other.node_id), (other.node_id, one.node_id)})
+
+
+class NoFalseAlarm(Watcher):
+    """As long as no committed entry is lost, no node may report that logs have diverged."""
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        """Look for such a report."""
+        for effect in effects:
+            if type(effect) is Notify and effect.kind == "log_diverged" and not self.world.given_up:
+                raise Violation(f"invariant 23: node {node.node_id} reports without cause that {effect.reason}")
+
+
+def _serves_clients(node: SimNode) -> bool:
+    replica = node.driver.replica
+    return node.able and replica.has_quorum and replica.own.state == "normal"
+
+
+def _differ(one: SimNode, other: SimNode) -> bool:
+    """Return whether the two have applied different transactions up to the last entry that both have applied."""
+    seq = min(one.driver.applied, other.driver.applied)
+    first, second = ([each for each in node.recorder.performed if each[0] <= seq] for node in (one, other))
+    return first != second
