@@ -39,9 +39,9 @@ def flip_payload(data_dir: Path, payload: bytes) -> None:
 
 
 def alone(config: Config) -> Config:
-    """Return the configuration as it was when this node was the only member."""
+    """Return the configuration as it was when this node was the only member, and needed no permit to bootstrap."""
     members = tuple(member for member in config.members if member.id == config.node_id)
-    return attrs.evolve(config, protocol=attrs.evolve(config.protocol, members=members))
+    return attrs.evolve(config, protocol=attrs.evolve(config.protocol, members=members), bootstrap_permit=None)
 
 
 class RepairCase(EmbeddedCase):
