@@ -24,7 +24,7 @@ from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.verifying import verify
 from txvbcast.wire.messages import INTEGRITY_LEVEL, USERS_LEVEL
 
-CORRUPTION_SEEDS = range(300 if THOROUGH else 12)
+CORRUPTION_SEEDS = range(300 if THOROUGH else 15)
 CRASH_SEEDS = range(60 if THOROUGH else 3)
 #: The level at which a workload starts: entries are rows, entries are in segments, and the current format.
 LEVELS = (USERS_LEVEL, INTEGRITY_LEVEL - 1, INTEGRITY_LEVEL)
@@ -37,12 +37,21 @@ def corruptions(name: str, data: bytes, history: list[Image], random: Random) ->
     yield "deleted", None
     used = [offset for offset, byte in enumerate(data) if byte]
     if used:
-        for size in (0, random.choice(used)):
+        unchanged = len(os.path.commonprefix([data, history[-3].get(name, b"")]))  # by the last three operations
+        for size in sorted({0, random.choice(used), min(unchanged, used[-1])}):
             yield f"truncated to {size}", data[:size]
-        for offset in (*random.choices(used, k=6 if name == DATABASE_NAME else 1), random.choice(used[-40:])):
+        offsets = [random.choice(used), random.choice(used[-40:])]
+        if name == DATABASE_NAME:
+            offsets += random.choices(used, k=5) + random.sample(range(16, 24), 3)  # the header's format fields
+        for offset in offsets:
             flipped = data[offset] ^ 1 << random.randrange(8)
             yield f"flipped at {offset} to {flipped}", data[:offset] + bytes([flipped]) + data[offset + 1 :]
     older = list(dict.fromkeys(image[name] for image in history if image.get(name, data) != data))
+    if name.startswith("states/"):  # the file may have held an earlier snapshot before it was reused
+        earlier = (
+            image[each] for image in history for each in image if each.startswith("states/") and name not in image
+        )
+        older = list(dict.fromkeys(earlier))
     for version in {len(older) - 1, random.randrange(len(older))} if older else ():
         yield f"older version {version}", older[version]
 
@@ -81,25 +90,30 @@ class CorruptionSweepTests(SweepCase):
         workload.start()
         history = []
         endings = [
-            [workload.append] * 3,
+            [workload.append, *[workload.append_small] * 4],
             [workload.append, workload.append, workload.idle],
             [workload.append, workload.promise, workload.rename, workload.truncate],
-            [workload.append, workload.stop],
+            [workload.append, workload.install, workload.append, workload.stop],
+            [workload.append, workload.append_small, workload.append_small, workload.promise],
         ]
         ending = endings[seed % len(endings)]
         for operation in (*[workload.step] * random.randrange(40), workload.upgrade, workload.upgrade, *ending):
+            previous = workload.acknowledged
             await operation()
             history.append(workload.image())
         image, unrecorded = history.pop(), workload.unrecorded
         await workload.stop()
         data_dir, expected = workload.data_dir, workload.acknowledged
+        is_interrupted = ending is endings[-1]
+        if is_interrupted:  # the crash comes after the promise's transaction, but before it is acknowledged
+            image[progress.FILE_NAME] = history[-1][progress.FILE_NAME]
 
         put_image(data_dir, image)
         self.assertEqual(await reopen(data_dir), expected, f"seed {seed}, no corruption")
         # The database is deleted last, because it comes back with another inode.
         cases = [(name, *way) for name, data in image.items() for way in corruptions(name, data, history, random)]
         for name, how, data in sorted(cases, key=lambda case: case[:2] == (DATABASE_NAME, "deleted")):
-            allowed = [expected]
+            allowed = [expected, previous] if is_interrupted else [expected]
             if name.startswith(f"{segments.DIRECTORY_NAME}/") and how.startswith("older"):
                 allowed += unrecorded  # an older copy of the open segment hides the most recent appends
             elif name.startswith(f"{segments.DIRECTORY_NAME}/"):

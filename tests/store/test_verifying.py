@@ -19,7 +19,7 @@ from txvbcast.config.file import load
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.backup_format import pack
-from txvbcast.store import database, verifying
+from txvbcast.store import checkpoints, database, verifying
 from txvbcast.store.database import DATABASE_NAME, connect
 from txvbcast.store.restoring import restore
 from txvbcast.store.sqlite import SqliteStore
@@ -46,6 +46,7 @@ class WriteAheadLog(VerifyCase):
 
     async def copy(self, transactions: int) -> None:
         """What is on disk after so many transactions, before the database has them."""
+        self.patch(checkpoints, "COPIED_PAGES", 10**6)
         original = Path(self.mktemp()).absolute()
         store, _ = SqliteStore.open(original, NODE, CLUSTER, reactor, self.fail)
         for seq in range(1, transactions + 1):

@@ -147,6 +147,12 @@ class Workload:
         added = self._entries(before.last_seq + 1, self._random.randint(1, 3), before.log_epoch)
         await self._write(Persist(0, entries=added), log=before.log + added)
 
+    async def append_small(self) -> None:
+        """Append an entry that is unlikely to fill the segment."""
+        before = self.acknowledged
+        added = (entry(before.last_seq + 1, before.log_epoch // pair(1, 0), 100),)
+        await self._write(Persist(0, entries=added), log=before.log + added)
+
     async def promise(self) -> None:
         epoch = self._next_epoch()
         await self._write(Persist(0, promised_epoch=epoch), promised_epoch=epoch)
