@@ -17,12 +17,14 @@ import attrs
 import msgspec
 
 from tests import ROOT
-from txvbcast.core import disks, electorate, epochs, journal, mastership, ordering, reads, table
+from txvbcast.core import chain, disks, electorate, epochs, journal, mastership, ordering, reads, table
 from txvbcast.core.absence import Absence
 from txvbcast.core.catchup import Server, Transfer
+from txvbcast.core.chain import Chain
 from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.disks import Disks
+from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import Effect, Prepare, ReadReady, ReplyAborted, Send
 from txvbcast.core.election import Election
 from txvbcast.core.electorate import Electorate, Voice
@@ -92,6 +94,9 @@ QUIET = Options(
     inactive_s=0.0,
 )
 
+#: Disks silently lose committed entries.
+LOSSY = attrs.evolve(QUIET, seconds=12.0, rate=60.0, fault_every_s=0.5).with_lossy_disks()
+
 #: Faults that change the master.
 STRIFE = ("clogged", "contested", "crashed", "crashed_sending", "deaf", "isolated", "moved", "one_way", "split")
 #: Faults that change the table.
@@ -140,6 +145,8 @@ GROUNDS: Mapping[str, Options] = {
     "states": STATES,
     "states one after the other": attrs.evolve(STATES, state_bytes=4000),
     "comings": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "isolated", "moved"), comings=True),
+    "lossy disks": LOSSY,
+    "lossy disks and snapshots": attrs.evolve(LOSSY, state_bytes=20_000, faults=("rolled_back",), fault_every_s=1.5),
     "disks of two": attrs.evolve(QUIET, nodes=2, seconds=8.0, faults=("crashed", "isolated", "set_back")),
 }
 
@@ -1197,4 +1204,43 @@ def log_dropped_before_the_state_is_kept() -> Iterator[None]:
         on_tick(self)
 
     with replaced(Compaction, "on_tick", hasty):
+        yield
+
+
+# --- diverged logs ----------------------------------------------------------------------------
+
+
+@planted(23, ground="lossy disks")
+def logs_compared_by_epochs_alone() -> Iterator[None]:
+    """The log has no hash chain, so different entries from an epoch that was claimed twice look the same."""
+    with replaced(chain, "next_hash", lambda parent, entry: 1):
+        yield
+
+
+@planted(23, ground="lossy disks and snapshots")
+def chain_compared_only_in_hello() -> Iterator[None]:
+    """Once two nodes are linked, they ignore the chain hashes in orders, heartbeats and fetched entries."""
+    with replaced(Journal, "check_hash", lambda self, peer, seq, value: None):
+        yield
+
+
+@planted(23, ground="lossy disks")
+def chain_not_compared_in_hello() -> Iterator[None]:
+    """Nodes link without comparing their logs."""
+    with replaced(Divergence, "_compare", lambda self, peer, identity, theirs: None):
+        yield
+
+
+@planted(0, 23, ground="strife")
+def uncommitted_entries_taken_for_divergence() -> Iterator[None]:
+    """Nodes reject each other because of entries that one of them has not committed."""
+    differs = Divergence._differs
+    with replaced(Divergence, "_differs", lambda self, point, is_committed: differs(self, point, True)):
+        yield
+
+
+@planted(23, ground="states")
+def chain_left_out_of_the_snapshot() -> Iterator[None]:
+    """A node that continues from a snapshot has lost its hash chain."""
+    with replaced(Chain, "head_at", lambda self, seq: None):
         yield

@@ -23,7 +23,7 @@ from txvbcast.sim.swarm import Swarm
 #: Each wrong version is found within so many seeds of its ground.
 SEEDS_TO_FIND = 150
 #: Every number has a check: 1 to 18 of section 9 of the protocol, and those that the simulator adds.
-INVARIANTS = frozenset(range(1, 23))
+INVARIANTS = frozenset(range(1, 24))
 #: How many hunts go on at a time.
 WORKERS = 2
 

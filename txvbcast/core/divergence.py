@@ -73,7 +73,7 @@ class Divergence:
         known = self.conflicts.get(peer)
         if known is not None and known.start == identity.start:
             return known.reason
-        if self._is_peer_given_up(identity):
+        if self.is_given_up(identity):
             return f"the disk of node {peer} was given up with 'vbcast members replace'"
         theirs = identity.log
         if not theirs:
@@ -87,7 +87,8 @@ class Divergence:
         """Return the reason for a conflict in words that are true on both sides."""
         return "the logs of nodes {} and {} have diverged: {}".format(*sorted((self.context.me, peer)), evidence)
 
-    def _is_peer_given_up(self, identity: Identity) -> bool:
+    def is_given_up(self, identity: Identity) -> bool:
+        """Return whether this log has given up the peer's disk, under its present id or an earlier one."""
         return not {identity.disk_id, *identity.was.split()}.isdisjoint(self._given_up)
 
     def _am_given_up(self, theirs: LogSummary) -> bool:
@@ -145,7 +146,7 @@ class Divergence:
         if me not in theirs.members:
             return False
         am_given_up = self._am_given_up(theirs)
-        if am_given_up != self._is_peer_given_up(identity):
+        if am_given_up != self.is_given_up(identity):
             return am_given_up
         if not theirs.has_quorum:
             return False

@@ -730,6 +730,8 @@ class Replica:
                 if level > before:
                     self.context.out.append(LevelReached(level, entry.seq))
                 self.members.on_applied(entry)
+                if any(map(self.divergence.is_given_up, self.context.links.values())):
+                    self._reset_links("the disk of a linked node was given up")
                 self.membership.on_applied()
         term = self.term
         if self.submissions.under_way:

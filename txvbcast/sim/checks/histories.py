@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from itertools import combinations
 
 from txvbcast.core.effects import Effect, Notify
-from txvbcast.core.inputs import Input
+from txvbcast.core.inputs import Input, PeerUp
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.messages import Entry, Flight
+from txvbcast.wire.messages import U64_MAX, Entry, Flight
 
 #: Two nodes that can reach each other have this many heartbeat timeouts to notice that they differ.
 NOTICE_TIMEOUTS = 3
@@ -26,6 +26,7 @@ class SingleHistory(Watcher):
 
     def __init__(self) -> None:
         self._histories_before: defaultdict[tuple[int, int, Flight], set[int]] = defaultdict(set)
+        self._committed_in_hello: dict[tuple[SimNode, SimNode], int] = {}
         self._differ_since_s: dict[tuple[SimNode, SimNode], float] = {}
 
     def on_world(self, world: Cluster) -> None:
@@ -45,6 +46,20 @@ class SingleHistory(Watcher):
             known.add(history)
         elif known and history not in known:
             raise Violation(f"invariant 23: node {node.node_id} applies {entry} after another history than its master")
+
+    def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
+        """Check that nodes whose histories differed when they said Hello have not linked."""
+        if type(event) is not PeerUp or not event.identity.log:
+            return
+        peer = self.world.nodes[event.peer]
+        if peer.life != event.identity.start or not {node.node_id, peer.node_id} <= self.world.serving.keys():
+            return
+        self._committed_in_hello[peer, node] = event.identity.log.committed
+        seq = min(event.identity.log.committed, self._committed_in_hello.get((node, peer), 0))
+        # After a snapshot, a node no longer has the hashes of all earlier entries to compare.
+        journals = (node.driver.replica.journal, peer.driver.replica.journal)
+        if not any(journal.marks or journal.snapshot_seq for journal in journals) and _differ(node, peer, seq):
+            raise Violation(f"invariant 23: nodes {node.node_id} and {peer.node_id} link with different histories")
 
     def _compare(self) -> None:
         world = self.world
@@ -76,8 +91,8 @@ def _serves_clients(node: SimNode) -> bool:
     return node.able and replica.has_quorum and replica.own.state == "normal"
 
 
-def _differ(one: SimNode, other: SimNode) -> bool:
-    """Return whether the two have applied different transactions up to the last entry that both have applied."""
-    seq = min(one.driver.applied, other.driver.applied)
+def _differ(one: SimNode, other: SimNode, upto: int = U64_MAX) -> bool:
+    """Return whether the two have applied different transactions, as far as both have applied the log."""
+    seq = min(one.driver.applied, other.driver.applied, upto)
     first, second = ([each for each in node.recorder.performed if each[0] <= seq] for node in (one, other))
     return first != second
