@@ -138,6 +138,7 @@ GROUNDS: Mapping[str, Options] = {
     "slow members": attrs.evolve(QUIET, modes=(Mode.THREE_PHASE,), faults=("hasty", "isolated", "disk_slow")),
     "crowd": attrs.evolve(QUIET, rate=100.0, flights=1, pending=3),
     "told": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "in_turn", "noticed", "told")),
+    "told in vain": attrs.evolve(QUIET, seconds=8.0, faults=("deaf", "one_way", "told")),
     "punctual": attrs.evolve(QUIET, nodes=4, seconds=8.0, faults=("punctual",), fault_every_s=0.5),
     "disks": attrs.evolve(QUIET, seconds=8.0, faults=("cloned", "crashed", "set_back", "wiped")),
     "disks of old": attrs.evolve(QUIET, seconds=8.0, faults=("crashed", "set_back", "wiped"), upgraded=True),
@@ -322,7 +323,7 @@ def candidate_keeps_own_log() -> Iterator[None]:
         yield
 
 
-@planted(9, 1, 0, ground="absences", scope="handover", broken=3)
+@planted(9, 1, 0, 23, ground="absences", scope="handover", broken=3)
 def ordering_after_handoff() -> Iterator[None]:
     """A master that has handed over keeps ordering."""
     order = Replica._order
@@ -640,7 +641,7 @@ def returning_member_counts_early() -> Iterator[None]:
         yield
 
 
-@planted(1, 3, 0, ground="strife of five")
+@planted(1, 3, 0, 23, ground="strife of five")
 def own_entries_kept_below_start() -> Iterator[None]:
     """What START does not speak of is taken for the same: it names the last epoch only."""
     matching = Journal.matching
@@ -674,7 +675,7 @@ def sent_entry_by_entry() -> Iterator[None]:
         yield
 
 
-@planted(3, 1, 6, ground="strife", scope="windows", broken=3)
+@planted(3, 1, 6, 23, ground="strife", scope="windows", broken=3)
 def log_epoch_raised_with_first_piece() -> Iterator[None]:
     """A node has the log epoch of START as soon as it has the first piece of that log."""
 
@@ -1055,7 +1056,7 @@ def third_partys_number_not_heeded() -> Iterator[None]:
         yield
 
 
-@planted(15, ground="told")
+@planted(15, ground="told in vain")
 def third_partys_word_holds_for_ever() -> Iterator[None]:
     """A third party's word of which nothing has come is believed when its time is over, too."""
 

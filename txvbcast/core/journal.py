@@ -337,7 +337,8 @@ class Journal:
             return
         linked = []
         for entry in entries:
-            linked.append(msgspec.structs.replace(entry, parent=self.chain.last) if self.chain.last else entry)
+            has_parent = self.chain.last and not (entry.members and entry.members.founding)
+            linked.append(msgspec.structs.replace(entry, parent=self.chain.last) if has_parent else entry)
             self._put(linked[-1])
         self._persist(entries=tuple(linked))
 

@@ -23,6 +23,7 @@ from txvbcast.core.journal import members_of
 from txvbcast.core.prefix import Prefix, State
 from txvbcast.core.replica import Replica
 from txvbcast.core.table import renamed
+from txvbcast.errors import StateDiffers
 from txvbcast.sim.explore.scopes import Scope
 from txvbcast.sim.explore.snapshot import FAR_S, TICK_S, TIMEOUT_S, Mould, Shelf, renumber
 from txvbcast.store.front import KEPT
@@ -225,6 +226,15 @@ def quiet_time(tick: Callable[[], None], role: Callable[[], str], nodes: int) ->
     return ticks_max
 
 
+def fail_on_divergence(effect: effects.Effect) -> None:
+    """Stop a node that reports diverged logs: no disk in a search loses committed entries, so that is a bug.
+
+    :raises StateDiffers: the effect is such a report.
+    """
+    if isinstance(effect, effects.Notify) and effect.kind == "log_diverged":
+        raise StateDiffers(effect.reason)
+
+
 class Step:
     """One event at one node, carried out as the driver does: effects in order, then what gathered in the turn."""
 
@@ -256,6 +266,7 @@ class Step:
             effects.ReplyAborted: lambda effect: self._hear(effect.shares, None),
             effects.ReplyOverloaded: lambda effect: self._hear(effect.shares, None),
             effects.ResetLinks: self._reset_links,
+            effects.Notify: fail_on_divergence,
         }
 
     def do(self, event: Input) -> None:

@@ -7,7 +7,7 @@ says and nothing else.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import attrs
 from twisted.internet.defer import Deferred
@@ -15,8 +15,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.clocks import Clock
-from txvbcast.core.effects import Persist, ReadLog
-from txvbcast.core.inputs import PastAbsence
+from txvbcast.core.effects import Effect, Persist, ReadLog
+from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded, Unsafe
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.applications import Applications, Performed
@@ -36,6 +36,7 @@ from txvbcast.sim.explore.nodes import (
     another_disk,
     change_of,
     facts_of,
+    fail_on_divergence,
     first_disk,
     quiet_time,
 )
@@ -168,8 +169,13 @@ class ReplayNode:
             self.clock,
             self._time.seconds,
             self._halted,
+            on_step=self._check_effects,
         )
         scope.prepare(self.driver.replica)
+
+    def _check_effects(self, event: Input, wanted: Sequence[Effect]) -> None:
+        for effect in wanted:
+            fail_on_divergence(effect)
 
     def _halted(self, error: BaseException) -> None:
         self.error = f"{type(error).__name__}: {error}"
