@@ -41,6 +41,17 @@ tests:
               action: 'vbcast events names them; docs/troubleshooting.md says what to do'
   - interval: 15s
     input_series:
+      - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="log_diverged"}', values: '0 0 1x30'}
+    alert_rule_test:
+      - alertname: TxvbcastLogDiverged
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: 'critical', job: 'txvbcast'}
+            exp_annotations:
+              summary: 'txvbcast: two nodes have different histories, so acknowledged writes may be lost'
+              action: 'vbcast events names them; see docs/divergence.md'
+  - interval: 15s
+    input_series:
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.1:8412",member="3",name="<b>\"three\"</b>",standing="failed"}', values: '0 1x20'}
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.2:8422",member="3",name="<b>\"three\"</b>",standing="failed"}', values: '0x20'}
     alert_rule_test:

@@ -707,6 +707,11 @@ class Readers(ClientCase):
         self.assertEqual(found, [m.Item(f"k{n}", b"%d" % n, n + 1) for n in range(5)])
         self.assertEqual(await self.asked(m.ListKeys(1, "kv", "k", "k9", 2, False, 9)), [m.Items(1, 6, (), False)])
 
+    async def test_local_read_needs_a_quorum_before_a_restored_log_is_bootstrapped(self) -> None:
+        self.node.serves_local_reads = False
+        await self.asked(m.ListKeys(1, "kv", "", "", 10, False, 9))
+        self.assertEqual(self.node.asked, [("barrier", 0.009)])
+
     async def test_keys_are_put_in_order_first(self) -> None:
         """In steps between which the node does other things: the listing itself has nothing left to sort."""
         self.patch(key_order, "RUN_KEYS", 2)

@@ -576,6 +576,11 @@ class Keys(HttpCase):
             self.assertEqual(self.node.asked, [("barrier", 0.03)] * 2)
             self.node.asked.clear()
 
+    async def test_local_read_needs_a_quorum_before_a_restored_log_is_bootstrapped(self) -> None:
+        self.node.serves_local_reads = False
+        await self.ask("GET", "/v1/kv?consistency=local&timeout_ms=30")
+        self.assertEqual(self.node.asked, [("barrier", 0.03)])
+
     async def test_list(self) -> None:
         for key, value in [("b", b"2"), ("a/2", b"\xff"), ("a/1", "é\x00".encode()), ("é", b"")]:
             await self.ask("PUT", "/v1/kv/" + quote(key, safe=""), value)

@@ -96,6 +96,7 @@ class HelloTests(unittest.SynchronousTestCase):
 
     def test_restored_log_conflicts_with_a_running_cluster_only(self):
         restored = node(2, [entry(1), members(2, RESTORED)], committed=1, epoch=E3_3, disk_id="new-restored-2")
+        self.assertTrue(restored.journal.table.is_restored)
         self.assertIn("node 2 was restored from a backup", conflict(node(1, history(9)), restored))
         self.assertIsNone(conflict(node(1, []), restored))
 

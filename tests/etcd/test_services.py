@@ -101,6 +101,12 @@ class MasterTests(ServicesCase):
         answer = self.ask(served.PUT, key=b"a", value=b"2", prev_kv=True)
         self.assertEqual((answer.prev_kv.key, answer.header.revision), (b"a", 3))
 
+    def test_serializable_read_needs_a_quorum_before_a_restored_log_is_bootstrapped(self) -> None:
+        self.driver.serves_local_reads = False
+        self.driver.asked.clear()
+        self.ask(served.RANGE, key=b"a", serializable=True)
+        self.assertEqual(self.driver.asked, [("barrier", REQUEST_S)])
+
     def test_leases(self) -> None:
         """Only a master knows their time."""
         self.ask(served.GRANT, ID=5, TTL=10)

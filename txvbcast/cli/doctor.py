@@ -16,7 +16,7 @@ import msgspec
 from txvbcast.cli.api import Answer
 from txvbcast.cli.failures import Exit, Failed
 from txvbcast.cli.session import Session, node_command, printable
-from txvbcast.cli.status import differences, fetch, master_of, needed, refusals, repairs, voters, what
+from txvbcast.cli.status import differences, diverged, fetch, master_of, needed, refusals, repairs, voters, what
 from txvbcast.cli.tables import percent, short_duration
 from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
@@ -125,7 +125,7 @@ def of_status(url: str, status: dict[str, Any]) -> list[Finding]:
 def _cluster(status: dict[str, Any]) -> list[Finding]:
     """How its members stand, as a master says; without one nobody knows, and only that is told."""
     master, refused = master_of(status), refusals(status)
-    told = [_refusal(node_id, reason) for node_id, reason in refused.items()]
+    told = [_refusal(node_id, reason, node_id in diverged(status)) for node_id, reason in refused.items()]
     told += [_difference(node_id, reason) for node_id, reason in differences(status).items()]
     if status.get("configuration_differs"):
         advice = "write the members as they are: if this node's disk is lost, that is all by which it finds the others"
@@ -138,8 +138,13 @@ def _cluster(status: dict[str, Any]) -> list[Finding]:
     return [led, _quorum(status["quorum"]), _own(status), *told, *map(_member, others)]
 
 
-def _refusal(node_id: object, reason: str) -> Finding:
-    return Finding(PROBLEM, f"node {node_id}", f"there is no link with it: {reason}", _COMPARE)
+def _refusal(node_id: object, reason: str, has_diverged: bool) -> Finding:
+    advice = (
+        "keep both data directories, since acknowledged writes may be lost; see docs/divergence.md"
+        if has_diverged
+        else _COMPARE
+    )
+    return Finding(PROBLEM, f"node {node_id}", f"there is no link with it: {reason}", advice)
 
 
 def _difference(node_id: object, reason: str) -> Finding:

@@ -171,7 +171,13 @@ def standing(member: dict[str, Any], master: object) -> object:
 
 def refusals(document: dict[str, Any]) -> dict[object, str]:
     """Why there can be no link with a member, by its id: one of the two refuses the other."""
-    return _objections(document, are_linked=False)
+    return _objections(document, are_linked=False) | diverged(document)
+
+
+def diverged(document: dict[str, Any]) -> dict[object, str]:
+    """Return, by node id, why a peer's log conflicts with this node's."""
+    found = (each for each in document.get("diverged") or () if isinstance(each, dict))
+    return {each.get("node_id"): str(each.get("reason")) for each in found}
 
 
 def differences(document: dict[str, Any]) -> dict[object, str]:

@@ -40,7 +40,7 @@ _RESTORED_APART = (
 )
 _MAY_NOT_BOOTSTRAP = (
     "this node has no data and no permit to bootstrap a cluster, so it waits for the other members; to start a new, "
-    "empty cluster, see cluster.bootstrap_permit in the manual"
+    "empty cluster, create the file that cluster.bootstrap_permit names and restart the node"
 )
 
 

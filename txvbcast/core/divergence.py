@@ -16,7 +16,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import ChainPoint, LogSummary
 
-_ADVICE = "keep this data directory, because it may hold writes that the cluster lacks, and start with an empty one"
+_ADVICE = "keep this data directory, because it may hold writes that the cluster lacks"
 
 
 @attrs.frozen

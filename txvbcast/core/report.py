@@ -48,6 +48,11 @@ def status(replica: Replica) -> dict[str, Any]:
         "heartbeat_timeout_ms": round(replica.context.config.heartbeat.timeout_s * 1000),
         "records": list(journal.applied_table.records),
         "removed": list(journal.applied_table.removed),
+        "diverged": [
+            {"node_id": peer, "reason": conflict.reason}
+            for peer, conflict in sorted(replica.divergence.conflicts.items())
+            if peer not in journal.applied_table.removed
+        ],
         "members": [_member(replica, member) for member in replica.context.members],
         "quorum": {
             "voters": list(voters),

@@ -886,7 +886,7 @@ class Driver:
         event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
         facts = ", ".join(f"{key} {value}" for key, value in effect.facts.items() if value not in (None, ""))
         log.emit(
-            LogLevel.warn if effect.kind == "state_differs" else LogLevel.info,
+            LogLevel.warn if effect.kind in ("state_differs", "log_diverged") else LogLevel.info,
             "{kind}{about}: {reason}{facts}",
             kind=effect.kind,
             about=f" node {effect.node_id}" if effect.node_id else "",

@@ -93,6 +93,7 @@ _ADVICE = {
     "CANTOPEN": "give this user the right to read and write it and its directory",
     "READONLY": "give this user the right to read and write it and its directory",
 }
+_AFTER_QUARANTINE = "move the data directory away and keep it, then start the node: it gets everything from the others"
 _ADVICE_OTHERWISE = "look after that disk, then start again"
 _ERROR_CLASSES = {"FULL": DiskFull, "CORRUPT": CorruptStore, "NOTADB": CorruptStore}
 #: The same word for errors of the system.
@@ -509,7 +510,7 @@ def refuse_condemned(directory: Path) -> None:
     if path.exists():
         with refusals(path):
             reason = path.read_text("utf-8", "replace").strip()
-        raise StoreError(f"{directory} must not be used any more: {reason}; {START_ANEW}")
+        raise StoreError(f"{directory} must not be used any more: {reason}; {_AFTER_QUARANTINE}")
 
 
 def refuse_incomplete(path: Path) -> None:
