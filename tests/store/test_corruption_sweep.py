@@ -142,6 +142,7 @@ class Moment:
 
     image: Image
     allowed: tuple[Contents, ...]
+    crashes: int
 
 
 def torn(before: Image, after: Image, random: Random) -> Image | None:
@@ -171,15 +172,17 @@ class CrashSweepTests(SweepCase):
         random = Random(seed)
         workload = self.workload(seed, random)
         moments: list[Moment] = []
-        with self.around_writes(
-            lambda: moments.append(Moment(workload.image(), (workload.acknowledged, workload.pending)))
-        ):
+
+        def observe() -> None:
+            moments.append(Moment(workload.image(), (workload.acknowledged, workload.pending), workload.crashes))
+
+        with self.around_writes(observe):
             workload.start()
             for operation in (workload.append, *[workload.step] * 15, workload.upgrade, workload.crash):
                 await operation()
             await workload.stop()
         for number, (before, after) in enumerate(pairwise(moments)):
-            if evidence(before.image) == evidence(after.image):
+            if before.crashes != after.crashes or evidence(before.image) == evidence(after.image):
                 continue
             for image in filter(None, (after.image, torn(before.image, after.image, random))):
                 put_image(workload.data_dir, image)

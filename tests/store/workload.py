@@ -108,6 +108,7 @@ class Workload:
     :ivar acknowledged: what the store must hold.
     :ivar pending: what it holds if the write in progress completes.
     :ivar unrecorded: the contents before each append that neither a transaction nor an idle period has followed.
+    :ivar crashes: how often the files were put back to simulate a crash.
     """
 
     def __init__(self, data_dir: Path, random: Random, level: int = INTEGRITY_LEVEL) -> None:
@@ -115,6 +116,7 @@ class Workload:
         self.level = level
         self.acknowledged = self.pending = Contents()
         self.unrecorded: list[Contents] = []
+        self.crashes = 0
         self._random = random
         self._failures: list[Exception] = []
         self._snapshot_seq = 0
@@ -202,6 +204,7 @@ class Workload:
         image = self.image()
         await self.stop()
         put_image(self.data_dir, image)
+        self.crashes += 1
         self.start()
 
     async def upgrade(self) -> None:
