@@ -132,7 +132,8 @@ def _size_of(directory: Path) -> int:
     size = 0
     for path in directory.rglob("*"):
         with contextlib.suppress(FileNotFoundError):
-            size += path.stat().st_size
+            found = path.stat()
+            size += min(found.st_size, found.st_blocks * 512)  # segments are sparse
     return size
 
 
