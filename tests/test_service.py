@@ -355,7 +355,7 @@ class Making(EmbeddedCase):
         self.assertRaises(TypeError, Service, self.configs[0], [None])
         self.patch(self.registers[0], "applied_seq", None)
         self.assertRaises(TypeError, Service(self.configs[0], [self.registers[0]]).startService)
-        self.assertEqual(list(self.configs[0].data_dir.iterdir()), [])
+        self.assertEqual(list(self.configs[0].data_dir.iterdir()), [self.configs[0].bootstrap_permit])
 
     def test_not_started(self) -> None:
         """Before it is started there is no node to ask."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import re
 import shutil
 import subprocess
 import zipfile
@@ -29,6 +30,8 @@ EARLIER = "639538e"
 WITH_MEMBERS = "0688527"
 #: One whose programs understand level 6: their states have the history in full.
 WITH_SEGMENTS = "d898c36"
+#: The release that has feature level 7.
+WITHOUT_CHAIN = "af7ca40"
 
 
 def unpack_earlier(directory: Path, commit: str = EARLIER) -> None:
@@ -116,6 +119,8 @@ class UsersAfterUpgrade(ClusterCase):
         unpack_earlier(code, WITH_MEMBERS)
         cluster = self.make()
         new = dict(cluster.nodes)
+        for node in new.values():
+            node.config.write_text(re.sub(r".*bootstrap_permit:.*\n", "", node.config.read_text()))  # a later key
         self.run_with(lambda node: ("-m", "twisted", "--log-format=text", "vbcast", "--config", str(node.config)), code)
         self.run_cluster()
         for k, node in new.items():
@@ -143,6 +148,7 @@ class HistoryAfterUpgrade(ClusterCase):
     """A cluster of level 6 that makes states all the time."""
 
     closed = False
+    commit = WITH_SEGMENTS
 
     def check_cluster(self) -> None:
         """What must hold where the beginning of the log is gone."""
@@ -153,7 +159,7 @@ class HistoryAfterUpgrade(ClusterCase):
     def test_one_after_another(self) -> None:
         """The earlier program reads the states of this one until the level rises; no change of the history is lost."""
         code = Path(self.mktemp()).absolute()
-        unpack_earlier(code, WITH_SEGMENTS)
+        unpack_earlier(code, self.commit)
         earlier = dict(self.make(program=code).nodes)
         new = {node_id: attrs.evolve(node, program=None) for node_id, node in earlier.items()}
         for node in earlier.values():
@@ -175,6 +181,12 @@ class HistoryAfterUpgrade(ClusterCase):
         with urlopen(f"{node.api.url}/v1/kv?watch=1&from=1&follow=0", timeout=TIMEOUT_S) as stream:
             events = [json.loads(line[5:]) for line in stream if line.startswith(b"data:")]
         return [change for event in events for change in event["changes"]]
+
+
+class UpgradeFromLevel7(HistoryAfterUpgrade):
+    """The same for the release before the hash chain and the progress file."""
+
+    commit = WITHOUT_CHAIN
 
 
 class DisksFromBefore(UpgradeCase):
