@@ -27,6 +27,17 @@ class DivergenceCase(unittest.SynchronousTestCase):
         world.run(0.5)
         return payloads
 
+    def run_alone_then_heal(self, node_id):
+        """Let a stopped node commit in isolation, with restarts until its epoch is above the cluster's."""
+        world = self.world
+        world.network.isolate(node_id)
+        for number in range(5):
+            if world.nodes[node_id].running:
+                world.crash(node_id)
+            world.restart(node_id)
+            self.write(node_id, f"doomed-{number}")
+        world.network.heal()
+
     def applied(self, node_id):
         return [payload for _, payload in self.world.nodes[node_id].recorder.performed]
 
@@ -95,14 +106,7 @@ class GivenUpDiskTests(DivergenceCase):
         world.run(1)
         self.replace(2, 1)
         kept = self.write(2, "new")
-        world.network.isolate(1)
-        for _ in range(4):  # its epoch overtakes the cluster's
-            world.restart(1)
-            self.write(1, f"doomed-{world.clock.seconds()}")
-            world.crash(1)
-        world.restart(1)
-        self.write(1, "doomed")
-        world.network.heal()
+        self.run_alone_then_heal(1)
         self.assert_stops(1, "the disk of node 1 was given up")
         self.assertEqual(self.applied(2)[-3:], kept)
 
@@ -131,16 +135,8 @@ class SecondBootstrapTests(DivergenceCase):
         world.crash(1)
         world.run(2)
         kept = self.write(2, "new")
-        world.network.isolate(1)
-        everybody = world.config
-        world.config = attrs.evolve(everybody, members=everybody.members[:1])
+        world.config = attrs.evolve(world.config, members=world.config.members[:1])
         world.change_disk(1, Disk("new-wiped"))
-        for _ in range(4):  # its epoch overtakes the cluster's
-            world.restart(1)
-            self.write(1, f"doomed-{world.clock.seconds()}")
-            world.crash(1)
-        world.restart(1)
-        self.write(1, "doomed")
-        world.network.heal()
+        self.run_alone_then_heal(1)
         self.assert_stops(1, "have diverged")
         self.assertEqual(self.applied(3)[-3:], kept)
