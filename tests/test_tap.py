@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import sys
 import time
 from pathlib import Path
@@ -63,7 +64,7 @@ class TwistdTests(unittest.TestCase):
         self.assertEqual((stdout, status), ("", 1))
 
     async def test_data_dir_of_another_kind(self) -> None:
-        (self.directory / "node1").rmdir()
+        shutil.rmtree(self.directory / "node1")
         (self.directory / "node1").write_text("")
         stdout, _, status = await self.twistd("-n", "--pidfile", "x.pid", "vbcast", "--config", "node1.yaml")
         self.assertIn("vbcast: data_dir", stdout.splitlines()[-1])
@@ -100,7 +101,7 @@ class TwistdTests(unittest.TestCase):
         self.assertGreater(int(found[2]), 10 * int(found[1]))
 
     async def test_daemon_that_cannot_start(self) -> None:
-        (self.directory / "node1").rmdir()
+        shutil.rmtree(self.directory / "node1")
         (self.directory / "node1").write_text("")
         _, stderr, status = await self.twistd("vbcast", "--config", "node1.yaml")
         self.assertIn("StoreError", stderr)

@@ -259,10 +259,10 @@ class RestoredTwice(BackupsCase):
                 cluster.stop()
                 cluster[1].start()
                 cluster[3].start()
-            for words in ("stops: this node was restored", "must not be used any more: this node was restored"):
+            for words in ("stops: ", "must not be used any more: "):
                 cluster[2].start()
                 cluster[2].reap()
-                self.assertIn(words, cluster[2].log.read_text())
+                self.assertRegex(cluster[2].log.read_text(), f"{words}.*node 2 was restored from a backup")
             cluster[2].log.unlink()
             shutil.rmtree(cluster[2].data_dir)
             cluster[2].start()

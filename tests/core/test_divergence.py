@@ -213,6 +213,11 @@ class OnLinkTests(unittest.SynchronousTestCase):
         self.assertEqual(unlinked.step(0.0, Received(3, self.heartbeat(E3_3))), [])
         self.assertEqual(unlinked.following.epoch, 0)
 
+    def test_restored_node_stops_if_an_epoch_starts_without_its_log(self):
+        restored = node(2, [entry(1), members(2, RESTORED)], committed=1)
+        error = self.assertRaises(StateDiffers, restored.step, 0.0, Received(3, Start(E3_3, 0, (), 0)))
+        self.assertIn("its cluster has begun without it", str(error))
+
     def test_conflict_lasts_until_the_peer_restarts(self):
         self.receive(1, self.heartbeat(table_digest="another"))
         self.assertEqual(self.receive(1, self.heartbeat()), [])
