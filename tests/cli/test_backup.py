@@ -117,14 +117,14 @@ class Restore(BackupCase):
         """Nothing was written."""
         await self.fails(code, "restore", *words, says=says, **options)
         left = [path.name for k in (1, 2, 3) if self.data_dir(k).exists() for path in self.data_dir(k).iterdir()]
-        self.assertLessEqual(set(left), {"lock"})
+        self.assertLessEqual(set(left), {"lock", "bootstrap-permit"})
 
     async def test_done(self) -> None:
         """The first node, or another one, has the log."""
         text = await self.text("restore", self.backup, str(self.new))
         waits = "Start all nodes of the new cluster: it goes on when every one is there (3).\n"
         self.assertEqual(text, f"{self.data_dir()} has {AS_OF}.\n{waits}")
-        self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", DATABASE_NAME})
+        self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", "bootstrap-permit", DATABASE_NAME})
         log = list(dump(self.data_dir()))
         self.assertEqual([each.flight and each.flight.items for each in log[:-1]], self.items(entries(1, 300)))
         found = inspect(self.data_dir())
@@ -206,7 +206,7 @@ class Restore(BackupCase):
         self.assertIn("'vbcast restore' was interrupted; run it again", str(caught.exception))
         await self.fails(1, "verify", str(self.data_dir()), says="'vbcast restore' was interrupted")
         await self.text("restore", self.backup, str(self.new))
-        self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", DATABASE_NAME})
+        self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", "bootstrap-permit", DATABASE_NAME})
 
 
 class Verify(BackupCase):

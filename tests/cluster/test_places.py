@@ -49,7 +49,6 @@ class Folders(ClusterCase):
             moved = node.data_dir.with_name(f"my data {node.node_id}")
             text = node.config.read_text()
             node.config.write_text(text.replace(f"data_dir: {node.data_dir.name}", f"data_dir: {moved.name}"))
-            node.data_dir.rmdir()
             node.data_dir = moved
         self.run_cluster()
         with self.load(1, 2, 3) as load:

@@ -9,13 +9,14 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, acts, config, effects, entry, journal, only, standing, stored
-from txvbcast.core.context import ReplicaContext
+from txvbcast.core.context import TICK, ReplicaContext
 from txvbcast.core.copies import Copies
 from txvbcast.core.disks import Disks
 from txvbcast.core.effects import Notify, Persist, ResetLinks, Send, TakeState
-from txvbcast.core.inputs import Identity
+from txvbcast.core.inputs import Identity, Restored, TimerFired
 from txvbcast.core.journal import LIFE_BITS
 from txvbcast.core.mastership import Mastership
+from txvbcast.core.replica import Replica
 from txvbcast.core.signals import LifeKept
 from txvbcast.core.table import NAMES_KEPT, NO_DISK, Member, initial, is_same_disk, renamed, with_members
 from txvbcast.sim.world import World
@@ -239,6 +240,22 @@ class Leading(DisksCase):
         for peer, disk_id in ((2, "new-2"), (3, "new-copy")):
             mastership.on_grant(peer, grant(candidacy.epoch, disk_id=disk_id))
         self.assertEqual(mastership.core.role, "follower")
+
+
+class PermitTests(unittest.SynchronousTestCase):
+    def roles(self, may_bootstrap: bool) -> set[str]:
+        """The roles that a lone node with an empty log takes within ten seconds."""
+        replica = Replica(config(nodes=1), stored(may_bootstrap=may_bootstrap))
+        replica.step(0.0, Restored((), last=True))
+        roles = set()
+        for tick in range(400):
+            replica.step(tick * replica.liveness.tick_s, TimerFired(TICK))
+            roles.add(replica.mastership.core.role)
+        return roles
+
+    def test_empty_node_claims_only_with_a_permit(self) -> None:
+        self.assertIn("claiming", self.roles(may_bootstrap=True))
+        self.assertNotIn("claiming", self.roles(may_bootstrap=False))
 
 
 class Copying(DisksCase):

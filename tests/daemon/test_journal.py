@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -37,7 +38,7 @@ class JournalTests(unittest.SynchronousTestCase):
         """Each line has that of its level, and nothing of it is left in the text."""
         folder = Path(self.mktemp()).absolute()
         (config,) = write_cluster(folder, 1, ["127.0.0.1"], 8400, "test", insecure=True)
-        (folder / "node1").rmdir()
+        shutil.rmtree(folder / "node1")
         (folder / "node1").touch()
         node = (sys.executable, "-c", TWISTD, "-n", "vbcast", "--config", str(config))
         command = isolated("sh", "-ec", SERVICE, str(JOURNALD), *node)

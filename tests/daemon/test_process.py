@@ -318,6 +318,7 @@ class ProcessTests(unittest.TestCase):
         if subprocess.run(mount, capture_output=True, check=False).returncode != 0:
             raise unittest.SkipTest("a small file system cannot be mounted here")
         self.addCleanup(subprocess.run, ["umount", "-l", str(directory)], check=True)
+        (directory / "bootstrap-permit").touch()  # the mount hides the one that was there
 
     def test_full_disk(self) -> None:
         """The process stays, and goes on with what it had as soon as there is room."""

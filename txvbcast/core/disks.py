@@ -106,7 +106,7 @@ class Disks:
     @property
     def may_lead(self) -> bool:
         """Whether it is for this node to claim: as a voter, or because no quorum of the voters' disks is there."""
-        if self.context.config.witness or not (self.journal.tail or self.context.stored.may_bootstrap):
+        if self.context.config.witness:
             return False
         if self.journal.table[self.context.me].voter and self.speaks(self.context.me):
             return True

@@ -104,7 +104,8 @@ class Terms(Check):
 
     def _on_persist(self, node: SimNode, persist: Persist) -> None:
         epoch = persist.promised_epoch
-        if epoch is None or persist.log_epoch is not None or persist.entries or epochs.master_of(epoch) != node.node_id:
+        writes_log = persist.log_epoch is not None or persist.entries or persist.state is not None
+        if epoch is None or writes_log or epochs.master_of(epoch) != node.node_id:
             return
         view = self.facts.views[node.node_id]
         voters = view.voters if view.tail else frozenset()

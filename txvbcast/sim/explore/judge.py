@@ -172,6 +172,9 @@ class Judge:
         """What a master counts as committed is durable, in its epoch or a later one, on a majority of the voters."""
         if not now.term or was is None or was.committed == now.committed:
             return
+        master = next(each for each in nodes if each.node_id == epochs.master_of(now.term))
+        if not was.term and now.committed == master.durable.begin:
+            return  # as a candidate it has installed a snapshot of entries that were committed in an earlier epoch
         disks = [*((each.node_id, each.durable) for each in nodes), *lost]
         holders = [(node_id, disk) for node_id, disk in disks if _has_stored(disk, now.term, now.committed)]
         # The step that commits may have ordered entries that change the voters, before or after.
