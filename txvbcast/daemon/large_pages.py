@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from txvbcast.threads import start_thread
+
 #: Where the machine's operator says whether programs are to have any.
 SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 #: So often a process looks whether it has been given so many small pages since it last asked for large ones.
@@ -36,7 +38,7 @@ class LargePages:
 
     def start(self) -> None:
         """Begin with what there is now."""
-        threading.Thread(target=self._run, name="txvbcast-pages", daemon=True).start()
+        start_thread(threading.Thread(target=self._run, name="txvbcast-pages", daemon=True))
 
     def stop(self) -> None:
         """What is in large pages stays there."""

@@ -25,6 +25,7 @@ from txvbcast.store import database
 from txvbcast.store.entries import read_lent
 from txvbcast.store.sqlite import Reactor, SqliteStore
 from txvbcast.store.state_files import DIRECTORY_NAME, read_verified
+from txvbcast.threads import start_thread
 
 #: So much is read at a time, and so many entries of the log.
 PIECE_BYTES: Final = 128 << 10
@@ -47,7 +48,7 @@ class Backup:
         self._pieces = pieces
         self._reactor = reactor
         self._wanted: queue.SimpleQueue[Deferred[bytes] | None] = queue.SimpleQueue()
-        threading.Thread(target=self._run, name="txvbcast-backup", daemon=True).start()
+        start_thread(threading.Thread(target=self._run, name="txvbcast-backup", daemon=True))
 
     def read(self) -> Deferred[bytes]:
         """The next piece, which is empty at the end.

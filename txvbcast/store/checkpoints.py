@@ -19,6 +19,8 @@ from collections.abc import Callable
 
 import apsw
 
+from txvbcast.threads import start_thread
+
 #: After about this many further pages in the write-ahead log they are copied.
 COPIED_PAGES = 64
 #: After about this many pages the writer copies the end of it, with two syncs of the disk for which commits wait.
@@ -56,7 +58,7 @@ class Checkpoints:
         self._state = _State.IDLE
         self._wanted: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-checkpoints", daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     def go_on(self, writing: apsw.Connection) -> None:
         """Have pages copied, or copy the last ones, if it is time; between two transactions of ``writing``.

@@ -13,6 +13,8 @@ from pathlib import Path
 from queue import SimpleQueue
 from typing import Final
 
+from txvbcast.threads import start_thread
+
 #: So much is freed at a time, and then the disk is everybody else's for so long.
 PIECE_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.008
@@ -31,7 +33,7 @@ class Deleter:
         self._waiting: SimpleQueue[int | None] = SimpleQueue()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="txvbcast-deleting", daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     def delete(self, path: Path) -> None:
         """Its name is gone at once, its space soon, or with this process.

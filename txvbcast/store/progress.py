@@ -18,6 +18,7 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.store.blocks import BLOCK_BYTES, write_fully
 from txvbcast.store.directory import Files, sync_directory
+from txvbcast.threads import start_thread
 
 FILE_NAME: Final = "progress"
 #: The end of the log is recorded once no entry has been appended for this long.
@@ -114,7 +115,7 @@ class ProgressRecorder:
         self._pending = threading.Event()
         self._stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name="txvbcast-progress", daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     def appended(self) -> None:
         """Note that the log has grown."""

@@ -14,6 +14,7 @@ from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store.database import refusals
 from txvbcast.store.entries import read_log
 from txvbcast.store.front import Answer, Read
+from txvbcast.threads import start_thread
 
 
 class Reader:
@@ -36,7 +37,7 @@ class Reader:
         self._fail = fail
         self._asked: queue.SimpleQueue[Read | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-reader", daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     def read(self, wanted: Read) -> None:
         """Answer ``wanted`` when what was asked before is answered, from what is committed by then."""

@@ -35,6 +35,7 @@ from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
 from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, read_all
 from txvbcast.store.verifying import check_store
+from txvbcast.threads import start_thread
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -157,7 +158,7 @@ class SqliteStore(StoreFront):
         self._state_names = state.state.split()
         self.states.keep(self._state_names)  # others were not finished, or are needed no longer
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     @property
     def transactions(self) -> int:

@@ -22,6 +22,7 @@ from txvbcast.store.database import explain, refusals
 from txvbcast.store.deleting import others
 from txvbcast.store.directory import sync_directory
 from txvbcast.store.front import Answer
+from txvbcast.threads import start_thread
 
 #: Of the data directory.
 DIRECTORY_NAME = "states"
@@ -58,7 +59,7 @@ class StateFiles:
         self._writer = blocks.Writer()
         self._asked: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-states", daemon=True)
-        self._thread.start()
+        start_thread(self._thread)
 
     def write(
         self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True

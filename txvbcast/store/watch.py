@@ -23,6 +23,7 @@ from txvbcast.node.driver import Driver
 from txvbcast.node.held_changes import HeldChange, Notice
 from txvbcast.store.damaged import list_set_aside
 from txvbcast.store.space import Filling, Space
+from txvbcast.threads import start_thread
 
 log = Logger()
 
@@ -71,7 +72,7 @@ class DiskWatch:
         self._absence: HeldChange | None = None
         self._stopped = threading.Event()
         self._timer: Timer = reactor.callLater(self._heartbeat.interval_s, self._on_beat)
-        threading.Thread(target=self._run, name="txvbcast-disk-watch", daemon=True).start()
+        start_thread(threading.Thread(target=self._run, name="txvbcast-disk-watch", daemon=True))
 
     def stop(self) -> None:
         """Look no more."""

@@ -16,6 +16,8 @@ import attrs
 import libvirt
 from twisted.internet.defer import Deferred, execute
 
+from txvbcast.threads import start_thread
+
 #: Events that wait for the reactor's turn.  More are dropped: the next look at the guests finds what they told.
 EVENTS_MAX = 1000
 
@@ -50,7 +52,7 @@ class EventThread:
         if self._users == 1:
             self._stopping = threading.Event()
             self.thread = threading.Thread(target=_run, args=(self._stopping,), name="libvirt-events", daemon=True)
-            self.thread.start()
+            start_thread(self.thread)
 
     def release(self) -> None:
         """The last one ends it, without waiting."""
@@ -89,7 +91,7 @@ class Lane:
         self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._threads = [threading.Thread(target=self._run, name="libvirt-calls", daemon=True) for _ in range(width)]
         for thread in self._threads:
-            thread.start()
+            start_thread(thread)
 
     @property
     def has_ended(self) -> bool:
