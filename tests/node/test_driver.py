@@ -165,14 +165,14 @@ class Inputs(ScriptedCase):
     """What happens around the node reaches the core."""
 
     def test_start(self) -> None:
-        """The stored log comes in pieces, and then nothing more."""
+        """The stored log comes in pieces, and the last one carries the wall-clock time."""
         self.driver.start([(entry(1), entry(2)), (entry(3),)])
         self.assertEqual(
             self.heard(),
             [
                 inputs.Restored((entry(1), entry(2)), False),
                 inputs.Restored((entry(3),), False),
-                inputs.Restored((), True),
+                inputs.Restored((), True, unix_s=5000.0),
             ],
         )
 
