@@ -50,8 +50,12 @@ class Hypervisor:
         self.memory.close()
 
     def put(self, form: str, at: int, value: int) -> None:
-        """Write one number."""
-        struct.pack_into(form, self.memory, at, value)
+        """Write one number with a single store, as a hypervisor does.
+
+        ``struct.pack_into`` zeroes the field first, so a reader could see an even sequence count during an update.
+        """
+        with memoryview(self.memory)[at : at + struct.calcsize(form)].cast(form.removeprefix("<")) as field:
+            field[0] = value
 
     def number(self, form: str, at: int) -> int:
         """Read one."""
