@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.clocks import Turn
+from txvbcast.runtime.clock import Turn
 
 
 class TurnTest(unittest.TestCase):

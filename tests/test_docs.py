@@ -30,30 +30,31 @@ from tests import ROOT
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ClusterCase
 from tests.virt.recording_sink import surroundings
-from txvbcast.cli.failures import Exit
-from txvbcast.cli.local import LocalCluster, claim_base_port
+from txvbcast.adapters import BUILT_IN
+from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.problems import KINDS
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.native import permissions
+from txvbcast.api.native.kv import WATCHES_MAX
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.local_cluster import LocalCluster, claim_base_port
 from txvbcast.cli.main import COMMANDS, root
 from txvbcast.config import CHANGE_KINDS, EVENT_KINDS, LOG_PARTS, Config, HookConfig
 from txvbcast.config.file import load, parse
 from txvbcast.config.validation import HOOKS_MAX
-from txvbcast.control import client_rights
-from txvbcast.control.client_keys import WATCHES_MAX
-from txvbcast.control.contracts import HttpLimits
-from txvbcast.control.http import HttpApi
-from txvbcast.control.key_results import KEYS_MAX, VALUES_BYTES_MAX
-from txvbcast.control.problems import KINDS
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES
 from txvbcast.core.estimator import FIXED_S
-from txvbcast.core.following import AHEAD_MAX
+from txvbcast.core.follower import AHEAD_MAX
 from txvbcast.core.journal import RUNS_MAX
 from txvbcast.errors import ConfigError
-from txvbcast.etcd.services import STREAMING, UNARY
-from txvbcast.managers import history, users
-from txvbcast.node import hook_run, hooks
+from txvbcast.kv import history
+from txvbcast.kv.txn_results import KEYS_MAX, VALUES_BYTES_MAX
+from txvbcast.managers import users
+from txvbcast.node import hook_process, hooks
 from txvbcast.security import passwords
-from txvbcast.security.needs import Need
-from txvbcast.security.rights import BUILT_IN as BUILT_IN_ROLES
-from txvbcast.virt import BUILT_IN
+from txvbcast.security.permissions import BUILT_IN as BUILT_IN_ROLES
+from txvbcast.security.requirements import Need
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
@@ -289,7 +290,7 @@ CLI_NOW = cli_page()
 def rights_page() -> str:
     """``docs/rights.md`` as requests are declared now."""
     http = [(f"{method} {re.sub('<(?:[^:>]*:)?([^>]*)>', _upper, path)}", need) for (method, path), need in _routes()]
-    queries = [(query.__name__, need) for query, need in client_rights.NEEDS.items()]
+    queries = [(query.__name__, need) for query, need in permissions.NEEDS.items()]
     etcd = [(path.strip("/"), method.need) for path, method in (UNARY | STREAMING).items()]
     again = "TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.test_docs"
     lines = [
@@ -489,10 +490,10 @@ class HookTests(unittest.SynchronousTestCase):
         for said in (
             f"There can be {HOOKS_MAX}.",
             f"{hooks.WAITING_MAX} events can wait",
-            f"SIGKILL {hook_run.GRACE_S:g} seconds later",
+            f"SIGKILL {hook_process.GRACE_S:g} seconds later",
             f"waiting events have {hooks.STOP_S:g} seconds",
-            f"longer than {hook_run.VARIABLE_CHARS_MAX} characters",
-            f"up to {hook_run.PRINTED_BYTES_MAX} bytes",
+            f"longer than {hook_process.VARIABLE_CHARS_MAX} characters",
+            f"up to {hook_process.PRINTED_BYTES_MAX} bytes",
             f"by default `{HookConfig((), ()).timeout_s:g}s`",
         ):
             self.assertIn(said, page)

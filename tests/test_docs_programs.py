@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.test_docs import DOCS, blocks
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config.file import load
 
 #: What makes the example's ``commit`` fail for one of its payloads.

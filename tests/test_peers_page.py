@@ -7,8 +7,8 @@ import re
 from twisted.trial import unittest
 
 from tests.test_docs import DOCS, rows
-from txvbcast.core.table import initial
-from txvbcast.net import dialler, link, links
+from txvbcast.core.membership_table import initial
+from txvbcast.net import dialler, link, link_manager
 from txvbcast.wire.kv import delete_payload, encode_result, put_payload
 
 
@@ -37,7 +37,7 @@ class PeersPageTests(unittest.TestCase):
     def test_connections(self) -> None:
         told = {row[0]: row[1] for row in rows(self.page, "## Connections")}
         self.assertIn(f"{link.HELLO_TIMEOUT_S:g} s from the connection on", told["time for a Hello"])
-        self.assertIn(f"at most {links.STRANGERS_MAX} ", told["connections without a Hello"])
+        self.assertIn(f"at most {link_manager.STRANGERS_MAX} ", told["connections without a Hello"])
         pauses = (
             f"after {1000 * dialler.RETRY_FIRST_S:g} ms, then twice as long each time up to {dialler.RETRY_MAX_S:g} s"
         )

@@ -18,7 +18,7 @@ from txvbcast.config import Config
 from txvbcast.core.election import ALONE_S
 from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.net import quorum_probe
-from txvbcast.store import damaged, database, segments
+from txvbcast.store import corrupt_files, database, segments
 from txvbcast.store.sqlite import inspect
 
 
@@ -150,7 +150,7 @@ class NotRepairedTests(RepairCase):
         await self.stop(3)
         lose_database(await self.stop(2))
         await self.assert_halts(2, "no master with a quorum")
-        self.assertFalse(damaged.was_repaired(self.configs[1].data_dir))
+        self.assertFalse(corrupt_files.was_repaired(self.configs[1].data_dir))
 
     async def test_master_of_a_cluster_without_this_node_does_not_count(self) -> None:
         await self.start_with_data()
@@ -167,8 +167,8 @@ class NotRepairedTests(RepairCase):
         await self.start_with_data()
         data_dir = await self.stop(2)
         lose_database(data_dir)
-        for number in range(damaged.FOLDERS_MAX):
-            (data_dir / damaged.DIRECTORY_NAME / str(number)).mkdir(parents=True)
+        for number in range(corrupt_files.FOLDERS_MAX):
+            (data_dir / corrupt_files.DIRECTORY_NAME / str(number)).mkdir(parents=True)
         await self.assert_halts(2, "check or replace the disk")
 
     async def test_quarantined_directory_is_rejected_at_once(self) -> None:
@@ -177,18 +177,18 @@ class NotRepairedTests(RepairCase):
         lose_database(data_dir)
         database.condemn(data_dir, "its history differs")
         self.assertIn("its history differs", str(self.assertRaises(StoreError, self.restart, 2)))
-        self.assertFalse(damaged.was_repaired(data_dir))
+        self.assertFalse(corrupt_files.was_repaired(data_dir))
 
     async def test_stopping_the_service_ends_the_attempt(self) -> None:
         data_dir = self.configs[0].data_dir
         self.services = [Service(self.configs[0])]
         await self.restart(1, CorruptStore("found at run time")).stopService()
-        self.assertEqual((self.halted.called, damaged.was_repaired(data_dir)), (False, False))
+        self.assertEqual((self.halted.called, corrupt_files.was_repaired(data_dir)), (False, False))
         await self.restart(1).listening  # the lock and the port are free
 
     async def test_repaired_node_does_not_bootstrap(self) -> None:
         self.configs[0] = alone(self.configs[0])
-        damaged.set_aside(self.configs[0].data_dir, "a flipped bit")
+        corrupt_files.set_aside(self.configs[0].data_dir, "a flipped bit")
         self.services = [Service(self.configs[0])]
         service = self.restart(1)
         await deferLater(reactor, ALONE_S + 1)

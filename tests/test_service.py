@@ -20,12 +20,12 @@ from zope.interface import implementer
 from tests.control.test_client_port import Client
 from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
 from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local import claim_base_port
+from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import Config, HookConfig, SecurityConfig
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
 from txvbcast.node import hooks
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.identity import Node
 from txvbcast.wire.client_messages import (
     ClientHello,

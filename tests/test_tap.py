@@ -20,7 +20,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local import claim_base_port
+from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.tap import Options
 

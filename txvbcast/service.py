@@ -21,59 +21,59 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast import errors
-from txvbcast.clocks import Turn, check_thread
+from txvbcast.adapters import BUILT_IN as ADAPTERS
+from txvbcast.adapters.supervisor import Adapters
+from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.etcd import server as etcd
+from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.fd_limits import share
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.support import Support
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.listeners.authentication import Authenticator
+from txvbcast.api.listeners.listener_set import Doors, listen_on_machine
+from txvbcast.api.listeners.tls_sniffer import Entrance
+from txvbcast.api.native.protocol import ClientPort
+from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnections, PortFacts
 from txvbcast.config import Address, Config
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded, differences, taken_over
-from txvbcast.control.client_connection import OUTSTANDING_MAX, ClientConnections, PortFacts
-from txvbcast.control.client_port import ClientPort
-from txvbcast.control.contracts import HttpLimits
-from txvbcast.control.descriptors import share
-from txvbcast.control.http import HttpApi
-from txvbcast.control.page.passes import Pages
-from txvbcast.control.support import Support
 from txvbcast.core.inputs import StoredState
-from txvbcast.etcd import interface as etcd
-from txvbcast.etcd.limits import Limits
-from txvbcast.etcd.node import Node
-from txvbcast.etcd.port import EtcdPort
 from txvbcast.interfaces import AdapterContext, IObserver, IResourceManager
+from txvbcast.kv.lessor import LeaseClock
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import BUILT_IN as MANAGERS
-from txvbcast.managers import plugins
-from txvbcast.managers.kv import KeyValueManager
-from txvbcast.managers.program import ProgramManager
+from txvbcast.managers import loader
+from txvbcast.managers.external.manager import ProgramManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.monotonic import use_monotonic_time
 from txvbcast.net.listening import cannot_listen, listen_when_there
 from txvbcast.net.network import Network
 from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe
-from txvbcast.node import flight_log
-from txvbcast.node.applications import Applications
+from txvbcast.node import flight_trace
+from txvbcast.node.deferrable_changes import WAIT_S, HeldChange, Notice
 from txvbcast.node.driver import Driver, Store
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.held_changes import WAIT_S, HeldChange, Notice
 from txvbcast.node.hooks import Hooks
-from txvbcast.node.leases import LeaseClock
-from txvbcast.node.state_format import Loaded
-from txvbcast.node.user_changes import UserChanges
+from txvbcast.node.resource_managers import Applications
+from txvbcast.node.snapshot_format import Loaded
+from txvbcast.node.user_admin import UserChanges
 from txvbcast.node.witness import Witness
-from txvbcast.ports.authentication import Authenticator
-from txvbcast.ports.doors import Doors, listen_on_machine
-from txvbcast.ports.entrance import Entrance
+from txvbcast.runtime.clock import Turn, check_thread
 from txvbcast.security import credentials, identity
-from txvbcast.security.needs import check_manager
+from txvbcast.security.expiry import Validity, now
+from txvbcast.security.requirements import check_manager
 from txvbcast.security.users import Users
-from txvbcast.security.validity import Validity, now
-from txvbcast.store import damaged, permit
+from txvbcast.store import bootstrap_permit, corrupt_files
 from txvbcast.store.backups import Backups
 from txvbcast.store.database import condemn
 from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.disk_monitor import DiskWatch
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore
-from txvbcast.store.watch import DiskWatch
-from txvbcast.virt import BUILT_IN as ADAPTERS
-from txvbcast.virt.adapters import Adapters
 from txvbcast.wire import arguments
 from txvbcast.wire.client_messages import NodeLine
 from txvbcast.wire.messages import Mode
@@ -147,7 +147,7 @@ class Service(service.Service):
         self._reactor = reactor
         self._on_halt = on_halt or self._stop_reactor
         wanted = () if config.protocol.witness else config.resource_managers
-        self._managers = [*managers, *map(plugins.load, wanted)]
+        self._managers = [*managers, *map(loader.load, wanted)]
         self._managers += [manager.state for manager in self._served]
         self._users = Users()
         self._accounts = UsersManager(self._users)
@@ -219,7 +219,7 @@ class Service(service.Service):
         self._process_id = os.getpid()
         is_witness = self.config.protocol.witness
         applications = Witness([self._accounts]) if is_witness else Applications(self._managers)
-        set_aside = damaged.finish_interrupted(self.config.data_dir)
+        set_aside = corrupt_files.finish_interrupted(self.config.data_dir)
         try:
             if self.corruption is not None:
                 raise self.corruption
@@ -236,7 +236,7 @@ class Service(service.Service):
             config.data_dir, config.node_id, config.cluster_id, self._reactor, self._store_failed, self._turn
         )
         super().startService()  # type: ignore[no-untyped-call]
-        if damaged.was_repaired(config.data_dir) or not permit.has_permit(config.bootstrap_permit):
+        if corrupt_files.was_repaired(config.data_dir) or not bootstrap_permit.has_permit(config.bootstrap_permit):
             stored = msgspec.structs.replace(stored, may_bootstrap=False)
         snapshot = self._make_driver(self._store, stored, applications).read_snapshot(self._store.state())
         return stored, snapshot
@@ -265,7 +265,7 @@ class Service(service.Service):
         )
         return self._driver
 
-    def _run(self, stored: StoredState, snapshot: Loaded | None, set_aside: damaged.SetAside | None) -> None:
+    def _run(self, stored: StoredState, snapshot: Loaded | None, set_aside: corrupt_files.SetAside | None) -> None:
         """Replay the opened store, and begin to take part in the cluster.
 
         :param set_aside: the files of a repair that has just been completed.
@@ -313,10 +313,10 @@ class Service(service.Service):
         def on_event(event: Mapping[str, object]) -> None:
             if event["kind"] == "master_changed":
                 unsubscribe()
-                permit.use_up(self.config.bootstrap_permit)
+                bootstrap_permit.use_up(self.config.bootstrap_permit)
 
         if stored.last_seq:
-            permit.use_up(self.config.bootstrap_permit)
+            bootstrap_permit.use_up(self.config.bootstrap_permit)
         else:
             unsubscribe = self._events.subscribe(on_event)
 
@@ -346,12 +346,12 @@ class Service(service.Service):
             self._run(*self._open(applications), set_aside)
             self.corruption = None
 
-    async def _set_aside_if_safe(self, reason: str) -> damaged.SetAside | None:
+    async def _set_aside_if_safe(self, reason: str) -> corrupt_files.SetAside | None:
         """Set the files aside once a master has proved its quorum.  Return None if the service is stopped first."""
         data_dir = self.config.data_dir
         with ExitStack() as at_end:
             at_end.callback(DirectoryLock.take(data_dir).release)
-            damaged.check_repairable(data_dir)
+            corrupt_files.check_repairable(data_dir)
             self._probe = QuorumProbe(self.config, self._reactor, self._credentials)
             master = await self._probe.find_master() if self.running else None
             if not self.running:
@@ -359,9 +359,9 @@ class Service(service.Service):
             if master is None:
                 raise errors.NoQuorum(f"no master with a quorum has answered within {TIMEOUT_S:.0f} s")
             log.info("node {master} is master and has a quorum without this node", master=master)
-            return damaged.set_aside(data_dir, reason)
+            return corrupt_files.set_aside(data_dir, reason)
 
-    def _report_repair(self, set_aside: damaged.SetAside) -> None:
+    def _report_repair(self, set_aside: corrupt_files.SetAside) -> None:
         reason = f"moved the corrupt files to {set_aside.path}; rejoining the cluster as a new disk"
         log.warn("{reason}; delete that folder once this node is normal", reason=reason)
         self.driver.tell("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})
@@ -408,7 +408,7 @@ class Service(service.Service):
     def _log_flights(self, config: Config) -> None:
         """Have each step of a flight in the log, or not."""
         assert self._driver is not None
-        self._driver.on_step = flight_log.tell if config.log.has_flights else None
+        self._driver.on_step = flight_trace.tell if config.log.has_flights else None
 
     def _show(self, shown: credentials.Credentials, insecure: bool) -> None:
         """Have new connections show and believe that, and let them in without TLS or not."""

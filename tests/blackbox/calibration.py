@@ -15,9 +15,9 @@ import msgspec
 from tests.blackbox.history import Evidence, Opinion, judge, writes_in
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.sim.history_check import AFTER_ALL, Asked, Done, Found, Get, Set
 from txvbcast.sim.linearizability import Verdict
-from txvbcast.sim.witness import AFTER_ALL, Asked, Done, Found, Get, Set
 from txvbcast.wire.messages import Entry
 
 _KEY = "calibration"

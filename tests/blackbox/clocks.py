@@ -12,7 +12,7 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 
 #: Seconds: a leap, a bad server, a battery that was empty.
 STEPS_S: Final = (-86_400, -600, -30, -5, 5, 30, 600, 86_400)

@@ -11,7 +11,7 @@ from twisted.plugin import IPlugin
 from zope.interface import implementer
 
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory, Run, Tx
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
 
 #: A transaction as it was performed: its seq, its place in its flight, its request id.
 Line = tuple[int, int, str | None]

@@ -14,9 +14,9 @@ import msgspec
 from tests.blackbox.diary import Line, read_diaries
 from tests.blackbox.lab import Lab
 from tests.cluster.running import live_transactions
-from txvbcast.sim import linearizability, witness
+from txvbcast.sim import history_check, linearizability
+from txvbcast.sim.history_check import Asked, Get, Logged, Registers, Set
 from txvbcast.sim.linearizability import Finding, Verdict
-from txvbcast.sim.witness import Asked, Get, Logged, Registers, Set
 from txvbcast.wire.messages import Entry
 
 #: What a node never writes unless it has a defect.
@@ -74,11 +74,11 @@ def judge(evidence: Evidence) -> Opinion:
     """Every check of what a session has left behind."""
     log = evidence.logs[min(evidence.logs)]
     performed = performed_lines(log)
-    finding = linearizability.check(witness.operations(evidence.asked))
+    finding = linearizability.check(history_check.operations(evidence.asked))
     return Opinion(
         (
             *_unequal_logs(evidence.logs),
-            *witness.check(evidence.asked, writes_in(log)),
+            *history_check.check(evidence.asked, writes_in(log)),
             *_wrong_deliveries(evidence.delivered, performed),
             *_wrong_stores(evidence.stores, writes_in(log)),
             *([] if finding.verdict is Verdict.LINEARIZABLE else [str(finding)]),
@@ -136,7 +136,7 @@ def _wrong_deliveries(
         last = max(lives, key=lambda life: int(life.removeprefix("life")))
         if len(lives[last]) != len(performed):
             complaints.append(f"node {k} has performed {len(lives[last])} of {len(performed)} transactions in {last}")
-    return complaints + witness.check_prefixes(lists)
+    return complaints + history_check.check_prefixes(lists)
 
 
 def _wrong_stores(stores: Mapping[int, Mapping[str, tuple[bytes, int]]], writes: Sequence[Logged]) -> list[str]:

@@ -18,12 +18,12 @@ import attrs
 from tests import ROOT
 from tests.blackbox import machine
 from tests.cluster.running import common_master
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, write_cluster
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import Address
-from txvbcast.security.program import ProgramCredentials
+from txvbcast.security.client_credentials import ProgramCredentials
 
 PLUGINS: Final = Path(__file__).parent / "plugins"
 

@@ -12,7 +12,7 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 
 #: How long a starved process is held, and then let go, by turns.
 _HELD_S: Final = 0.08

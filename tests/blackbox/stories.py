@@ -14,7 +14,7 @@ from tests.blackbox.disks import FailDisk
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 
 #: How many answers show that a cluster goes on.
 _ANSWERS: Final = 40

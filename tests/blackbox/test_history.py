@@ -15,8 +15,8 @@ from tests.blackbox.clients import REFUSED, UNKNOWN, Heard, Unexpected, payload_
 from tests.blackbox.diary import DiaryFactory, read_diaries
 from tests.blackbox.history import Evidence, judge, outcomes, request_in, save, writes_in
 from txvbcast.interfaces import Run
+from txvbcast.sim.history_check import AFTER_ALL, Asked, Done, Found, Get, Set
 from txvbcast.sim.linearizability import Verdict
-from txvbcast.sim.witness import AFTER_ALL, Asked, Done, Found, Get, Set
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import Entry, Flight, FlightId, Mode
 

@@ -6,8 +6,7 @@ import attrs
 from twisted.trial import unittest
 
 from txvbcast.sim import linearizability
-from txvbcast.sim.linearizability import NEVER, Operation, Read, Swap, Write
-from txvbcast.sim.witness import (
+from txvbcast.sim.history_check import (
     AFTER_ALL,
     TOLD_MAX,
     Asked,
@@ -21,6 +20,7 @@ from txvbcast.sim.witness import (
     check_prefixes,
     operations,
 )
+from txvbcast.sim.linearizability import NEVER, Operation, Read, Swap, Write
 
 
 def write(

@@ -10,8 +10,8 @@ from tests.cli.test_backup import BackupCase
 from tests.control.fake_node import FakeNode
 from tests.control.test_backup import FakeBackup
 from tests.node.test_backup_format import pieces, title
+from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.init_files import write_cluster
-from txvbcast.control.http import HttpApi
 from txvbcast.errors import NoQuorum
 from txvbcast.node.backup_format import pack
 

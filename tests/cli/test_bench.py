@@ -30,15 +30,17 @@ from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase, until
 from tests.control.fake_node import FakeNode
-from txvbcast.cli import local, machine
-from txvbcast.cli.bench import absence, clusters, connections, kills, measuring, peers, through_http
-from txvbcast.cli.bench.absence import Cost, Gaps, Moments, Plan, cost_of, measure_absence, show_costs
-from txvbcast.cli.bench.clusters import LocalNodes, Peer
-from txvbcast.cli.bench.connections import Connection, Connections
-from txvbcast.cli.bench.copying import compare, copy_bytes_per_s
-from txvbcast.cli.bench.floods import Floods, measure_floods
-from txvbcast.cli.bench.kills import Kill, kill_of, measure_kill, show_kills
-from txvbcast.cli.bench.load import (
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http2.frames import frame
+from txvbcast.bench import absence, baselines, clusters, connections, failover, host_info, load_http, runner
+from txvbcast.bench.absence import Cost, Gaps, Moments, Plan, cost_of, measure_absence, show_costs
+from txvbcast.bench.clusters import LocalNodes, Peer
+from txvbcast.bench.connections import Connection, Connections
+from txvbcast.bench.copy_baseline import compare, copy_bytes_per_s
+from txvbcast.bench.disk_stalls import Sync
+from txvbcast.bench.failover import Kill, kill_of, measure_kill, show_kills
+from txvbcast.bench.floods import Floods, measure_floods
+from txvbcast.bench.load import (
     KEYS_PER_SLOT,
     LoadFailed,
     LoadFailure,
@@ -49,19 +51,17 @@ from txvbcast.cli.bench.load import (
     merged,
     spread,
 )
-from txvbcast.cli.bench.measuring import Measured, Point, measure
-from txvbcast.cli.bench.plot import rates_picture
-from txvbcast.cli.bench.report import WAY_TITLES, ratios
-from txvbcast.cli.bench.standstills import Sync
-from txvbcast.cli.bench.targets import OTHER, Found, Target, targets_of
-from txvbcast.cli.bench.through_http import HttpConnection, http_requests
-from txvbcast.cli.bench.to_etcd import EtcdLoad
-from txvbcast.cli.bench.to_nats import NatsConnection
-from txvbcast.cli.failures import Exit, Failed
-from txvbcast.cli.local import LocalCluster
-from txvbcast.control.http import HttpApi
+from txvbcast.bench.load_etcd import EtcdLoad
+from txvbcast.bench.load_http import HttpConnection, http_requests
+from txvbcast.bench.load_nats import NatsConnection
+from txvbcast.bench.plot import rates_picture
+from txvbcast.bench.report import WAY_TITLES, ratios
+from txvbcast.bench.runner import Measured, Point, measure
+from txvbcast.bench.targets import OTHER, Found, Target, targets_of
+from txvbcast.cli import local_cluster
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.errors import Aborted
-from txvbcast.etcd.frames import frame
 from txvbcast.wire.messages import Mode
 
 SPEC = LoadSpec("HTTP", (), 0, 3, "broadcast", 10)
@@ -173,7 +173,7 @@ class HttpTests(FedCase):
         self.assertEqual((result.committed, result.failures), (1, {}))
 
     def test_not_understood(self) -> None:
-        for wrong in (b"HTTP/1.1 200 OK\r\nServer: x\r\n\r\n", b"x" * (through_http.HEAD_BYTES_MAX + 1)):
+        for wrong in (b"HTTP/1.1 200 OK\r\nServer: x\r\n\r\n", b"x" * (load_http.HEAD_BYTES_MAX + 1)):
             result, _, transport = self.fed(wrong)
             self.assertEqual({kind: found.count for kind, found in result.failures.items()}, {"not-understood": 1})
             transport.abort.assert_called_once_with()
@@ -374,7 +374,7 @@ class LoadTests(CliCase):
         for answer, says in (
             (None, "the other side closed the connection"),
             (b"HTTP/1.1 200 OK\r\n\r\n", "no Content-Length"),
-            (b"x" * (through_http.HEAD_BYTES_MAX + 1), "no end of its head"),
+            (b"x" * (load_http.HEAD_BYTES_MAX + 1), "no end of its head"),
         ):
             port = int(self.canned(answer).rpartition(":")[2])
             error = await self.assertFailure(self.run_load(port), LoadFailed)
@@ -419,7 +419,7 @@ class LoadTests(CliCase):
 
     async def test_several_processes(self) -> None:
         """They share the load, write keys of their own, and are counted together."""
-        self.patch(measuring, "WARM_UP_S", 0.05)
+        self.patch(runner, "WARM_UP_S", 0.05)
         point = Point("txvbcast", "HTTP", None, "all", "broadcast", 5, 5)
         targets = {1: f"127.0.0.1:{self.port}"}
         measured = await deferToThread(measure, point, targets, {"me": os.getpid(), "nobody": 2**22 + 1}, 0.3, 2)
@@ -448,7 +448,7 @@ class MachineTests(unittest.TestCase):
     """What is said of the machine."""
 
     def test_describe(self) -> None:
-        described = machine.describe()
+        described = host_info.describe()
         self.assertEqual(json.loads(json.dumps(described)), described)
         self.assertEqual(described["cores"], os.cpu_count())
         for name in ("python", "twisted", "txvbcast", "kernel", "processor"):
@@ -456,44 +456,44 @@ class MachineTests(unittest.TestCase):
 
     def test_processor_that_is_not_told(self) -> None:
         with mock.patch.object(Path, "read_text", side_effect=FileNotFoundError):
-            self.assertEqual(machine.describe()["processor"], platform.machine())
+            self.assertEqual(host_info.describe()["processor"], platform.machine())
 
     def test_cpu(self) -> None:
-        before_s, used_s = machine.cpu_s(os.getpid()), time.process_time()
+        before_s, used_s = host_info.cpu_s(os.getpid()), time.process_time()
         while time.process_time() < used_s + 0.1:
             sum(range(1000))
-        after_s = machine.cpu_s(os.getpid())
+        after_s = host_info.cpu_s(os.getpid())
         assert before_s is not None and after_s is not None
         self.assertGreaterEqual(after_s - before_s, 0.05)
         self.assertLessEqual(after_s, time.process_time() + 0.1)
-        self.assertIsNone(machine.cpu_s(2**22 + 1))
+        self.assertIsNone(host_info.cpu_s(2**22 + 1))
 
     def test_memory(self) -> None:
-        self.assertGreater(machine.memory_bytes(os.getpid()) or 0, 1 << 20)
-        self.assertIsNone(machine.memory_bytes(2**22 + 1))
+        self.assertGreater(host_info.memory_bytes(os.getpid()) or 0, 1 << 20)
+        self.assertIsNone(host_info.memory_bytes(2**22 + 1))
 
     def test_fsyncs(self) -> None:
         with mock.patch.object(os, "fsync", wraps=os.fsync) as fsync:
-            rate = machine.fsyncs_per_s(Path(self.mktemp()).parent)
+            rate = host_info.fsyncs_per_s(Path(self.mktemp()).parent)
         self.assertGreater(fsync.call_count, 0)
-        self.assertLessEqual(rate * machine.FSYNC_S, fsync.call_count)
+        self.assertLessEqual(rate * host_info.FSYNC_S, fsync.call_count)
 
     def test_open_files(self) -> None:
         unlimited = resource.RLIM_INFINITY
         for limits, raised in (((64, 128), (128, 128)), ((128, 128), None), ((unlimited, unlimited), None)):
             with mock.patch.multiple(resource, getrlimit=lambda _: limits, setrlimit=mock.DEFAULT) as patched:  # noqa: B023
-                machine.allow_open_files(128)
+                host_info.allow_open_files(128)
             calls = [] if raised is None else [mock.call(resource.RLIMIT_NOFILE, raised)]
             self.assertEqual(patched["setrlimit"].mock_calls, calls)
         with mock.patch.object(resource, "getrlimit", return_value=(64, 127)):
             self.assertRaisesRegex(
-                ValueError, "128 open files are needed and 127 allowed", machine.allow_open_files, 128
+                ValueError, "128 open files are needed and 127 allowed", host_info.allow_open_files, 128
             )
 
 
 def measured(way: str = "client", rate: float = 1000.0, **changes: Any) -> Measured:
     """A point that somebody might have measured."""
-    system = way if way in peers.NAMES else "txvbcast"
+    system = way if way in baselines.NAMES else "txvbcast"
     point = Point(system, way, 3, "master", "" if system == way else "broadcast", 128, 64)
     point = attrs.evolve(
         point, **{name: changes.pop(name) for name in ("system", "mode", "via", "outstanding") if name in changes}
@@ -515,7 +515,7 @@ class ReportTests(unittest.TestCase):
 
     def picture(self, *found: Measured) -> xml.etree.ElementTree.Element:
         versions = {"etcd": "etcd <3>"}
-        return xml.etree.ElementTree.fromstring(rates_picture(found, {**machine.describe(), "peers": versions}))
+        return xml.etree.ElementTree.fromstring(rates_picture(found, {**host_info.describe(), "peers": versions}))
 
     def test_picture(self) -> None:
         """A panel for each setting, a line for each way, a mark for each point, and names at the ends."""
@@ -710,7 +710,7 @@ class CommandTests(CliCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(measuring, "WARM_UP_S", 0.05)
+        self.patch(runner, "WARM_UP_S", 0.05)
 
     async def bench(self, *words: str, code: int = 0) -> tuple[str, str]:
         got, out, err = await self.run_here("bench", "--seconds", "0.1", "--way", "HTTP", *words)
@@ -721,7 +721,7 @@ class CommandTests(CliCase):
         words = ("--mode", "broadcast,3pc", "--outstanding", "1, 4", "--payload", "9,10", "--via", "master")
         out, err = await self.bench("--json", "--node", self.url, *words)
         document = json.loads(out)
-        self.assertEqual(document["conditions"].keys() - machine.describe().keys(), CONDITIONS)
+        self.assertEqual(document["conditions"].keys() - host_info.describe().keys(), CONDITIONS)
         self.assertEqual((document["conditions"]["node_urls"], document["conditions"]["peers"]), ([self.url], {}))
         points = document["points"]
         asked = [(mode, size, n) for mode in ("broadcast", "3pc") for size in (9, 10) for n in (1, 4)]
@@ -815,7 +815,7 @@ class CommandTests(CliCase):
         self.assertEqual(self.node.asked, [])
 
     async def test_not_installed(self) -> None:
-        self.patch(peers, "_PROGRAMS", {"etcd": "no-such-program", "nats": "neither"})
+        self.patch(baselines, "_PROGRAMS", {"etcd": "no-such-program", "nats": "neither"})
         says = "--peers: not installed: etcd is in Debian's package etcd-server"
         await self.fails(Exit.USAGE, "bench", "--peers", "etcd", says=says)
 
@@ -846,7 +846,7 @@ class LocalNodesTests(unittest.TestCase):
         return error.message
 
     def test_no_ports(self) -> None:
-        self.patch(local, "_is_free", lambda *_: False)
+        self.patch(local_cluster, "_is_free", lambda *_: False)
         error = self.failure_of_starting()
         self.assertIn("a cluster cannot be made on this machine: no free ports", error)
         self.assertEqual(list(self.temporary.iterdir()), [])
@@ -871,14 +871,14 @@ class PeerTests(unittest.TestCase):
 
     async def counted(self, name: str, count: Callable[[Peer], int]) -> None:
         """Every answer that the load counts is a write of the peer's: no more, and no fewer."""
-        programs = peers.found((name,))
+        programs = baselines.found((name,))
         if not programs:
-            raise unittest.SkipTest(f"{name} is not installed: {peers.WHERE[name]}")
-        self.patch(measuring, "WARM_UP_S", 0.1)
+            raise unittest.SkipTest(f"{name} is not installed: {baselines.WHERE[name]}")
+        self.patch(runner, "WARM_UP_S", 0.1)
 
         def measuring_all() -> list[tuple[Measured, int]]:
             found = []
-            with peers.running(name, programs[name], 3) as running:
+            with baselines.running(name, programs[name], 3) as running:
                 peer = Peer(running)
                 for via, payload_bytes, outstanding in (("master", 128, 1), ("all", 128, 64), ("other", 70_000, 16)):
                     before = count(peer)
@@ -896,14 +896,14 @@ class PeerTests(unittest.TestCase):
         self.assertEqual(len({*leaders, *others}), 2)
 
     async def test_etcd(self) -> None:
-        await self.counted("etcd", lambda peer: peers.etcd_revision(peer.addresses[0]))
+        await self.counted("etcd", lambda peer: baselines.etcd_revision(peer.addresses[0]))
 
     async def test_nats(self) -> None:
-        await self.counted("nats", lambda peer: peers.nats_messages(peer.addresses[0]))
+        await self.counted("nats", lambda peer: baselines.nats_messages(peer.addresses[0]))
 
     async def test_does_not_start(self) -> None:
         """What a program said is told."""
-        error = await self.assertFailure(deferToThread(peers.running("nats", "false", 3).__enter__), Failed)
+        error = await self.assertFailure(deferToThread(baselines.running("nats", "false", 3).__enter__), Failed)
         self.assertRegex(error.message, "nats does not start: nats 1.* ended")
 
 
@@ -913,7 +913,7 @@ class OurNodesTests(unittest.TestCase):
     timeout = 180
 
     def setUp(self) -> None:
-        self.patch(measuring, "WARM_UP_S", 0.1)
+        self.patch(runner, "WARM_UP_S", 0.1)
         self.patch(sys, "stderr", io.StringIO())  # what is being done, for people who wait
         self.directory = Path(self.mktemp()).absolute()
         self.directory.mkdir(parents=True)
@@ -929,7 +929,7 @@ class OurNodesTests(unittest.TestCase):
         for module, name, value in (
             (absence, "BEFORE_S", 0.5),
             (absence, "AFTER_S", 1.0),
-            (measuring, "WARM_UP_S", 0.2),
+            (runner, "WARM_UP_S", 0.2),
         ):
             self.patch(module, name, value)
         nodes = await self.nodes()
@@ -944,7 +944,7 @@ class OurNodesTests(unittest.TestCase):
 
     async def test_kills(self) -> None:
         """One after the other: the killed node is master again before the next."""
-        self.patch(kills, "AFTER_S", 0.5)
+        self.patch(failover, "AFTER_S", 0.5)
         nodes = await self.nodes()
         for _ in range(2):
             before = nodes.processes()
@@ -970,7 +970,7 @@ class OurNodesTests(unittest.TestCase):
         compared = await deferToThread(compare, nodes, 4, 65536, 0.3, 1)
         self.assertEqual(compared.measured.failures, {})
         self.assertGreater(compared.document()["ratio"], 0)
-        with mock.patch("txvbcast.cli.bench.copying.copy_bytes_per_s", side_effect=OSError("no space")):
+        with mock.patch("txvbcast.bench.copy_baseline.copy_bytes_per_s", side_effect=OSError("no space")):
             failing = deferToThread(compare, nodes, 1, 10, 0.1, 1)
             error = await self.assertFailure(failing, Failed)
         self.assertIn("the plain copy failed: no space", error.message)

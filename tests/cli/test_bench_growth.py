@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.cli.bench.growth import Stage, grown_by
+from txvbcast.bench.growth import Stage, grown_by
 
 
 def stage(disk: int, memory: int, start_s: float | None) -> Stage:

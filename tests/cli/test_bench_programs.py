@@ -14,20 +14,20 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
-from txvbcast.cli.bench import etcd_client, peers, watchers
-from txvbcast.cli.bench.clusters import LocalNodes
-from txvbcast.cli.bench.etcd_client import EtcdClient, connected
-from txvbcast.cli.bench.held import KINDS, Held, measure_held
-from txvbcast.cli.bench.load import LoadFailed
-from txvbcast.cli.bench.measuring import OURS, Measured, Point
-from txvbcast.cli.bench.programs import BOUNDS, ETCD, Found, targets_of
-from txvbcast.cli.bench.to_etcd import CALLS, keys_of
-from txvbcast.cli.bench.watchers import Heard, measure_watchers, open_watches, watch
-from txvbcast.cli.failures import Exit
-from txvbcast.cli.local import LocalCluster
-from txvbcast.etcd.frames import frame
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.messages import RangeRequest, RangeResponse
+from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.api.http2.frames import frame
+from txvbcast.bench import baselines, etcd_client, watchers
+from txvbcast.bench.clusters import LocalNodes
+from txvbcast.bench.etcd_api import BOUNDS, ETCD, Found, targets_of
+from txvbcast.bench.etcd_client import EtcdClient, connected
+from txvbcast.bench.idle_cost import KINDS, Held, measure_held
+from txvbcast.bench.load import LoadFailed
+from txvbcast.bench.load_etcd import CALLS, keys_of
+from txvbcast.bench.runner import OURS, Measured, Point
+from txvbcast.bench.watchers import Heard, measure_watchers, open_watches, watch
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.local_cluster import LocalCluster
 
 OK = b"\0\x0bgrpc-status\x010"
 REFUSED = b"\0\x0bgrpc-status\x018\0\x0cgrpc-message\x08no space"
@@ -179,7 +179,7 @@ class CommandTests(CliCase):
         )
         self.assertIn(await child.done, (Exit.DONE, Exit.REFUSED), child.err)
         document = json.loads(child.out)
-        systems = [OURS, *peers.found((ETCD,))]
+        systems = [OURS, *baselines.found((ETCD,))]
         self.assertEqual([each["system"] for each in document["watchers"]], systems)
         found = [(each["system"], each["what"], each["count"]) for each in document["held"]]
         self.assertEqual(found, [(system, what, 20) for what in KINDS for system in systems])

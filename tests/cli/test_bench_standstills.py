@@ -11,10 +11,10 @@ from unittest import mock
 
 from twisted.trial import unittest
 
-from txvbcast.cli.bench import absence, standstills
-from txvbcast.cli.bench.standstills import STANDSTILL_SHARE, STANDSTILL_TIMES, DiskWatch, Sync, stopped_clock
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import TIMEOUT_S
+from txvbcast.bench import absence, disk_stalls
+from txvbcast.bench.disk_stalls import STANDSTILL_SHARE, STANDSTILL_TIMES, DiskWatch, Sync, stopped_clock
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.local_cluster import TIMEOUT_S
 
 #: Bytes that somebody else writes while the disk is watched.
 MUCH_BYTES = 8 * 1024 * 1024
@@ -88,8 +88,8 @@ class StandstillTests(unittest.TestCase):
         still = Sync(11.0, least_s * 1.1, round(least_s * 1e6 * STANDSTILL_SHARE))
         short = Sync(12.0, least_s * 0.9, 0)
         busy = Sync(13.0, least_s * 1.1, round(least_s * 1.2e6 * STANDSTILL_SHARE))
-        self.assertEqual(standstills.standstills([*usual, still, short, busy, Sync(14.0, 1.0, None)]), [still])
-        self.assertEqual(standstills.standstills([]), [])
+        self.assertEqual(disk_stalls.standstills([*usual, still, short, busy, Sync(14.0, 1.0, None)]), [still])
+        self.assertEqual(disk_stalls.standstills([]), [])
 
     def test_clock(self) -> None:
         """It loses what the stops took, and stands still in the middle of one."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 
 from tests.cli.test_commands import CliCase
-from txvbcast.cli.bench.clusters import local_nodes
-from txvbcast.cli.bench.measuring import OURS
-from txvbcast.cli.bench.states import NO_STATES, WITHOUT
-from txvbcast.cli.failures import Exit
+from txvbcast.bench.clusters import local_nodes
+from txvbcast.bench.runner import OURS
+from txvbcast.bench.snapshots import NO_STATES, WITHOUT
+from txvbcast.cli.exit_codes import Exit
 from txvbcast.config.file import load
 
 

@@ -11,12 +11,12 @@ from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from txvbcast.cli.cert import cert
-from txvbcast.cli.failures import Exit
+from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.config.file import load as load_config
-from txvbcast.security.authority import hosts_of
+from txvbcast.security.ca import hosts_of
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.credentials import load
-from txvbcast.security.directory import Directory
 from txvbcast.security.identity import Node, User
 
 CLUSTER = "0123456789abcdef"

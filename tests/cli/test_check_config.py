@@ -12,7 +12,7 @@ from twisted.trial import unittest
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.identity import Node
 
 

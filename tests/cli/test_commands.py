@@ -24,15 +24,15 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.control.fake_node import FakeAbsences, FakeNode
-from txvbcast.cli import api, nodes, running
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.cli import failover, http_client, subprocesses
 from txvbcast.cli import main as cli
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Exit
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.session import Session
-from txvbcast.control.contracts import HttpLimits
-from txvbcast.control.http import HttpApi
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
-from txvbcast.node.held_changes import Notice
+from txvbcast.node.deferrable_changes import Notice
 from txvbcast.wire.messages import Mode
 
 
@@ -425,7 +425,7 @@ class Usage(CliCase):
 
     async def test_first_node_that_answers(self) -> None:
         """One is off, one is frozen: the kernel takes connections for it, and nobody answers."""
-        self.patch(nodes, "ANSWER_S", 0.1)
+        self.patch(failover, "ANSWER_S", 0.1)
         frozen = self.canned(None, closes=False)
         for given in (f"127.0.0.1:1,{frozen},{self.url}", f"127.0.0.1:1 {self.url}, {frozen}"):
             await self.text("status", node=given)
@@ -503,8 +503,8 @@ class Unreachable(CliCase):
             self.assertEqual("--request-id" in message, words[0] in ("submit", "kv"))
 
     async def test_frozen_node(self) -> None:
-        self.patch(api, "GRACE_S", 0.05)
-        self.patch(api, "STREAM_SILENCE_S", 0.05)
+        self.patch(http_client, "GRACE_S", 0.05)
+        self.patch(http_client, "STREAM_SILENCE_S", 0.05)
         url = self.canned(None, closes=False)
         for words in [("status",), ("events",), ("kv", "get", "k", "--timeout", "10ms")]:
             await self.fails(3, *words, says="did not answer in time", node=url)
@@ -677,18 +677,18 @@ class Running(CliCase):
             return child
 
         self.patch(subprocess, "Popen", signalled)
-        code = running.CommandRun(("sleep", "20")).run()
+        code = subprocesses.CommandRun(("sleep", "20")).run()
         self.assertEqual(code, 128 + signal.SIGTERM)
 
     async def tell(self, url: str) -> str:
         err = io.StringIO()
         with mock.patch.object(sys, "stderr", err):
-            await deferToThread(running._tell, Session(Api(url), False), 1, "done")
+            await deferToThread(subprocesses._tell, Session(Api(url), False), 1, "done")
         return err.getvalue()
 
     async def test_end_that_is_not_heard(self) -> None:
-        self.patch(running, "TELLING_S", 0.05)
-        self.patch(running, "TELLING_PAUSE_S", 0.01)
+        self.patch(subprocesses, "TELLING_S", 0.05)
+        self.patch(subprocesses, "TELLING_PAUSE_S", 0.01)
         self.assertIn("vbcast inactive end 1 --outcome done", await self.tell(self.canned(None)))
         self.assertEqual(await self.tell(self.url), "", "a change that is over already is not a failure")
 
@@ -706,7 +706,7 @@ class Running(CliCase):
 
     async def test_end_that_is_heard_late(self) -> None:
         """The node is away when the command ends, as it would be: its end is told until it is heard."""
-        self.patch(running, "TELLING_PAUSE_S", 0.01)
+        self.patch(subprocesses, "TELLING_PAUSE_S", 0.01)
         self.node.absences.hold(Notice("freeze", {}, "operator", True))
         calls: list[int] = []
         ended = FakeAbsences.end

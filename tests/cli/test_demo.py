@@ -25,7 +25,6 @@ from tests import ROOT
 from tests.cli.test_commands import Child, until
 from tests.net.samples import free_port
 from txvbcast.cli import main as cli
-from txvbcast.cli.api import Api
 from txvbcast.cli.demo import command as demo
 from txvbcast.cli.demo import load as demo_load
 from txvbcast.cli.demo import show as demo_show
@@ -35,8 +34,9 @@ from txvbcast.cli.demo.check import changed_logs, compare
 from txvbcast.cli.demo.load import Answer, Client, Commit, Load, Outcome, Write
 from txvbcast.cli.demo.steps import How, Plan, broken_promises
 from txvbcast.cli.demo.view import Sighting, View, Watch
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.tables import console
 from txvbcast.errors import StoreError
 from txvbcast.store.sqlite import dump

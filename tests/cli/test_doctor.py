@@ -15,11 +15,11 @@ from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
 from tests.store.samples import absence
+from txvbcast.adapters.pause import Clocks
 from txvbcast.cli import doctor
 from txvbcast.cli.doctor import LATELY_MS, OK, PROBLEM, WARNING, Finding
-from txvbcast.cli.local import LocalCluster
+from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.core.estimator import PAST_MIN
-from txvbcast.virt.pause import Clocks
 
 #: The first line of /proc/stat: user nice system idle iowait irq softirq steal guest guest_nice.
 STAT = "cpu  100 0 100 700 0 0 0 {stolen} 50 0\ncpu0 1 2 3\n"

@@ -19,7 +19,7 @@ from twisted.internet.threads import deferToThread
 
 from tests.cli.test_commands import CliCase, until
 from txvbcast.cli import hook
-from txvbcast.node.held_changes import Notice
+from txvbcast.node.deferrable_changes import Notice
 
 XML = b"<domain type='qemu'><name>g1</name><memory unit='KiB'>2048</memory></domain>"
 REFUSED = "node 2 is away until 12:00"

@@ -19,10 +19,10 @@ from txvbcast.cli.unit import package_unit
 from txvbcast.config import Address, Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
-from txvbcast.security.authority import hosts_of
+from txvbcast.security.ca import hosts_of
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.credentials import Files
 from txvbcast.security.credentials import load as read
-from txvbcast.security.directory import Directory
 from txvbcast.security.identity import Node
 
 

@@ -12,9 +12,9 @@ from twisted.internet import reactor
 from tests import ROOT
 from tests.cli.test_commands import Child, CliCase, until
 from tests.control.fake_node import Revisions
-from txvbcast.control import key_changes
-from txvbcast.control.http import HttpApi
+from txvbcast.api.http.app import HttpApi
 from txvbcast.errors import OutcomeUnknown
+from txvbcast.kv import change_feed
 from txvbcast.wire.kv import delete_payload
 from txvbcast.wire.kv_operations import RemoveKeys, Revoke, encode_command
 
@@ -85,7 +85,7 @@ class Watch(KeyCase):
 
     async def test_large_entry(self) -> None:
         """It is one document, in how many parts it comes."""
-        self.patch(key_changes, "CHANGES_AT_ONCE", 2)
+        self.patch(change_feed, "CHANGES_AT_ONCE", 2)
         for key in "abcde":
             self.put(key)
         self.node.submit("kv", encode_command(RemoveKeys(b"", None)))

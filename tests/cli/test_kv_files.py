@@ -17,10 +17,10 @@ from twisted.internet.task import deferLater
 
 from tests.cli.test_commands import CliCase, until
 from tests.test_service import EmbeddedCase
-from txvbcast.cli import key_writer
-from txvbcast.control.http import HttpApi
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.listeners.http_channel import ApiChannel
+from txvbcast.cli.kv import bulk_writer
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
-from txvbcast.ports.channel import ApiChannel
 from txvbcast.wire.kv import encode_result, encode_snapshot, put_payload
 
 #: Keys and values as people and programs have them.
@@ -232,7 +232,7 @@ class Import(CliCase):
         self.patch(ApiChannel, "connectionMade", counting)
         content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(200))
         await self.text("kv", "import", "-", stdin=content)
-        self.assertLessEqual(len(opened), key_writer.WRITERS + 1)
+        self.assertLessEqual(len(opened), bulk_writer.WRITERS + 1)
 
     async def test_another_node(self) -> None:
         """The node in use goes away: another one takes the rest, and what was under way takes effect once."""
@@ -272,7 +272,7 @@ class Import(CliCase):
 
         self.patch(self.node, "submit", holding)
         child = self.start("kv", "import", str(path), "--timeout", "20s")
-        await until(lambda: self.node.holding and len(self.node.holding) == key_writer.WRITERS)
+        await until(lambda: self.node.holding and len(self.node.holding) == bulk_writer.WRITERS)
         waiting = self.node.holding
         assert waiting is not None
         child.transport.signalProcess("INT")

@@ -15,11 +15,11 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cli.test_commands import Child, CliCase, until
 from tests.control.fake_node import FakeNode
-from txvbcast.cli.api import Answer
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.nodes import Failover
-from txvbcast.cli.status_page import Page
-from txvbcast.control.http import HttpApi
+from txvbcast.api.http.app import HttpApi
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.failover import Failover
+from txvbcast.cli.http_client import Answer
+from txvbcast.cli.status_watch import Page
 
 
 class Node:

@@ -10,11 +10,11 @@ from twisted.internet import reactor
 from tests.cli.test_commands import CliCase
 from tests.security.certified import TOKEN, Users, directory, program, shown
 from tests.security.samples import CLUSTER
-from txvbcast.cli.api import Api
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.listeners.authentication import Authenticator
+from txvbcast.api.listeners.listener_set import Doors, listen_on_machine
+from txvbcast.cli.http_client import Api
 from txvbcast.config import Address
-from txvbcast.control.http import HttpApi
-from txvbcast.ports.authentication import Authenticator
-from txvbcast.ports.doors import Doors, listen_on_machine
 
 
 class Tls(CliCase):

@@ -12,9 +12,9 @@ from twisted.internet.threads import deferToThread
 
 from tests.cli.test_commands import CliCase
 from tests.test_service import EmbeddedCase
-from txvbcast.cli import api
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Failed
+from txvbcast.cli import http_client
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
 
 
 class Ports(EmbeddedCase):
@@ -48,13 +48,15 @@ class Commands(CliCase):
 
     async def test_half_a_second(self) -> None:
         """Is over within one, with the time that the command itself needs to start."""
-        self.assertLessEqual(api.GRACE_S, 0.25)
+        self.assertLessEqual(http_client.GRACE_S, 0.25)
         url = self.canned(None, closes=False)
         await self.fails(4, "kv", "put", "k", "v", "--timeout", "500ms", says="did not answer in time", node=url)
 
     def test_quick_to_start(self) -> None:
         """The time to load counts for whoever gave a deadline: what only nodes and tables need stays away."""
-        program = "import sys, txvbcast.cli.kv, txvbcast.cli.submit; print({'twisted', 'rich'} & sys.modules.keys())"
+        program = (
+            "import sys, txvbcast.cli.kv.command, txvbcast.cli.submit; print({'twisted', 'rich'} & sys.modules.keys())"
+        )
         ran = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=50)
         self.assertEqual((ran.stdout, ran.stderr), ("set()\n", ""))
 
@@ -70,6 +72,6 @@ class Commands(CliCase):
                 answer.wait(50.0)
             return resolve(host, *args, **kwargs)
 
-        self.patch(api.socket, "getaddrinfo", slow)
+        self.patch(http_client.socket, "getaddrinfo", slow)
         says = "no name server has said in time where slow.example is"
         await self.fails(3, "kv", "put", "k", "v", "--timeout", "50ms", says=says, node="http://slow.example:1")

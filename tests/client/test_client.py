@@ -31,7 +31,7 @@ from txvbcast.client import (
 from txvbcast.client.effects import TellCommitted, TellFailed
 from txvbcast.client.endpoints import host_and_port
 from txvbcast.client.failures import Failure
-from txvbcast.client.followers import EVENTS_WAITING_MAX, Waiting
+from txvbcast.client.subscriptions import EVENTS_WAITING_MAX, Waiting
 from txvbcast.config import LimitsConfig
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.wire import client_messages as wire

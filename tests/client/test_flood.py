@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from tests.client.test_session import SessionCase
-from txvbcast.client.answers import Outcomes
 from txvbcast.client.effects import TellFailed
+from txvbcast.client.results import Outcomes
 from txvbcast.client.session import WAITING_MAX
 from txvbcast.client.transactions import BESIDE_MAX
 from txvbcast.errors import Overloaded

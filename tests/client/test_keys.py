@@ -11,9 +11,9 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
-from txvbcast.client import BadRequest, ChangesLost, ClientClosed, flows, steps
-from txvbcast.client.keeping import AGAIN_S, Keeping, full_time_s
-from txvbcast.client.key_answers import FoundKeys, KeyState, Watching
+from txvbcast.client import BadRequest, ChangesLost, ClientClosed, recipes, steps
+from txvbcast.client.keepalive import AGAIN_S, Keeping, full_time_s
+from txvbcast.client.kv_results import FoundKeys, KeyState, Watching
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.wire.client_messages import AskChanges, Changes
 from txvbcast.wire.kv import encode_result
@@ -274,7 +274,7 @@ class Apart(SynchronousTestCase):
 
     def test_early(self) -> None:
         """While a member may run an earlier program, the store does not understand it, and says what to do."""
-        flow = flows.transact("kv", (), [steps.delete("a")], (), 5.0)
+        flow = recipes.transact("kv", (), [steps.delete("a")], (), 5.0)
         next(flow)
         with self.assertRaises(Aborted) as caught:
             flow.send(Committed(7, 0, encode_result(False, 0, 0, "the payload is not an operation")))
@@ -284,10 +284,10 @@ class Apart(SynchronousTestCase):
         """The transaction is committed all the same."""
         done = Done(0, 2, steps=(Done(0, 2, succeeded=True, steps=(Done(0, 2), Done(0, 2))),))
         for error in (NoQuorum("no node has answered in time"), ClientClosed("the client is closed")):
-            flow = flows.transact("kv", (), [steps.get("a"), steps.delete("a")], (), 5.0, "mine")
+            flow = recipes.transact("kv", (), [steps.get("a"), steps.delete("a")], (), 5.0, "mine")
             next(flow)
             asked = flow.send(Committed(7, 0, encode_outcome(Result(2, done=done))))
-            self.assertIsInstance(asked, flows.Asking)
+            self.assertIsInstance(asked, recipes.Asking)
             with self.assertRaises(OutcomeUnknown) as caught:
                 flow.throw(error)
             self.assertIn("committed as entry 7, but what it has read is not known", caught.exception.reason)
@@ -327,7 +327,7 @@ class Apart(SynchronousTestCase):
         for ttl in (0, -1, 1 << 60):
             self.assertRaises(ValueError, full_time_s, ttl)
         for name in ("", "x" * 496):
-            self.assertRaises(ValueError, flows.lock_name, name)
+            self.assertRaises(ValueError, recipes.lock_name, name)
         self.assertRaises(TypeError, steps.put, b"a", b"")
         self.assertRaises(TypeError, steps.put, "a", 5)
         for wrong, expected in (
@@ -336,7 +336,7 @@ class Apart(SynchronousTestCase):
             ({"conditions": [steps.get("a")]}, "conditions must be a list of what when() of txvbcast.client.steps"),
             ({"otherwise": [steps.get("a")] * 129}, "otherwise must be at most 128, got 129"),
         ):
-            flow = flows.transact("kv", **{"conditions": (), "then": (), "otherwise": (), **wrong}, timeout_s=5.0)
+            flow = recipes.transact("kv", **{"conditions": (), "then": (), "otherwise": (), **wrong}, timeout_s=5.0)
             with self.assertRaises((TypeError, ValueError)) as caught:
                 next(flow)
             self.assertIn(expected, str(caught.exception))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.client.effects import Event
-from txvbcast.client.places import Progress
+from txvbcast.client.event_cursor import Progress
 from txvbcast.wire.client_messages import Following, Place
 
 

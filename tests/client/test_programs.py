@@ -18,11 +18,11 @@ from tests import ROOT
 from tests.client.forking_program import KEYS
 from tests.client.test_client import ClientCase, OddCase
 from tests.client.test_session import SessionCase
+from txvbcast.api.http import parsing
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
 from txvbcast.client.effects import TellFailed
 from txvbcast.client.session import Session
 from txvbcast.config import LimitsConfig
-from txvbcast.control import reading
 from txvbcast.errors import Aborted, NoQuorum
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.arguments import REQUEST_ID_CHARS_MAX
@@ -100,7 +100,7 @@ class Arguments(ClientCase):
             self.assertRaises(ValueError, self.services[0].submit, "register", b"", timeout=timeout)
         self.assertRaises(ValueError, self.services[0].submit, "register", b"", request_id="i" * 10**6)
         await gatherResults([other, named])
-        self.assertEqual(REQUEST_ID_CHARS_MAX, reading.REQUEST_ID_CHARS_MAX)
+        self.assertEqual(REQUEST_ID_CHARS_MAX, parsing.REQUEST_ID_CHARS_MAX)
 
     async def test_connecting(self) -> None:
         """Wrong at ``connect``, and in the wait for an event."""

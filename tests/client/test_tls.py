@@ -14,11 +14,11 @@ from tests.client.asyncio_loop import LoopThread
 from tests.client.test_client import ClientCase
 from tests.security.certified import NOW, TOKEN, Users, certified, directory, program
 from txvbcast import service
+from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.client import Credentials, Unreachable, aio, blocking, connect
 from txvbcast.errors import ConfigError
-from txvbcast.ports.authentication import Authenticator
 from txvbcast.security.access import Visitor
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.files import read_certificates, read_key
 from txvbcast.security.identity import Node
 

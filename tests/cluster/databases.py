@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.blackbox.machine import is_reference
 from tests.net.samples import free_port
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 EXAMPLE: Final = ROOT / "examples" / "patroni"
 #: Of Debian and its relatives, for each version.

@@ -18,10 +18,10 @@ from twisted.trial import unittest
 from tests.test_service import Register
 from txvbcast import Service
 from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local import claim_base_port, is_settled
+from txvbcast.cli.local_cluster import claim_base_port, is_settled
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
 
 reactor: Any = default_reactor
 

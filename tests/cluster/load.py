@@ -17,7 +17,7 @@ from typing import Any
 import attrs
 
 from tests.control.http_connection import Connection
-from txvbcast.cli.failures import TYPE_PREFIX
+from txvbcast.cli.exit_codes import TYPE_PREFIX
 from txvbcast.wire.kv import put_payload
 
 #: How long a node may think about one transaction before it has to say something.

@@ -19,9 +19,9 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.init_files import CERTS
-from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode, is_settled
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
 from txvbcast.config.file import load as load_config
 from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry

@@ -18,7 +18,7 @@ from twisted.logger import globalLogBeginner, textFileLogObserver
 
 from txvbcast import Service
 from txvbcast.config.file import load
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
 
 reactor: Any = default_reactor
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from twisted.trial import unittest
 
 from tests.store.samples import SYNCS
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 #: Longer than any test takes.
 FOR_EVER_US = 600_000_000

@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from tests.cluster.running import ClusterCase
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 TIMEOUT_S = 30.0
 #: What makes a member failed where somebody has to speak for it before that.

@@ -11,8 +11,8 @@ from tests.cluster import small_states_node
 from tests.cluster.running import ProgramNode
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
-from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode
-from txvbcast.store.verifying import verify
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
+from txvbcast.store.verify import verify
 from txvbcast.wire.messages import LEVEL
 
 #: The last commit with feature level 7.  Its nodes do not check backups against a quorum.

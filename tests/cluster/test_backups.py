@@ -17,18 +17,18 @@ from twisted.trial import unittest
 from tests.cluster import small_states_node
 from tests.cluster.running import ProgramNode, load_on
 from tests.node.test_backup_format import pieces, title
-from txvbcast.cli.failures import Exit
-from txvbcast.cli.local import LocalCluster
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import Title, pack, unpack
-from txvbcast.node.state_format import FRAMES, Unpacker
+from txvbcast.node.snapshot_format import FRAMES, Unpacker
 from txvbcast.store import segments
 from txvbcast.store.database import DATABASE_NAME
-from txvbcast.store.restoring import restore
+from txvbcast.store.restore import restore
 from txvbcast.store.sqlite import dump, inspect
-from txvbcast.store.verifying import verify
+from txvbcast.store.verify import verify
 from txvbcast.wire.messages import Entry
 
 SEED = 4207

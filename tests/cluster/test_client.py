@@ -18,7 +18,7 @@ from typing import Any
 import attrs
 
 from tests.cluster.running import ClusterCase, Place, endpoint, environment_of_clients, live_transactions
-from txvbcast.cli.local import TIMEOUT_S
+from txvbcast.cli.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import inspect
 
 CHILD = Path(__file__).parent / "client_child.py"

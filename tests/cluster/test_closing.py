@@ -9,9 +9,9 @@ from click.testing import CliRunner
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_upgrade import UpgradeCase
 from txvbcast.cli.cert import cert
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import LocalNode
-from txvbcast.security.program import ProgramCredentials
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.local_cluster import LocalNode
+from txvbcast.security.client_credentials import ProgramCredentials
 
 #: What stands in a node's configuration in each of its modes.
 SECURITY = "security: {{ca: certs/ca.pem, cert: certs/node{0}.pem, key: certs/node{0}-key.pem}}\n"

@@ -8,8 +8,8 @@ from click.testing import CliRunner, Result
 
 from tests.cluster.running import load_on
 from tests.cluster.test_backups import BackupsCase
-from txvbcast.cli.failures import Exit
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.main import root
 from txvbcast.config import STATE_BYTES
 

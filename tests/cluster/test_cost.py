@@ -12,7 +12,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.cluster.closed_loop import ClosedLoopCase
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 PROFILED = Path(__file__).parent / "profiled_node.py"
 OUTSTANDING = 1024

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from tests.cluster.load import UNREACHABLE, put
 from tests.cluster.running import ClusterCase
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
-from txvbcast.cli.local import TIMEOUT_S, LocalNode
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.config import Address
 from txvbcast.config.file import load
 

@@ -8,7 +8,7 @@ import sys
 
 from tests.cluster.load import put
 from tests.cluster.test_disks import DisksCase, overwrite
-from txvbcast.cli.local import TIMEOUT_S
+from txvbcast.cli.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.cluster.running import ClusterCase
 from tests.test_docs import DOCS, blocks
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 
 class Hooked(ClusterCase):

@@ -14,9 +14,9 @@ from twisted.trial import unittest
 
 from tests.cluster import small_states_node
 from tests.cluster.running import ProgramNode, common_master, load_on
-from txvbcast.cli.failures import Exit
+from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.init_files import PORTS_PER_NODE, write_cluster
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.main import root
 from txvbcast.config import Address
 from txvbcast.store.sqlite import inspect

@@ -6,7 +6,7 @@ import base64
 import os
 
 from tests.cluster.closed_loop import ClosedLoopCase
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 MISSED = 160
 VALUE_BYTES = 1 << 18

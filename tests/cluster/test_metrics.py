@@ -16,7 +16,7 @@ from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
 from tests.control.test_metrics import BOARD, EXAMPLES, PAGE
 from tests.test_docs import blocks
-from txvbcast.control.metrics import FIGURES
+from txvbcast.api.http.metrics import FIGURES
 
 #: Metrics that have nothing to tell while all is well, or that need a program that serves.
 RARE = {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}

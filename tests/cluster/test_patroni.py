@@ -17,7 +17,7 @@ import psycopg
 from tests.cluster.databases import EXAMPLE, Database, switch_over
 from tests.cluster.running import ClusterCase
 from tests.thorough import THOROUGH
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 
 #: More than once the time after which Patroni gives a leader up.
 PATIENCE_S = 90.0

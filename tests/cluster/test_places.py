@@ -8,7 +8,7 @@ import attrs
 
 from tests.cluster.running import ClusterCase
 from tests.net.samples import no_ipv6
-from txvbcast.cli.local import LocalCluster
+from txvbcast.cli.local_cluster import LocalCluster
 
 
 class Addresses(ClusterCase):

@@ -11,11 +11,11 @@ from unittest import SkipTest, mock
 
 from tests.blackbox import machine
 from tests.cluster.running import ClusterCase, endpoint
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import TIMEOUT_S, LocalNode
+from txvbcast.api.fd_limits import allow_open_files
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.client import blocking
 from txvbcast.config.file import load
-from txvbcast.control.descriptors import allow_open_files
 from txvbcast.wire.client_messages import ClientHello, ClientMessage, Refused, Welcome
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 

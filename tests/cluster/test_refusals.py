@@ -13,13 +13,13 @@ from typing import Any
 
 from tests.cluster.running import ClusterCase, endpoint
 from tests.net.samples import LOOPBACK, free_port
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
-from txvbcast.cli.local import TIMEOUT_S, LocalNode
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.client import Credentials, Unreachable, blocking
 from txvbcast.config.file import load
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.identity import Node
 
 #: What another node thinks of one that comes with these files.

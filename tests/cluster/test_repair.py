@@ -17,11 +17,11 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.test_repair import flip_payload, lose_database
 from tests.test_tap import TWISTD
-from txvbcast.cli.local import TIMEOUT_S, LocalCluster, LocalNode
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.cli.main import root
-from txvbcast.store.damaged import list_set_aside
+from txvbcast.store.corrupt_files import list_set_aside
 from txvbcast.store.sqlite import inspect
-from txvbcast.store.verifying import verify
+from txvbcast.store.verify import verify
 
 
 class RepairCase(unittest.TestCase):

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.cluster.running import ClusterCase
 from txvbcast.core.restarts import BEGUN
-from txvbcast.store import database, records
+from txvbcast.store import absence_history, database
 
 
 class Restarted(ClusterCase):
@@ -21,7 +21,7 @@ class Restarted(ClusterCase):
         """Whether node 3 has on its disk that an absence has begun: that goes with the next entry."""
         connection, _ = database.open_for_reading(self.cluster[3].data_dir)
         with contextlib.closing(connection):
-            found, _ = records.read(connection)
+            found, _ = absence_history.read(connection)
         return bool(found) and found[-1].outcome == BEGUN
 
     def reboot(self, is_killed: bool) -> None:

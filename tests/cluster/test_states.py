@@ -9,7 +9,7 @@ from random import Random
 from tests.cluster.load import Load
 from tests.cluster.running import ProgramNode, load_on
 from tests.cluster.test_backups import BackupsCase
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import inspect
 
 SEED = 1812

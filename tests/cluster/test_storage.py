@@ -9,7 +9,7 @@ import shutil
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
 from tests.cluster.standing_disk import standing_disk
-from txvbcast.cli.local import LocalNode
+from txvbcast.cli.local_cluster import LocalNode
 
 
 class StorageTests(ClusterCase):

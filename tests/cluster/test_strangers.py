@@ -18,12 +18,12 @@ import msgspec
 from tests.cluster.running import ROOT, ClusterCase
 from tests.cluster.test_disks import clone_of
 from tests.net.samples import free_port, identity
-from txvbcast.cli.local import TIMEOUT_S, LocalNode
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.config import Address, Config
 from txvbcast.config.file import load
 from txvbcast.core import epochs
 from txvbcast.net.link import HELLO_TIMEOUT_S
-from txvbcast.net.links import STRANGERS_MAX, configured, own_hello
+from txvbcast.net.link_manager import STRANGERS_MAX, configured, own_hello
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX

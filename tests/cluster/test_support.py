@@ -15,9 +15,9 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.test_docs import code, rows
-from txvbcast.cli.local import LocalCluster
+from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 
 #: Stands in everything that is nobody else's business.
 MARK = "unspeakable"

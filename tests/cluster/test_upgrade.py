@@ -18,8 +18,8 @@ from twisted.trial import unittest
 from tests.blackbox.machine import is_reference
 from tests.cluster.load import put
 from tests.cluster.running import ROOT, ClusterCase
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import TIMEOUT_S, LocalNode
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.wire.messages import LEVEL, UNSET

@@ -13,8 +13,8 @@ from unittest import mock
 from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.main import root
 from txvbcast.client import Credentials

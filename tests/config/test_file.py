@@ -33,8 +33,8 @@ from txvbcast.config import (
 )
 from txvbcast.config.addresses import parse_address, reached_by
 from txvbcast.config.file import FILE_BYTES_MAX, load, parse
+from txvbcast.config.schema import DEPTH_MAX, PROBLEMS_TOLD_MAX
 from txvbcast.config.units import format_duration, format_size, parse_duration, parse_size
-from txvbcast.config.yamlreader import DEPTH_MAX, PROBLEMS_TOLD_MAX
 from txvbcast.errors import ConfigError
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 

@@ -9,16 +9,16 @@ import attrs
 from twisted.internet.defer import Deferred, fail, succeed
 
 from txvbcast.config import CHANGE_KINDS, ProtocolConfig
-from txvbcast.core.history import predictions
+from txvbcast.core.absence_stats import predictions
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.errors import Committed, SubmissionError, Unsafe
 from txvbcast.interfaces import Clearance, Tx
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence_records import past_document
+from txvbcast.node.deferrable_changes import Notice
 from txvbcast.node.driver import Sink
-from txvbcast.node.figures import Figures
-from txvbcast.node.held_changes import Notice
+from txvbcast.node.metrics import Figures
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
 from txvbcast.wire.kv import put_payload

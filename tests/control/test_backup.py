@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred, fail, succeed
 from twisted.internet.error import ConnectionDone
 
 from tests.control.test_http import HttpCase, until
-from txvbcast.control.contracts import HttpLimits
+from txvbcast.api.interfaces import HttpLimits
 from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.wire.kv import put_payload
 

@@ -9,12 +9,12 @@ import msgspec
 from tests.control.fake_node import FakeNode
 from tests.control.test_client_port import Client, ClientCase
 from tests.managers.snapshots import install_snapshot
+from txvbcast.api.native import kv
+from txvbcast.api.native.kv import stores
 from txvbcast.client import ChangesLost
-from txvbcast.client.key_answers import Watching
-from txvbcast.control import client_keys, key_changes, key_waiters
-from txvbcast.control.client_keys import stores
+from txvbcast.client.kv_results import Watching
 from txvbcast.errors import NoQuorum
-from txvbcast.managers import history
+from txvbcast.kv import change_feed, history, waiters
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
@@ -90,7 +90,7 @@ class Changes(KeyCase):
 
     async def test_in_parts(self) -> None:
         """A client that is far behind is told as much as one answer holds."""
-        self.patch(client_keys, "CHANGES_AT_ONCE", 10)
+        self.patch(kv, "CHANGES_AT_ONCE", 10)
         self.put(*("ab"[number % 2] for number in range(40)))
         client = await self.welcomed()
         seen, answer = [], m.Changes(1, 1)
@@ -101,7 +101,7 @@ class Changes(KeyCase):
 
     async def test_large_entry(self) -> None:
         """An entry with more keys than one answer holds comes in parts, and is one for whoever watches."""
-        self.patch(key_changes, "CHANGES_AT_ONCE", 10)
+        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put("a", *(f"a{number:02}" for number in range(25)), "a")
         self.node.submit("kv", encode_command(RemoveKeys(b"a", None)))
         client, watching, told = await self.welcomed(), Watching("kv", "a", 28), []
@@ -119,7 +119,7 @@ class Changes(KeyCase):
 
     async def test_few_keys_of_a_large_entry(self) -> None:
         """The parts without them tell nothing, and the entry is told all the same; or not, if there are none."""
-        self.patch(key_changes, "CHANGES_AT_ONCE", 10)
+        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put(*(f"{number:02}" for number in range(35)))
         self.node.submit("kv", encode_command(RemoveKeys(b"0", None)))
         client, query = await self.welcomed(), 0
@@ -133,7 +133,7 @@ class Changes(KeyCase):
 
     async def test_quiet(self) -> None:
         """Whoever waits long is told how far the node is, before the history forgets where it was."""
-        self.patch(key_waiters, "QUIET_CHANGES", 10)
+        self.patch(waiters, "QUIET_CHANGES", 10)
         client = await self.welcomed()
         await self.waits(client, self.ask_changes(1))
         self.put(*"b" * 9)
@@ -196,7 +196,7 @@ class Changes(KeyCase):
         self.assertEqual(answer, m.Changes(1, 3, lost=True))
 
     async def test_bounded(self) -> None:
-        self.patch(client_keys, "WATCHES_MAX", 2)
+        self.patch(kv, "WATCHES_MAX", 2)
         client = await self.welcomed()
         await self.waits(client, self.ask_changes(1), self.ask_changes(2))
         self.assertIs((await self.ask(client, self.ask_changes(3))).kind, FailureKind.OVERLOADED)
@@ -216,7 +216,7 @@ class Others(KeyCase):
         answer = await self.ask(client, m.ReadSpans(1, "kv", spans, 500))
         self.assertEqual([[key.key for key in span.keys] for span in answer.spans], [[b"a"], [b"b"], []])
         self.assertEqual(self.node.asked[-1], ("barrier", 0.5))
-        self.patch(client_keys, "SPANS_BYTES_MAX", 2)
+        self.patch(kv, "SPANS_BYTES_MAX", 2)
         answer = await self.ask(client, m.ReadSpans(2, "kv", spans, 500))
         self.assertEqual(len(answer.spans), 2, "the rest has to be asked for")
         answer = await self.ask(client, m.ReadSpans(3, "kv", spans * 50, 500))

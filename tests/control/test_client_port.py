@@ -19,10 +19,10 @@ from tests.control.fake_node import FakeNode
 from tests.net.samples import NetCase, hello, members
 from tests.wire.samples import framed
 from txvbcast import errors
-from txvbcast.clocks import Turn
-from txvbcast.control import client_queries
-from txvbcast.control.client_connection import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, ClientConnections, PortFacts
-from txvbcast.control.client_port import (
+from txvbcast.api.http.parsing import TIMEOUT_MS_MAX
+from txvbcast.api.listeners.receive_budget import ROOM_BYTES, Room
+from txvbcast.api.native import queries as client_queries
+from txvbcast.api.native.protocol import (
     BESIDE_MAX,
     CLOSE_TIMEOUT_S,
     FRAME_S,
@@ -33,10 +33,10 @@ from txvbcast.control.client_port import (
     UNREAD_S,
     ClientPort,
 )
-from txvbcast.control.reading import TIMEOUT_MS_MAX
-from txvbcast.managers import key_order
-from txvbcast.ports.room import ROOM_BYTES, Room
-from txvbcast.sockets import READ_BYTES
+from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, ClientConnections, PortFacts
+from txvbcast.kv import sorted_keys
+from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.sockets import READ_BYTES
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
@@ -714,7 +714,7 @@ class Readers(ClientCase):
 
     async def test_keys_are_put_in_order_first(self) -> None:
         """In steps between which the node does other things: the listing itself has nothing left to sort."""
-        self.patch(key_order, "RUN_KEYS", 2)
+        self.patch(sorted_keys, "RUN_KEYS", 2)
         self.put(e=b"", d=b"", c=b"", b=b"", a=b"")
         steps: list[int] = []
         arrange, items = self.node.kv.arrange, self.node.kv.items

@@ -13,7 +13,7 @@ from tests.cluster.running import ROOT
 PROGRAM = """
 import json, resource, sys
 from twisted.logger import globalLogPublisher, formatEvent
-from txvbcast.control.descriptors import share
+from txvbcast.api.fd_limits import share
 soft, hard, clients, http_ports = map(int, sys.argv[1:])
 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 said = []

@@ -23,17 +23,17 @@ from twisted.web.test.requesthelper import DummyChannel
 
 from tests.control.fake_node import FakeEvents, FakeNode
 from tests.store.samples import absence
-from txvbcast.control.contracts import HttpLimits
-from txvbcast.control.events import EventStream
-from txvbcast.control.http import HttpApi
-from txvbcast.control.listing import PIECE_BYTES, pieces
-from txvbcast.control.problems import Problem
-from txvbcast.control.site import ApiRequest, problem_body
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.events import EventStream
+from txvbcast.api.http.kv_list import PIECE_BYTES, pieces
+from txvbcast.api.http.problems import Problem
+from txvbcast.api.http.site import ApiRequest, problem_body
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.listeners.http_channel import BESIDE_MAX, REQUEST_S
+from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
+from txvbcast.api.listeners.receive_budget import STILL_S, Room
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
-from txvbcast.managers import key_order
-from txvbcast.ports.channel import BESIDE_MAX, REQUEST_S
-from txvbcast.ports.requests import EXCESS_BYTES_MAX
-from txvbcast.ports.room import STILL_S, Room
+from txvbcast.kv import sorted_keys
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
 
 ADD, PROMOTE, REMOVE, SET_ADDRESS = (
@@ -597,7 +597,7 @@ class Keys(HttpCase):
 
     async def test_keys_are_put_in_order_first(self) -> None:
         """In steps between which the node does other things: the listing itself has nothing left to sort."""
-        self.patch(key_order, "RUN_KEYS", 2)
+        self.patch(sorted_keys, "RUN_KEYS", 2)
         for key in "edcba":
             self.node.submit("kv", self.node.kv.put_payload(key, b""))
         steps: list[int] = []

@@ -10,9 +10,9 @@ from twisted.internet.task import deferLater
 
 from tests.control.fake_node import Revisions
 from tests.control.test_http import HttpCase
-from txvbcast.control import key_results, keys
+from txvbcast.api.http import kv
 from txvbcast.errors import Committed
-from txvbcast.managers import history
+from txvbcast.kv import history, txn_results
 
 
 class KeyCase(Revisions, HttpCase):
@@ -95,20 +95,20 @@ class Transactions(KeyCase):
 
     async def test_long_lists(self) -> None:
         """More than one answer should hold is left out, and it is said."""
-        self.patch(key_results, "KEYS_MAX", 3)
+        self.patch(txn_results, "KEYS_MAX", 3)
         for key in "abcd":
             self.put(key)
         for prefix, count, more in (("", 3, True), ("a", 1, False)):
             (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": prefix}]}))["results"]
             self.assertEqual((len(result["items"]), result["more"]), (count, more))
-        self.patch(key_results, "VALUES_BYTES_MAX", 5)
+        self.patch(txn_results, "VALUES_BYTES_MAX", 5)
         self.put("a", "longer")
         (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": ""}]}))["results"]
         self.assertEqual((len(result["items"]), result["more"]), (1, True))
 
     async def test_many_lists(self) -> None:
         """The node does other work between them, and all are as of one moment."""
-        self.patch(keys, "KEYS_AT_ONCE", 1)
+        self.patch(kv, "KEYS_AT_ONCE", 1)
         for key in "abc":
             self.put(key)
         asking = ensureDeferred(self.done("POST", "/v1/kv", {"then": [{"list": ""}] * 50}))

@@ -12,12 +12,12 @@ from twisted.web.test.requesthelper import DummyChannel
 from tests.control.fake_node import FakeNode, Revisions
 from tests.control.test_http import HttpCase, Raw, until
 from tests.managers.snapshots import install_snapshot
-from txvbcast.control import key_changes, key_watch
-from txvbcast.control.contracts import HttpLimits
-from txvbcast.control.key_watch import KeyWatch
-from txvbcast.control.site import ApiRequest
+from txvbcast.api.http import kv_watch
+from txvbcast.api.http.kv_watch import KeyWatch
+from txvbcast.api.http.site import ApiRequest
+from txvbcast.api.interfaces import HttpLimits
 from txvbcast.errors import NoQuorum
-from txvbcast.managers import history
+from txvbcast.kv import change_feed, history
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Command, Compact, RemoveKeys, SetKey, encode_command
 
@@ -135,7 +135,7 @@ class Watches(Revisions, HttpCase):
 
     async def test_many_changes(self) -> None:
         """They are looked at in parts, while the node does its other work."""
-        self.patch(key_watch, "CHANGES_AT_ONCE", 10)
+        self.patch(kv_watch, "CHANGES_AT_ONCE", 10)
         for number in range(100):
             self.put("ab"[number % 2])
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=0&prefix=b&follow=0")
@@ -157,7 +157,7 @@ class Watches(Revisions, HttpCase):
 
     async def test_large_entry(self) -> None:
         """It comes in parts, of which only the last has an id: whoever comes back before that hears all of it again."""
-        self.patch(key_changes, "CHANGES_AT_ONCE", 10)
+        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         for number in range(35):
             self.put(f"{number:02}")
         self.node.submit("kv", encode_command(RemoveKeys(b"0", None)))
@@ -228,7 +228,7 @@ class Apart(unittest.TestCase):
         self.addCleanup(self.watch("", 9).stopProducing)
         self.clock.advance(0)
         self.assertEqual(documents(self.written()), [])
-        self.clock.advance(key_watch.RETRY_S)
+        self.clock.advance(kv_watch.RETRY_S)
         self.assertEqual(documents(self.written()), [{"kind": "gap", "asked": 9, "oldest": 1}])
         self.assertIn(b"id: 0\n\n", self.written())
 
@@ -257,7 +257,7 @@ class Apart(unittest.TestCase):
 
     def test_forgotten_half_way(self) -> None:
         """A slow client has read only a part of an entry: the gap begins with that entry."""
-        for module in (key_changes, key_watch):
+        for module in (change_feed, kv_watch):
             self.patch(module, "CHANGES_AT_ONCE", 10)
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.control.test_http import HttpCase
 from tests.control.test_key_transactions import KeyCase
-from txvbcast.control import leases
+from txvbcast.api.http import leases
 from txvbcast.wire.kv_operations import Revoke, encode_command
 
 

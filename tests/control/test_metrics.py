@@ -21,13 +21,13 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.prometheus import need_prometheus
-from txvbcast.control.metrics import FIGURES, Metrics
-from txvbcast.core.history import OTHERS
-from txvbcast.node.figures import FAILURES, Figures
+from txvbcast.api.http.metrics import FIGURES, Metrics
+from txvbcast.core.absence_stats import OTHERS
+from txvbcast.node.metrics import FAILURES, Figures
 from txvbcast.wire.messages import Mode
 
 PAGE = ROOT / "docs" / "metrics.md"
-BEGIN, END = "<!-- generated from txvbcast/control/metrics.py: begin -->\n", "<!-- generated: end -->\n"
+BEGIN, END = "<!-- generated from txvbcast/api/http/metrics.py: begin -->\n", "<!-- generated: end -->\n"
 EXAMPLES = ROOT / "examples" / "prometheus"
 BOARD = json.loads((EXAMPLES / "board.json").read_text())
 

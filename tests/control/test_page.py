@@ -16,11 +16,12 @@ from tests.cluster.browser import chromium
 from tests.control.fake_node import FakeNode
 from tests.control.test_http import HttpCase, Raw, until
 from tests.control.test_users import UsersCase, allow
-from txvbcast.control.contracts import HttpLimits
-from txvbcast.control.http import HttpApi
-from txvbcast.control.page import live, past, viewer
-from txvbcast.control.page.passes import Pages
-from txvbcast.node.figures import BOUNDS_S, Figures
+from txvbcast.api.dashboard import live, timeline
+from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.http import dashboard_stream
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.node.metrics import BOUNDS_S, Figures
 from txvbcast.security.access import NOBODY, Trust, Visitor
 from txvbcast.wire.messages import Mode
 
@@ -54,7 +55,7 @@ class PageCase(HttpCase):
 
     def let_pass_a_second(self) -> None:
         for _ in range(live.TOLD_SAMPLES):
-            self.clock.advance(past.SAMPLE_S)
+            self.clock.advance(timeline.SAMPLE_S)
 
     async def news(self, client: Raw, count: int = 1) -> list[Any]:
         """What has come behind the beginning, once it is so much."""
@@ -91,14 +92,14 @@ class FilesTests(PageCase):
     async def test_versions(self) -> None:
         """The page goes on only where the stream has the version that it knows."""
         _, body, _ = await self.ask("GET", "/page/feed.js")
-        self.assertIn(f"const VERSION = {viewer.VERSION};", body.decode())
+        self.assertIn(f"const VERSION = {dashboard_stream.VERSION};", body.decode())
 
 
 class StreamTests(PageCase):
     """What viewers hear."""
 
     async def test_beginning(self) -> None:
-        self.clock.advance(past.SAMPLE_S)
+        self.clock.advance(timeline.SAMPLE_S)
         events = dict(told((await self.watch()).got))
         here, whole = events["here"], events["whole"]
         self.assertTrue(here["may_operate"])
@@ -173,7 +174,7 @@ class StreamTests(PageCase):
         self.others[2] = ("192.0.2.9:8422", OTHER_KEY)
         self.let_pass_a_second()
         self.let_pass_a_second()
-        self.clock.advance(viewer.PASSES_S)
+        self.clock.advance(dashboard_stream.PASSES_S)
         self.let_pass_a_second()
         await self.news(client, 3)
         here = [said["others"][0]["address"] for kind, said in told(client.got) if kind == "here"]
@@ -254,19 +255,19 @@ class BoundsTests(PageCase):
 
     async def test_bounds(self) -> None:
         status = self.node.status()
-        standings, work = past.Standings(), past.Work(Figures())
-        for moment in range(3 * past.PERIODS_MAX):
+        standings, work = timeline.Standings(), timeline.Work(Figures())
+        for moment in range(3 * timeline.PERIODS_MAX):
             status["members"][1].update(standing=("normal", "inactive")[moment % 2])
             standings.look(status, moment, 0.0)
             work.sample(moment)
-        self.assertLessEqual(len(standings.all(0)), past.PERIODS_MAX + 3)
-        self.assertEqual(len(standings.absences), past.ABSENCES_MAX)
-        self.assertEqual(len(work.samples), past.PAST_S / past.SAMPLE_S)
-        self.assertEqual(len(work.take()), past.PAST_S / past.SAMPLE_S)
+        self.assertLessEqual(len(standings.all(0)), timeline.PERIODS_MAX + 3)
+        self.assertEqual(len(standings.absences), timeline.ABSENCES_MAX)
+        self.assertEqual(len(work.samples), timeline.PAST_S / timeline.SAMPLE_S)
+        self.assertEqual(len(work.take()), timeline.PAST_S / timeline.SAMPLE_S)
 
     def test_an_absence_that_is_late(self) -> None:
         """The moment at which it should have been over stays, although the status says no more than that it is late."""
-        status, standings = self.node.status(), past.Standings()
+        status, standings = self.node.status(), timeline.Standings()
         for now_ms, remaining_ms in ((0, 2500), (1000, 1500), (3000, 0), (9000, 0)):
             status["members"][1].update(remaining_ms=remaining_ms)
             standings.look(status, now_ms, 0.0)
@@ -274,7 +275,7 @@ class BoundsTests(PageCase):
 
     def test_who_was_stopped(self) -> None:
         """Has not failed."""
-        status, standings = {**self.node.status(), "stopped": [2]}, past.Standings()
+        status, standings = {**self.node.status(), "stopped": [2]}, timeline.Standings()
         for member in status["members"]:
             member.update(standing="failed")
         standings.look(status, 0, 0.0)
@@ -290,7 +291,7 @@ class BoundsTests(PageCase):
     def test_the_slowest(self) -> None:
         """It is told by the bound under which it was; above all of them, by twice the last."""
         figures = Figures()
-        work = past.Work(figures)
+        work = timeline.Work(figures)
         figures.committed[Mode.BROADCAST].observe(0.0001, 1)
         work.sample(1)
         figures.committed[Mode.BROADCAST].observe(100.0, 1)

@@ -8,7 +8,7 @@ from twisted.trial import unittest
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 
-from txvbcast.control.site import ApiSite
+from txvbcast.api.http.site import ApiSite
 
 
 class Slow(Resource):

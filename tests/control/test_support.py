@@ -8,11 +8,11 @@ from pathlib import Path
 import attrs
 from twisted.trial import unittest
 
+from txvbcast.api.http.redaction import Redactor
+from txvbcast.api.http.support import settings_of
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.config import Config, HookConfig, PluginConfig
 from txvbcast.config.file import load
-from txvbcast.control.redaction import Redactor
-from txvbcast.control.support import settings_of
 
 SECRET = "unspeakable"
 

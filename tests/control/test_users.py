@@ -12,13 +12,13 @@ from tests.control.fake_node import FakeNode, Revisions
 from tests.control.test_client_port import FACTS, HELLO, submit
 from tests.control.test_http import HttpCase, until
 from tests.control.test_metrics import real_status
-from txvbcast.control.client_connection import ClientConnections
-from txvbcast.control.client_rights import NEEDS
-from txvbcast.control.http import HttpApi
-from txvbcast.control.site import ApiRequest
-from txvbcast.node.user_changes import UserChanges
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.site import ApiRequest
+from txvbcast.api.native.permissions import NEEDS
+from txvbcast.api.native.session import ClientConnections
+from txvbcast.node.user_admin import UserChanges
 from txvbcast.security.access import NOBODY, Trust, Visitor
-from txvbcast.security.needs import KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
+from txvbcast.security.requirements import KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
 from txvbcast.security.users import User
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind

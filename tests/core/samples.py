@@ -13,8 +13,8 @@ from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import Effect, Notify, Persist
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.journal import Journal
+from txvbcast.core.membership_table import initial
 from txvbcast.core.signals import Signal
-from txvbcast.core.table import initial
 from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Message, Mode, Standing, StandingEntry
 
 Kind = TypeVar("Kind")

@@ -7,9 +7,9 @@ from twisted.trial import unittest
 from tests.core.samples import context, effects, journal
 from txvbcast.config import LimitsConfig
 from txvbcast.core.admission import STOP_WAITS, UNHURRIED_PENDING
+from txvbcast.core.coordinator import Submissions
 from txvbcast.core.effects import ReplyOverloaded
 from txvbcast.core.inputs import Submitted
-from txvbcast.core.submissions import Submissions
 from txvbcast.wire.messages import Mode
 
 WAIT_S = 0.012

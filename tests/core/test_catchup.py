@@ -9,7 +9,8 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.core.samples import config, entry, flight, only, stored
-from txvbcast.core import epochs, table
+from txvbcast.core import epochs, membership_table
+from txvbcast.core.compacted_prefix import Prefix, Seen, State
 from txvbcast.core.context import TURN
 from txvbcast.core.effects import (
     Apply,
@@ -36,8 +37,7 @@ from txvbcast.core.inputs import (
     Submitted,
     TimerFired,
 )
-from txvbcast.core.prefix import Prefix, Seen, State
-from txvbcast.core.proposals import LAGGING_BYTES_MAX
+from txvbcast.core.participant import LAGGING_BYTES_MAX
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import (
     Claim,
@@ -118,7 +118,7 @@ class FormerMemberTests(PieceCase):
 
     def test_restored(self) -> None:
         """What it says of it is read, and means nothing."""
-        gone = table.initial([9])[9]
+        gone = membership_table.initial([9])[9]
         told = (
             Entry(1, FIRST, standing=gone.entry),
             Entry(2, FIRST, members=MembersEntry((gone.row(disk_id="its disk"),), reason="it has another disk")),
@@ -239,7 +239,7 @@ class StateTests(PieceCase):
 
     def state(self, seq: int, epoch: int) -> State:
         """One that stands for entries of one epoch."""
-        rows = tuple(table.Member(node_id) for node_id in (1, 2, 3))
+        rows = tuple(membership_table.Member(node_id) for node_id in (1, 2, 3))
         return State(Prefix(seq, 0, (Run(1, epoch),), rows, ()), "file")
 
     def piece(self, state: State, offset: int = 0) -> StatePiece:

@@ -10,15 +10,15 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, acts, config, effects, entry, journal, only, standing, stored
 from txvbcast.core.context import TICK, ReplicaContext
-from txvbcast.core.copies import Copies
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.effects import Notify, Persist, ResetLinks, Send, TakeState
 from txvbcast.core.inputs import Identity, Restored, TimerFired
 from txvbcast.core.journal import LIFE_BITS
 from txvbcast.core.mastership import Mastership
+from txvbcast.core.membership_table import NAMES_KEPT, NO_DISK, Member, initial, is_same_disk, renamed, with_members
 from txvbcast.core.replica import Replica
 from txvbcast.core.signals import LifeKept
-from txvbcast.core.table import NAMES_KEPT, NO_DISK, Member, initial, is_same_disk, renamed, with_members
+from txvbcast.core.witness_snapshot import Copies
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (

@@ -8,10 +8,10 @@ import attrs
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, context, entry, journal, standing
-from txvbcast.core.disks import Disks
-from txvbcast.core.electorate import Electorate, Voice
+from txvbcast.core.disk_identity import Disks
+from txvbcast.core.election_quorum import Electorate, Voice
 from txvbcast.core.mastership import MastershipCore
-from txvbcast.core.table import NO_DISK, RESTORED
+from txvbcast.core.membership_table import NO_DISK, RESTORED
 from txvbcast.wire.messages import Entry, MemberRow, MembersEntry, Standing
 
 EVERYBODY = frozenset({1, 2, 3})

@@ -11,6 +11,7 @@ from twisted.trial import unittest
 from tests.core.samples import context, effects, examples, flight, journal, only, to_self
 from txvbcast.config import LimitsConfig
 from txvbcast.core.context import TURN
+from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Submissions
 from txvbcast.core.effects import (
     ForgetResults,
     Prepare,
@@ -22,11 +23,10 @@ from txvbcast.core.effects import (
     SetTimer,
     Share,
 )
-from txvbcast.core.flights import CoordinatedFlight, CoordinatorCore, HeldFlight
+from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore, HeldFlight
 from txvbcast.core.inputs import Submitted
-from txvbcast.core.proposals import Proposals
-from txvbcast.core.state_tables import STATE_TABLES, Decision
-from txvbcast.core.submissions import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Submissions
+from txvbcast.core.participant import Proposals
+from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Decide, Flight, Label, Mode, Propose, Refusal, Vote, Withdraw

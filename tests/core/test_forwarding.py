@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from tests.core.samples import context, effects, examples
 from tests.node.test_driver import DriverCase
 from txvbcast.config import LimitsConfig, ProtocolConfig
-from txvbcast.core import shares
+from txvbcast.core import slices
 from txvbcast.core.effects import (
     ReplyAborted,
     ReplyForwarded,
@@ -51,15 +51,15 @@ class SharesTests(unittest.SynchronousTestCase):
         """Each transaction is taken once, by whichever piece comes first, and stays its client's."""
         whole = [Share(ticket, 3, count) for ticket, count in enumerate(counts)]
         owners = [(share.ticket, share.place + k) for share in whole for k in range(share.count)]
-        left, unanswered = set(range(len(owners))), shares.placed(whole)
+        left, unanswered = set(range(len(owners))), slices.placed(whole)
         for begin, end in pieces:
-            taken = self.places(shares.take(unanswered, begin, end))
+            taken = self.places(slices.take(unanswered, begin, end))
             self.assertEqual(taken, {place: owners[place] for place in sorted(left) if begin <= place < end})
             left -= taken.keys()
             self.assertEqual(self.places(unanswered), {place: owners[place] for place in sorted(left)})
-            self.assertEqual(shares.count(unanswered), len(left))
+            self.assertEqual(slices.count(unanswered), len(left))
 
-    def places(self, row: shares.Unanswered) -> dict[int, tuple[int, int]]:
+    def places(self, row: slices.Unanswered) -> dict[int, tuple[int, int]]:
         """By place: whose it is, in the order of the row."""
         return {first + k: (share.ticket, share.place + k) for first, share in row for k in range(share.count)}
 
@@ -77,7 +77,7 @@ class ForwardingTests(unittest.SynchronousTestCase):
         whole = [Share(ticket, 0, count) for ticket, count in enumerate(counts, 1)]
         items = tuple(b"%d" % place for place in range(sum(counts)))
         labels = labels or (Label(len(items), "ledger"),)
-        batch = Batch(Mode.BROADCAST, 5.0, self.context.now_s + 2.0, items, labels, shares.placed(whole))
+        batch = Batch(Mode.BROADCAST, 5.0, self.context.now_s + 2.0, items, labels, slices.placed(whole))
         self.forwarding.forward(2, NAME, batch)
         self.assertEqual(effects(self.context), [Send(2, Forward(NAME, Mode.BROADCAST, 1950, items, labels))])
 

@@ -11,8 +11,8 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from tests.store.samples import absence
+from txvbcast.core.absence_stats import OTHERS, PAIRS_MAX, Counters, Prediction, predictions
 from txvbcast.core.estimator import PAST_MAX
-from txvbcast.core.history import OTHERS, PAIRS_MAX, Counters, Prediction, predictions
 from txvbcast.core.inputs import PastAbsence
 
 MARGIN = 1.5

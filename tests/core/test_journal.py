@@ -29,8 +29,8 @@ from txvbcast.core import journal as journal_module
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import ForgetResults, Persist, Send
 from txvbcast.core.journal import Journal, SeenFlights
+from txvbcast.core.membership_table import Member, Table, initial, with_standing
 from txvbcast.core.signals import Advanced
-from txvbcast.core.table import Member, Table, initial, with_standing
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import Entry, FlightId, MembersEntry, Read, Run, Standing
 

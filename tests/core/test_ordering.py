@@ -21,7 +21,7 @@ from tests.core.samples import (
 )
 from txvbcast.core.context import NEWS, TURN
 from txvbcast.core.effects import Persist, Send, SetTimer
-from txvbcast.core.ordering import NEWS_BYTES_MAX, NEWS_S, MasterTerm, accepted_part, fits
+from txvbcast.core.master_term import NEWS_BYTES_MAX, NEWS_S, MasterTerm, accepted_part, fits
 from txvbcast.core.signals import Advanced
 from txvbcast.wire.messages import Committed, FlightId, Mode, Order, Run, Standing, Start
 

@@ -6,7 +6,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, only, stored
 from txvbcast.core.effects import Effect, Send
-from txvbcast.core.following import RETRY_S
+from txvbcast.core.follower import RETRY_S
 from txvbcast.core.inputs import Identity, Input, PeerUp, Received, Restored, StateTaken
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Fetch, FetchRefused, FetchState, Run, Start, StatePiece

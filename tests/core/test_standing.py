@@ -12,7 +12,7 @@ from tests.core.samples import context, effects, examples, only, signals, standi
 from txvbcast.core.effects import Notify
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.standing import OwnLife, Peer
-from txvbcast.core.state_tables import STATE_TABLES, Decision
+from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.messages import Inactive, Standing, StandingEntry
 
 NORMAL, INACTIVE = Standing.NORMAL, Standing.INACTIVE

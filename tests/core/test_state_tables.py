@@ -14,7 +14,7 @@ from automat import NoTransition
 from twisted.trial import unittest
 
 from tests import ROOT, patience
-from txvbcast.core.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, StateTable, page
+from txvbcast.sim.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, StateTable, page
 
 PAGE = ROOT / "docs" / "states.md"
 
@@ -95,7 +95,7 @@ class PageTests(unittest.TestCase):
         """Automat keeps transitions in sets; the page may not show their order."""
         for seed in ("0", "1"):
             made = patience.run(
-                [sys.executable, "-c", "from txvbcast.core.state_tables import page; print(page(), end='')"],
+                [sys.executable, "-c", "from txvbcast.sim.state_tables import page; print(page(), end='')"],
                 60,
                 env={**os.environ, "PYTHONHASHSEED": seed, "PYTHONIOENCODING": "utf-8"},
                 cwd=ROOT,

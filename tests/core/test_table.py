@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples, standing
-from txvbcast.core.table import (
+from txvbcast.core.membership_table import (
     NO_DISK,
     LeaveStep,
     Member,

@@ -143,11 +143,13 @@ class LevelTests(unittest.TestCase):
 
         def told() -> list[str]:
             found.clear()
-            for name in ("txvbcast.net.links", "txvbcast.core", "txvbcast.network", "twisted.web"):
+            for name in ("txvbcast.net.link_manager", "txvbcast.core", "txvbcast.network", "twisted.web"):
                 Logger(name, observer=observer).info("x")
                 Logger(name, observer=observer).warn("x")
             return found
 
-        self.assertEqual(told(), ["txvbcast.net.links", "txvbcast.net.links", "txvbcast.network", "twisted.web"])
+        self.assertEqual(
+            told(), ["txvbcast.net.link_manager", "txvbcast.net.link_manager", "txvbcast.network", "twisted.web"]
+        )
         level.change("error", {"core": "warn"})
         self.assertEqual(told(), ["txvbcast.core"])

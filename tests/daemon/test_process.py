@@ -23,14 +23,14 @@ from twisted.internet.task import Clock
 from twisted.trial import unittest
 
 from tests.test_tap import ROOT, TWISTD
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import write_cluster
-from txvbcast.cli.local import claim_base_port
+from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import EVENT_KINDS
 from txvbcast.config.file import load
 from txvbcast.daemon.systemd import Supervisor
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.identity import Node
 
 #: How long anything may take before a test gives up.

@@ -21,10 +21,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import Clock
 
 from tests.fuzz.frames import Transport
-from txvbcast.etcd.calls import Caller, CallError, Code, Method, Stream
-from txvbcast.etcd.grpc_messages import MessageReader, with_prefix
-from txvbcast.etcd.limits import Limits
-from txvbcast.etcd.messages import (
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.etcd.proto.messages import (
     CompactionResponse,
     DeleteRangeResponse,
     KeyValue,
@@ -38,8 +37,9 @@ from txvbcast.etcd.messages import (
     SnapshotResponse,
     TxnResponse,
 )
-from txvbcast.etcd.port import EtcdPort
-from txvbcast.etcd.services import streaming, unary
+from txvbcast.api.etcd.proto.services import streaming, unary
+from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Stream
+from txvbcast.api.grpc.framing import MessageReader, with_prefix
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"

@@ -15,8 +15,8 @@ from twisted.trial import unittest
 from tests.blackbox.machine import is_reference
 from tests.etcd.over_json import JsonConnection
 from tests.etcd.requests import Document
-from txvbcast.cli.bench import peers
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.bench import baselines
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import LimitsConfig
 
 #: A member of etcd may take so long to give up its leader.
@@ -32,12 +32,12 @@ def etcd(lost: int = 0) -> Iterator[str]:
     :param lost: so many other members were killed.
     :raises SkipTest: it is not installed, and this is no machine where nothing may be missing.
     """
-    programs = peers.found(["etcd"])
+    programs = baselines.found(["etcd"])
     if not programs:
         failure = RuntimeError if is_reference() else unittest.SkipTest
-        raise failure(f"etcd is not installed: it is in {peers.WHERE['etcd']}")
+        raise failure(f"etcd is not installed: it is in {baselines.WHERE['etcd']}")
     limits = {"ETCD_MAX_REQUEST_BYTES": str(LimitsConfig().payload)}
-    with mock.patch.dict(os.environ, limits), peers.running("etcd", programs["etcd"], nodes=1 + lost) as cluster:
+    with mock.patch.dict(os.environ, limits), baselines.running("etcd", programs["etcd"], nodes=1 + lost) as cluster:
         for server in cluster.servers[1:]:
             server.process.kill()
         address = cluster.servers[0].address

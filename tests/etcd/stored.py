@@ -7,9 +7,9 @@ from typing import Any
 
 from tests.control.fake_node import FakeNode
 from tests.etcd.served import Client, Side
-from txvbcast.etcd.interface import methods
-from txvbcast.etcd.node import Node
-from txvbcast.etcd.services import STREAMING, UNARY
+from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.server import methods
 from txvbcast.wire.messages import MEMBERS_LEVEL
 
 

@@ -16,15 +16,15 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.control.fake_node import FakeNode
 from tests.etcd.servers import etcd
-from txvbcast.etcd import json_messages
-from txvbcast.etcd.calls import Caller, CallError, Method, Spread
-from txvbcast.etcd.interface import methods
-from txvbcast.etcd.messages import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
-from txvbcast.etcd.node import Node
-from txvbcast.etcd.services import STREAMING, UNARY
-from txvbcast.node.user_changes import UserChanges
+from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.proto.messages import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
+from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+from txvbcast.api.etcd.server import methods
+from txvbcast.api.grpc import json_codec
+from txvbcast.api.grpc.calls import Caller, CallError, Method, Spread
+from txvbcast.node.user_admin import UserChanges
 from txvbcast.security.access import NOBODY, OPEN, Trust, Visitor
-from txvbcast.security.needs import NOTHING
+from txvbcast.security.requirements import NOTHING
 from txvbcast.wire.kv_operations import Grant, SetKey, encode_command
 from txvbcast.wire.messages import MEMBERS_LEVEL
 
@@ -79,8 +79,8 @@ class Ours:
     def ask(self, path: str, body: Mapping[str, Any], visitor: Visitor) -> Any:
         """The same over JSON."""
         method = self.by_json[f"/v3/{path}"]
-        answer = self.call(method, next(json_messages.decode_all(method.request, json.dumps(body).encode())), visitor)
-        return answer if isinstance(answer, tuple) else json.loads(json_messages.encode(answer))
+        answer = self.call(method, next(json_codec.decode_all(method.request, json.dumps(body).encode())), visitor)
+        return answer if isinstance(answer, tuple) else json.loads(json_codec.encode(answer))
 
 
 class Theirs:

@@ -15,8 +15,10 @@ from twisted.trial.unittest import TestCase
 from tests.core.samples import examples
 from tests.etcd import served
 from tests.etcd.served import Side, put
-from txvbcast.etcd import frames
-from txvbcast.etcd.frames import (
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.api.http2 import frames
+from txvbcast.api.http2.flood_limits import OVERHEAD_MAX
+from txvbcast.api.http2.frames import (
     ACK,
     CONTINUATION,
     DATA,
@@ -38,9 +40,7 @@ from txvbcast.etcd.frames import (
     Reason,
     frame,
 )
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.heads import block_of
-from txvbcast.etcd.overhead import OVERHEAD_MAX
+from txvbcast.api.http2.headers import block_of
 
 GREETING = PREFACE + frame(SETTINGS, 0, 0)
 HEAD = [

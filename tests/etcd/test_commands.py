@@ -5,9 +5,9 @@ from __future__ import annotations
 from twisted.internet.defer import CancelledError
 from twisted.trial import unittest
 
+from txvbcast.api.etcd.batcher import Commands
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.errors import Overloaded
-from txvbcast.etcd.commands import Commands
 from txvbcast.wire.messages import Label
 
 

@@ -15,7 +15,8 @@ from twisted.trial.unittest import TestCase
 
 from tests.etcd import served
 from tests.etcd.served import Services, deleted, put, read
-from txvbcast.etcd.messages import (
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.etcd.proto.messages import (
     DeleteRangeRequest,
     RequestOp,
     SnapshotRequest,
@@ -23,8 +24,7 @@ from txvbcast.etcd.messages import (
     WatchRequest,
     WatchResponse,
 )
-from txvbcast.etcd.port import EtcdPort
-from txvbcast.etcd.services import STREAMING, UNARY
+from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 
 reactor: Any = _reactor
 TIMEOUT_S = 60

@@ -11,12 +11,8 @@ from twisted.trial.unittest import TestCase
 
 from tests.etcd import served
 from tests.etcd.served import Client, Side, deleted, put, read
-from txvbcast.etcd import frames
-from txvbcast.etcd.calls import CallError, Code
-from txvbcast.etcd.frames import Reason
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.limits import Limits
-from txvbcast.etcd.messages import (
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.proto.messages import (
     CompactionRequest,
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -34,6 +30,10 @@ from txvbcast.etcd.messages import (
     WatchRequest,
     WatchResponse,
 )
+from txvbcast.api.grpc.calls import CallError, Code
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.api.http2 import frames
+from txvbcast.api.http2.frames import Reason
 
 
 class UnaryTests(TestCase):

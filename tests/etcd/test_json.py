@@ -9,10 +9,8 @@ from twisted.trial.unittest import TestCase
 
 from tests.etcd import served
 from tests.etcd.served import Client, Side, deleted
-from txvbcast.etcd import json_messages
-from txvbcast.etcd.calls import CallError, Code
-from txvbcast.etcd.limits import Limits
-from txvbcast.etcd.messages import (
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.proto.messages import (
     AlarmMember,
     AlarmResponse,
     Compare,
@@ -23,7 +21,9 @@ from txvbcast.etcd.messages import (
     TxnRequest,
     WatchResponse,
 )
-from txvbcast.ports.channel import REQUEST_S
+from txvbcast.api.grpc import json_codec
+from txvbcast.api.grpc.calls import CallError, Code
+from txvbcast.api.listeners.http_channel import REQUEST_S
 
 Answer = tuple[int, str, bytes]
 
@@ -325,7 +325,7 @@ class MessageTests(TestCase):
     """Messages to JSON, and back."""
 
     def read(self, kind: Any, text: str) -> Any:
-        [message] = json_messages.decode_all(kind, text.encode())
+        [message] = json_codec.decode_all(kind, text.encode())
         return message
 
     def test_written(self) -> None:
@@ -333,11 +333,11 @@ class MessageTests(TestCase):
             header=ResponseHeader(), kvs=[KeyValue(key=b"\xff", create_revision=1 << 60)], more=True, count=-1
         )
         self.assertEqual(
-            json_messages.encode(message),
+            json_codec.encode(message),
             b'{"header":{},"kvs":[{"key":"/w==","create_revision":"1152921504606846976"}],"more":true,"count":"-1"}',
         )
         alarms = AlarmResponse(alarms=[AlarmMember(memberID=1, alarm=1), AlarmMember(alarm=77)])
-        self.assertEqual(json_messages.encode(alarms), b'{"alarms":[{"memberID":"1","alarm":"NOSPACE"},{"alarm":77}]}')
+        self.assertEqual(json_codec.encode(alarms), b'{"alarms":[{"memberID":"1","alarm":"NOSPACE"},{"alarm":77}]}')
 
     def test_read_in_many_ways(self) -> None:
         wanted = RangeRequest(key=b"a", range_end=b"b", limit=5, sort_order=2, keys_only=True)

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from tests.etcd.beside import WAYS
 from tests.etcd.servers import etcd_address
-from txvbcast.cli.local import LocalCluster
+from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.config import LimitsConfig
 
 #: Above the limits of an earlier version; above ours; and above what is read at all.

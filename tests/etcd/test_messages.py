@@ -15,9 +15,16 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 from google.protobuf.message import DecodeError
 from twisted.trial.unittest import TestCase
 
-from txvbcast.etcd import messages
-from txvbcast.etcd.messages import Compare, KeyValue, RangeResponse, RequestOp, ResponseHeader, WatchCreateRequest
-from txvbcast.etcd.services import STREAMING, UNARY, streaming, unary
+from txvbcast.api.etcd.proto import messages
+from txvbcast.api.etcd.proto.messages import (
+    Compare,
+    KeyValue,
+    RangeResponse,
+    RequestOp,
+    ResponseHeader,
+    WatchCreateRequest,
+)
+from txvbcast.api.etcd.proto.services import STREAMING, UNARY, streaming, unary
 
 #: How the program of etcd, as all programs in Go, keeps the descriptors of its messages.
 _GZIP_START = b"\x1f\x8b\x08\x00"
@@ -138,7 +145,7 @@ class MessagesTests(TestCase):
             "descriptor_pool.Default().Add(descriptor_pb2.FileDescriptorProto(name='kv.proto', package='mvccpb',"
             " message_type=[descriptor_pb2.DescriptorProto(name='KeyValue')]))\n"
         )
-        ours = "import txvbcast.etcd.messages\n"
+        ours = "import txvbcast.api.etcd.proto.messages\n"
         for program in (theirs + ours, ours + theirs):
             subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 

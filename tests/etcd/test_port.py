@@ -10,14 +10,19 @@ from twisted.trial.unittest import TestCase
 from tests.etcd import served
 from tests.etcd.served import Client, Side, deleted, put, read
 from tests.etcd.test_json import request
-from txvbcast.etcd import outflow
-from txvbcast.etcd.connection import CLOSE_TIMEOUT_S
-from txvbcast.etcd.frames import Reason
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.limits import Limits
-from txvbcast.etcd.messages import DeleteRangeRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeResponse
-from txvbcast.ports.channel import BESIDE_MAX
-from txvbcast.ports.room import ROOM_BYTES, STILL_S
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.proto.messages import (
+    DeleteRangeRequest,
+    LeaseKeepAliveRequest,
+    LeaseKeepAliveResponse,
+    RangeResponse,
+)
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.api.http2 import writer
+from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S
+from txvbcast.api.http2.frames import Reason
+from txvbcast.api.listeners.http_channel import BESIDE_MAX
+from txvbcast.api.listeners.receive_budget import ROOM_BYTES, STILL_S
 
 
 class ConnectionsTests(TestCase):
@@ -65,7 +70,7 @@ class SlowClientsTests(TestCase):
 
     def test_unread_answers(self) -> None:
         """While too much waits for a client, its next calls do too."""
-        self.patch(outflow, "UNREAD_BYTES_MAX", 1000)
+        self.patch(writer, "UNREAD_BYTES_MAX", 1000)
         client = Client(Side(), window_bytes=100)
         client.takes = False
         large, held, given_up = (
@@ -84,7 +89,7 @@ class SlowClientsTests(TestCase):
         )
 
     def test_unread_answer_that_nobody_wants(self) -> None:
-        self.patch(outflow, "UNREAD_BYTES_MAX", 1000)
+        self.patch(writer, "UNREAD_BYTES_MAX", 1000)
         client = Client(Side(), window_bytes=100)
         client.takes = False
         large, held = client.call(served.RANGE, read(2000)), client.call(served.PUT, put())
@@ -94,7 +99,7 @@ class SlowClientsTests(TestCase):
 
     def test_large_requests_of_a_slow_client(self) -> None:
         """They take up room until their turn comes, and leave it if others need it."""
-        self.patch(outflow, "UNREAD_BYTES_MAX", 1000)
+        self.patch(writer, "UNREAD_BYTES_MAX", 1000)
         size = 2_000_000
         slow = Client(Side(), window_bytes=100)
         slow.takes = False

@@ -11,10 +11,11 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.etcd import served
 from tests.etcd.stored import StoredClient, StoredSide
-from txvbcast.etcd import json_messages, ranges
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.messages import RangeRequest, RangeResponse
-from txvbcast.managers import key_order
+from txvbcast.api.etcd import ranges
+from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
+from txvbcast.api.grpc import json_codec
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.kv import sorted_keys
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 
@@ -46,7 +47,7 @@ class RangeTests(SynchronousTestCase):
         message = RangeRequest(**request, serializable=True)
         path, kind, data = {
             "grpc": (served.RANGE, "application/grpc", with_prefix(message.SerializeToString())),
-            "json": ("/v3/kv/range", "application/json", json_messages.encode(message)),
+            "json": ("/v3/kv/range", "application/json", json_codec.encode(message)),
         }[way]
         stream = self.client.begin(path, kind=kind)
         if is_disturbed:
@@ -87,7 +88,7 @@ class RangeTests(SynchronousTestCase):
         patches = [
             self.patch(ranges, "ROWS_AT_ONCE", 10),
             self.patch(ranges, "PART_KEYS", 7),
-            self.patch(key_order, "RUN_KEYS", 20),
+            self.patch(sorted_keys, "RUN_KEYS", 20),
         ]
         self.turns = 0
         answer = self.ask(way, request, is_disturbed=True)

@@ -11,12 +11,12 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.control.fake_node import FakeNode
 from tests.etcd import served
 from tests.etcd.stored import StoredClient, StoredSide
+from txvbcast.api.etcd import lease, watch
+from txvbcast.api.etcd.backend import REQUEST_S
+from txvbcast.api.etcd.proto.messages import LeaseKeepAliveRequest, LockRequest, WatchRequest
+from txvbcast.api.etcd.require_leader import LOOK_S, LOOKS_IN_VAIN_MAX
+from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
-from txvbcast.etcd import lease, watch
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.leader import LOOK_S, LOOKS_IN_VAIN_MAX
-from txvbcast.etcd.messages import LeaseKeepAliveRequest, LockRequest, WatchRequest
-from txvbcast.etcd.node import REQUEST_S
 from txvbcast.interfaces import Tx
 from txvbcast.wire.kv_operations import SetKey, encode_command
 from txvbcast.wire.messages import MEMBERS_LEVEL, LeaseTime, Mode

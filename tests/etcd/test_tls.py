@@ -20,10 +20,10 @@ from tests.etcd import served
 from tests.etcd.served import Services, put
 from tests.security.certified import TOKEN, Users, directory, shown
 from tests.security.samples import CLUSTER
-from txvbcast.etcd.port import EtcdPort
-from txvbcast.etcd.services import UNARY
-from txvbcast.ports.authentication import FAILURES_MAX, Authenticator
-from txvbcast.ports.doors import Doors
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
+from txvbcast.api.listeners.listener_set import Doors
 from txvbcast.security.access import NOBODY, OPEN, Trust, Visitor
 
 reactor: Any = _reactor

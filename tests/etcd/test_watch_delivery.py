@@ -9,11 +9,11 @@ from tests.etcd import served
 from tests.etcd.stored import StoredClient
 from tests.etcd.test_services import LOCK, ServicesCase
 from tests.managers.snapshots import install_snapshot
-from txvbcast.etcd import watch
-from txvbcast.etcd.enums import EventType
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.messages import LeaderRequest, LockRequest, WatchRequest
-from txvbcast.managers import history
+from txvbcast.api.etcd import watch
+from txvbcast.api.etcd.proto.enums import EventType
+from txvbcast.api.etcd.proto.messages import LeaderRequest, LockRequest, WatchRequest
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.kv import history
 from txvbcast.wire.kv_operations import Command, Compact, Grant, RemoveKeys, SetKey, encode_command
 
 OBSERVE = "/v3electionpb.Election/Observe"

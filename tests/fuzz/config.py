@@ -20,7 +20,7 @@ from tests.config.test_file import FULL, LEAST
 from tests.fuzz.bodies import Blind
 from txvbcast.config import Config, HookConfig, LimitsConfig, PluginConfig, SecurityConfig
 from txvbcast.config.file import load
-from txvbcast.config.yamlreader import PROBLEMS_TOLD_MAX
+from txvbcast.config.schema import PROBLEMS_TOLD_MAX
 from txvbcast.errors import ConfigError
 
 #: The most characters in a line of an error.

@@ -21,13 +21,13 @@ from tests.fuzz import client_frames, frames
 from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_words, cut
 from tests.security.test_contexts import ONE
-from txvbcast.control.client_connection import ClientConnections
-from txvbcast.control.client_port import ClientPort
-from txvbcast.control.site import ApiSite
-from txvbcast.etcd.frames import SETTINGS
-from txvbcast.etcd.port import EtcdPort
-from txvbcast.ports.doors import Doors
-from txvbcast.ports.entrance import HANDSHAKE
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.http.site import ApiSite
+from txvbcast.api.http2.frames import SETTINGS
+from txvbcast.api.listeners.listener_set import Doors
+from txvbcast.api.listeners.tls_sniffer import HANDSHAKE
+from txvbcast.api.native.protocol import ClientPort
+from txvbcast.api.native.session import ClientConnections
 from txvbcast.wire.client_messages import Refused
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
 

@@ -26,7 +26,7 @@ from txvbcast.config import Address, Config, ListenConfig, MemberConfig, Protoco
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.link import Link
-from txvbcast.net.links import Links, configured, own_hello
+from txvbcast.net.link_manager import Links, configured, own_hello
 from txvbcast.wire.codec import HEADER_BYTES, PEERS, Family, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls, StillThere

@@ -17,7 +17,7 @@ from tests.etcd import served
 from tests.etcd.served import Side
 from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_words, cut
-from txvbcast.etcd.frames import (
+from txvbcast.api.http2.frames import (
     CONTINUATION,
     END_HEADERS,
     FRAME_BYTES_MAX,
@@ -29,7 +29,7 @@ from txvbcast.etcd.frames import (
     FrameReader,
     frame,
 )
-from txvbcast.etcd.heads import block_of
+from txvbcast.api.http2.headers import block_of
 
 GREETING: Final = PREFACE + frame(SETTINGS, 0, 0)
 _PING: Final = frame(PING, 0, 0, b"still on")

@@ -22,8 +22,8 @@ from tests import fuzz
 from tests.fuzz import frames
 from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_words, cut
-from txvbcast.control.site import ApiSite
-from txvbcast.ports.authentication import PAUSE_S, Authenticator
+from txvbcast.api.http.site import ApiSite
+from txvbcast.api.listeners.authentication import PAUSE_S, Authenticator
 from txvbcast.security.access import NOBODY, Visitor
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import User, Users

@@ -9,13 +9,14 @@ from unittest import mock
 import attrs
 import msgspec
 
-from txvbcast.config import units, yamlreader
-from txvbcast.control import client_connection
+from txvbcast.api.http2 import headers
+from txvbcast.api.http2.writer import Outflow, OutStream
+from txvbcast.api.listeners import listener_set, tls_sniffer
+from txvbcast.api.native import session
+from txvbcast.config import schema, units
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.etcd import heads
-from txvbcast.etcd.outflow import Outflow, OutStream
-from txvbcast.net import encryption, link
-from txvbcast.ports import doors, entrance
+from txvbcast.net import link
+from txvbcast.net import tls as encryption
 from txvbcast.security import sealing, sessions, users
 from txvbcast.security.access import OPEN
 from txvbcast.wire import bodies, codec, datagram
@@ -100,7 +101,7 @@ def _replay_believed() -> None:
 
 def _answer_missing() -> None:
     """What is refused at the door is not answered."""
-    _replace(client_connection.ClientConnection, "_fail", lambda connection, wanted, kind, reason: None)
+    _replace(session.ClientConnection, "_fail", lambda connection, wanted, kind, reason: None)
 
 
 def _client_frame_leaks() -> None:
@@ -119,7 +120,7 @@ def _client_frame_leaks() -> None:
 
 def _head_leaks() -> None:
     """Header fields that cannot be decoded let the library's own exception through."""
-    _replace(heads, "HPACKError", KeyError)
+    _replace(headers, "HPACKError", KeyError)
 
 
 def _window_leaks() -> None:
@@ -139,19 +140,19 @@ def _window_leaks() -> None:
 
 def _plain_let_in() -> None:
     """A port that wants TLS takes whoever comes without it for somebody who may do everything."""
-    _replace(doors, "WITHOUT_TLS", OPEN)
+    _replace(listener_set, "WITHOUT_TLS", OPEN)
 
 
 def _hello_leaks() -> None:
     """A handshake that fails for one of the reasons lets another exception through."""
-    explain = entrance.explain
+    explain = tls_sniffer.explain
 
     def leaky(error: BaseException) -> str:
         if "unsupported protocol" in str(error):
             raise KeyError(error)
         return explain(error)
 
-    _replace(entrance, "explain", leaky)
+    _replace(tls_sniffer, "explain", leaky)
 
 
 # --- logins ------------------------------------------------------------------------------
@@ -224,7 +225,7 @@ def _trailing_ignored() -> None:
 
 def _keys_unquoted() -> None:
     """A key with a line break in it is told as it is."""
-    _replace(yamlreader, "_shown", lambda raw: raw)
+    _replace(schema, "_shown", lambda raw: raw)
 
 
 def _duration_leaks() -> None:

@@ -18,7 +18,9 @@ from tests.etcd import served
 from tests.fuzz import CORPUS, bodies, entrances, frames, http2, logins, strangers
 from tests.wire import samples as wire_samples
 from tests.wire.samples import CLUSTER_ID, enveloped, framed
-from txvbcast.etcd.frames import (
+from txvbcast.api.etcd.proto.messages import WatchCreateRequest, WatchRequest
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.api.http2.frames import (
     CONTINUATION,
     DATA,
     END_HEADERS,
@@ -33,9 +35,7 @@ from txvbcast.etcd.frames import (
     settings,
     window_update,
 )
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.messages import WatchCreateRequest, WatchRequest
-from txvbcast.net.encryption import STARTING_BYTES_MAX
+from txvbcast.net.tls import STARTING_BYTES_MAX
 from txvbcast.wire import client_messages
 from txvbcast.wire.bodies import encode
 from txvbcast.wire.codec import encode_frame

@@ -24,9 +24,9 @@ from tests.security.samples import AUTHORITY, KEY, NOW
 from tests.wire.samples import TYPICAL
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.datagrams import Datagrams
-from txvbcast.net.encryption import STARTING_BYTES_MAX, Encryption
 from txvbcast.net.link import Link
-from txvbcast.net.links import Links
+from txvbcast.net.link_manager import Links
+from txvbcast.net.tls import STARTING_BYTES_MAX, Encryption
 from txvbcast.security.credentials import Credentials, Files
 from txvbcast.security.identity import Node
 from txvbcast.security.sealing import MAGIC, Seals

@@ -22,7 +22,7 @@ from tests.fuzz import CORPUS, TARGETS, client_frames, datagrams, frames, growin
 from tests.fuzz.planted import DEFECTS, Defect
 from tests.thorough import THOROUGH
 from tests.wire.samples import CLUSTER_ID
-from txvbcast.config import yamlreader
+from txvbcast.config import schema
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
 from txvbcast.wire.datagram import decode_datagram
@@ -228,7 +228,7 @@ class CommandTests(FuzzCase):
         self.assertIn(data.hex(), said)
         self.assertIn(f"--target config --replay {outcome.found}", said)
         self.assertIn("AssertionError", said)
-        with mock.patch.object(yamlreader, "_shown", lambda raw: raw):
+        with mock.patch.object(schema, "_shown", lambda raw: raw):
             self.assertRaises(AssertionError, fuzz.check_of("config"), data)
         fuzz.check_of("config")(data)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
 
 
 def install_snapshot(source: KeyValueManager, target: KeyValueManager) -> None:

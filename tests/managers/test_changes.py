@@ -12,9 +12,9 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from txvbcast.interfaces import Run
-from txvbcast.key_set import FORGOTTEN_KEYS
-from txvbcast.managers import changes
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv import dirty_keys
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_values import Value
 from txvbcast.wire.messages import LEVEL, Mode
@@ -39,7 +39,7 @@ class ChangesTests(unittest.TestCase):
     @given(STEPS, st.booleans())
     def test_as_of_the_call(self, steps: list[tuple[str, object]], has_revisions: bool) -> None:
         """Whatever is written while somebody reads; members of other versions hand over, and compare, the same rows."""
-        self.patch(changes, "STEP_KEYS", 2)
+        self.patch(dirty_keys, "STEP_KEYS", 2)
         kv, written = KeyValueManager(), set[str]()
         if has_revisions:
             kv.on_level(LEVEL, 1)
@@ -82,7 +82,7 @@ class ChangesTests(unittest.TestCase):
     def test_pauses(self) -> None:
         """Where many keys are passed over, or let go of, the reader may do something else in between."""
         puts = [put_payload(str(key), b"") for key in range(9001)]
-        for seq, written, pauses in ((2, puts[1:], 9000 // changes.STEP_KEYS), (4, puts, 9000 // FORGOTTEN_KEYS)):
+        for seq, written, pauses in ((2, puts[1:], 9000 // dirty_keys.STEP_KEYS), (4, puts, 9000 // FORGOTTEN_KEYS)):
             kv = KeyValueManager()
             kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", seq - 1, range(9001), puts, (), 1))
             reader = kv.changed_rows()

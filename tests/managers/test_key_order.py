@@ -11,9 +11,9 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from txvbcast.interfaces import Run
-from txvbcast.managers import key_order
-from txvbcast.managers.key_order import RUN_KEYS, KeyOrder
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv import sorted_keys
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.sorted_keys import RUN_KEYS, KeyOrder
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 
@@ -84,8 +84,8 @@ class ListingTests(unittest.TestCase):
     """The store's listings, with runs of four keys."""
 
     def setUp(self) -> None:
-        self.patch(key_order, "RUN_KEYS", 4)
-        self.patch(key_order, "AHEAD_KEYS", 2)
+        self.patch(sorted_keys, "RUN_KEYS", 4)
+        self.patch(sorted_keys, "AHEAD_KEYS", 2)
 
     @examples(200)
     @given(st.lists(st.tuples(st.sampled_from("abcdefghijklmnop"), st.booleans(), st.integers(0, 9)), max_size=60))

@@ -17,8 +17,8 @@ from txvbcast import plugins as finder
 from txvbcast.config import PluginConfig
 from txvbcast.errors import ConfigError
 from txvbcast.interfaces import IBatchResourceManager, IResourceManager, Refused, Run, Tx
-from txvbcast.managers import plugins
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.managers import loader
 from txvbcast.wire.kv import KEY_CHARS_MAX, KvResult, decode_result, delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 
@@ -296,15 +296,15 @@ class Loading(unittest.TestCase):
         self.patch(finder, "getPlugins", lambda interface: [SpareFactory()])
 
     def test_built_in(self) -> None:
-        manager = plugins.load(PluginConfig(name="store", plugin="kv"))
+        manager = loader.load(PluginConfig(name="store", plugin="kv"))
         self.assertIsInstance(manager, KeyValueManager)
         self.assertEqual(manager.name, "store")
 
     def test_third_party(self) -> None:
-        self.assertEqual(plugins.load(PluginConfig(name="s", plugin="spare")).name, "s")
+        self.assertEqual(loader.load(PluginConfig(name="s", plugin="spare")).name, "s")
 
     def refused(self, plugin: str, **options: object) -> str:
-        return str(self.assertRaises(ConfigError, plugins.load, PluginConfig("s", plugin, options)))
+        return str(self.assertRaises(ConfigError, loader.load, PluginConfig("s", plugin, options)))
 
     def test_errors_name_what_exists(self) -> None:
         self.assertIn("there is no plugin 'nope'; expected one of: kv, program, spare", self.refused("nope"))
@@ -321,5 +321,5 @@ class Discovery(unittest.TestCase):
     """The real search through ``twisted.plugins``."""
 
     def test_unknown_name(self) -> None:
-        error = self.assertRaises(ConfigError, plugins.load, PluginConfig("s", "no-such-plugin"))
+        error = self.assertRaises(ConfigError, loader.load, PluginConfig("s", "no-such-plugin"))
         self.assertIn("kv", str(error))

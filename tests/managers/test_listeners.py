@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.managers.snapshots import install_snapshot
 from tests.managers.test_store import Case
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.kv import put_payload
 
 

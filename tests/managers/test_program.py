@@ -12,16 +12,17 @@ from zope.interface import implementer
 
 from tests.cluster.ledger import flight_with, item
 from tests.core.samples import entry
-from txvbcast.client.flows import Submission
-from txvbcast.client.serving import Serving, give_state, offer_state
+from txvbcast.client.external_manager import Serving, give_state, offer_state
+from txvbcast.client.recipes import Submission
 from txvbcast.config import PluginConfig
 from txvbcast.errors import Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
-from txvbcast.managers import plugins, program_work
-from txvbcast.managers.program import ProgramManager
-from txvbcast.node.applications import Applications
+from txvbcast.managers import loader
+from txvbcast.managers.external import work as program_work
+from txvbcast.managers.external.manager import ProgramManager
+from txvbcast.node.resource_managers import Applications
+from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.messages import Flight, Mode, Refusal
-from txvbcast.wire.program_messages import state_manager
 
 #: Random runs, and what happens in each.
 SEEDS, STEPS = 100, 300
@@ -286,11 +287,11 @@ class Options(unittest.TestCase):
             ({"kept": "1MiB"}, "expected away or keep, got kept"),
         ):
             with self.assertRaises(ConfigError) as caught:
-                plugins.load(PluginConfig("journal", "program", options))
+                loader.load(PluginConfig("journal", "program", options))
             self.assertIn(words, str(caught.exception))
 
     def test_taken(self) -> None:
         """The manager that takes its states has a name that says so."""
-        manager = plugins.load(PluginConfig("journal", "program", {"away": "wait", "keep": "2MiB"}))
+        manager = loader.load(PluginConfig("journal", "program", {"away": "wait", "keep": "2MiB"}))
         assert isinstance(manager, ProgramManager)
         self.assertEqual(manager.state.name, state_manager("journal"))

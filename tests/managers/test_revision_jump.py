@@ -9,13 +9,13 @@ from tests.control.fake_node import FakeNode, Revisions
 from tests.control.test_http import HttpCase, until
 from tests.etcd import served, test_services
 from tests.managers.test_store import EPOCH, Case
-from txvbcast.etcd.grpc_messages import with_prefix
-from txvbcast.etcd.messages import WatchRequest
+from txvbcast.api.etcd.proto.messages import WatchRequest
+from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.interfaces import Tx
-from txvbcast.managers import history
-from txvbcast.managers.kv import KeyValueManager
-from txvbcast.managers.store import REVISION_JUMP
-from txvbcast.node.applications import Applications
+from txvbcast.kv import history
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.store import REVISION_JUMP
+from txvbcast.node.resource_managers import Applications
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import SetKey

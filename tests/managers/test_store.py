@@ -12,8 +12,8 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from txvbcast.interfaces import Run
-from txvbcast.managers import history
-from txvbcast.managers.kv import KeyValueManager
+from txvbcast.kv import history
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.key_names import first_text, key_of, name_of
 from txvbcast.wire.kv import KvResult, decode_result, delete_payload, put_payload
 from txvbcast.wire.kv_operations import (

@@ -10,20 +10,20 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import entry, examples, flight
-from txvbcast.core.ordering import accepted_part
-from txvbcast.core.prefix import Prefix
+from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.master_term import accepted_part
 from txvbcast.interfaces import Tx
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import users
-from txvbcast.managers.kv import KeyValueManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.applications import Applications
-from txvbcast.node.state_format import VERSION, End, Head, pack_rows
+from txvbcast.node.resource_managers import Applications
+from txvbcast.node.snapshot_format import VERSION, End, Head, pack_rows
 from txvbcast.node.witness import Witness
 from txvbcast.security.access import Right, Trust, Visitor
 from txvbcast.security.users import Users
+from txvbcast.wire.key_range import EVERYTHING, Span
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import MEMBERS_LEVEL, USERS_LEVEL, Entry, Label, Mode
-from txvbcast.wire.spans import EVERYTHING, Span
 from txvbcast.wire.users import (
     USERS_MANAGER,
     AddRole,

@@ -20,11 +20,11 @@ from twisted.logger import formatEvent, globalLogPublisher
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
-from txvbcast.cli.local import claim_base_port
+from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import Address, Config, ListenConfig, MemberConfig, ProtocolConfig
 from txvbcast.core.inputs import Identity
 from txvbcast.net.link import Link
-from txvbcast.net.links import Links, configured, own_hello
+from txvbcast.net.link_manager import Links, configured, own_hello
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import Hello, Message

@@ -19,8 +19,8 @@ from txvbcast.config import Address, MemberConfig
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net import datagrams, listening
 from txvbcast.net.datagrams import Datagrams, Tally
-from txvbcast.net.names import resolve
 from txvbcast.net.network import Network
+from txvbcast.net.resolver import resolve
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import Inactive, Message, Read
 

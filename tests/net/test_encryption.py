@@ -16,9 +16,9 @@ from tests.security.samples import DAY
 from tests.security.test_contexts import NOW, OTHER, shown
 from txvbcast.config import Config
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net import encryption, link, links
-from txvbcast.net.encryption import STARTING_BYTES_MAX
+from txvbcast.net import link, link_manager, tls
 from txvbcast.net.network import Network
+from txvbcast.net.tls import STARTING_BYTES_MAX
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.identity import Node
 from txvbcast.wire.codec import encode_frame
@@ -199,7 +199,7 @@ class Modes(ModesCase):
     async def test_conflict_reported_without_a_certificate_is_ignored(self) -> None:
         listed = members(2)
         _, notes = await self.one(1, listed, TLS)
-        with mock.patch.object(encryption, "STARTING_BYTES_MAX", encryption.HELLO_BYTES_MAX):
+        with mock.patch.object(tls, "STARTING_BYTES_MAX", tls.HELLO_BYTES_MAX):
             stranger = await self.dial(listed[0].peer)
             stranger.say(HelloRefused("the logs differ", diverged=hello(2, listed)))
             await self.until(lambda: self.log_has("the logs differ"))
@@ -345,7 +345,7 @@ class Strangers(ModesCase):
         self.assertTrue(self.log_has("it did not say Hello within 0.02 s"))
 
     async def test_too_many_handshakes(self) -> None:
-        self.patch(links, "STRANGERS_MAX", 2)
+        self.patch(link_manager, "STRANGERS_MAX", 2)
         _, listed = await self.node_1()
         peers = [await self.linked(listed[0].peer, StartTls(2)) for _ in range(4)]
         await self.until(lambda: [peer.lost for peer in peers] == [True, True, False, False])

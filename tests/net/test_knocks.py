@@ -13,8 +13,8 @@ from twisted.trial import unittest
 
 from tests.net.samples import ByHand, MemoryCase, NetCase, Notes, config, hello, members, reactor
 from txvbcast.config import Address
-from txvbcast.net import knocks
-from txvbcast.net.knocks import Knocks
+from txvbcast.net import connect_probe
+from txvbcast.net.connect_probe import Knocks
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import HelloRefused
@@ -86,14 +86,14 @@ class OverSockets(NetCase):
 
     async def test_one_that_never_says_a_word_is_left_alone(self) -> None:
         network, notes, accepted = await self.lost()
-        for number in range(knocks.KNOCKS_MAX):
+        for number in range(connect_probe.KNOCKS_MAX):
             await self.until(lambda number=number: len(accepted) > number)  # type: ignore[misc]
             accepted[number].tcp.abortConnection()
         await rest(network)
-        self.assertEqual((len(accepted), notes.refused), (knocks.KNOCKS_MAX, []))
+        self.assertEqual((len(accepted), notes.refused), (connect_probe.KNOCKS_MAX, []))
 
     async def test_a_frozen_one_is_left_alone(self) -> None:
-        self.patch(knocks, "KNOCKING_TIMEOUT_S", 0.02)
+        self.patch(connect_probe, "KNOCKING_TIMEOUT_S", 0.02)
         network, notes, accepted = await self.lost()
         await self.until(lambda: accepted[0].lost)
         await rest(network)
@@ -143,7 +143,7 @@ class Hosts(unittest.TestCase):
         self.clock: Any = MemoryReactorClock()
         self.refused: list[int] = []
         self.knocks = Knocks(self.clock, self.refused.append)
-        self.patch(knocks, "resolve", lambda *_: succeed(("192.0.2.1", "192.0.2.2")))
+        self.patch(connect_probe, "resolve", lambda *_: succeed(("192.0.2.1", "192.0.2.2")))
         self.knocks.knock(2, Address("two.example", 8410))
 
     def lose(self, error: Exception) -> None:
@@ -160,20 +160,20 @@ class Hosts(unittest.TestCase):
 
     def test_one_cannot_be_reached(self) -> None:
         self.lose(ConnectionRefusedError())
-        for _ in range(knocks.KNOCKS_MAX):
+        for _ in range(connect_probe.KNOCKS_MAX):
             self.lose(ConnectError())
-            self.clock.advance(knocks.PAUSE_S)
-        self.assertEqual(len(self.clock.tcpClients), 1 + knocks.KNOCKS_MAX)
+            self.clock.advance(connect_probe.PAUSE_S)
+        self.assertEqual(len(self.clock.tcpClients), 1 + connect_probe.KNOCKS_MAX)
         self.assertEqual((self.refused, self.clock.getDelayedCalls()), ([], []))
 
     def test_one_does_not_answer(self) -> None:
         self.lose(ConnectionRefusedError())
-        self.clock.advance(knocks.KNOCKING_TIMEOUT_S)
+        self.clock.advance(connect_probe.KNOCKING_TIMEOUT_S)
         self.assertTrue(self.clock.connectors[-1].stoppedConnecting)
         self.assertEqual((self.refused, self.clock.getDelayedCalls()), ([], []))
 
     def test_none_is_known(self) -> None:
-        self.patch(knocks, "resolve", lambda *_: succeed(()))
+        self.patch(connect_probe, "resolve", lambda *_: succeed(()))
         self.knocks.knock(3, Address("three.example", 8410))
         self.assertEqual((len(self.clock.tcpClients), self.refused), (1, []))
 

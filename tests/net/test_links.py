@@ -33,9 +33,9 @@ from tests.net.samples import (
 from txvbcast.config import HEARTBEAT_PRESETS, Address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import ConfigError, LocalProtocolError
-from txvbcast.net import dialler, link, links, objections
+from txvbcast.net import dialler, link, link_manager, rejections
 from txvbcast.net.link import Link
-from txvbcast.net.links import Links, configured, own_hello
+from txvbcast.net.link_manager import Links, configured, own_hello
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import Flight, FlightId, Hello, HelloRefused, Message, Mode, Propose, Read
 
@@ -182,7 +182,7 @@ class Together(NetCase):
         await self.until(lambda: first.objections() == {2: f"it refused the link: {differ}"})
         self.assertEqual(second.objections(), {1: differ})
         await second.stop()
-        self.patch(objections, "REFUSAL_COUNTS_S", 0.0)
+        self.patch(rejections, "REFUSAL_COUNTS_S", 0.0)
         self.assertEqual(first.objections(), {})
 
     async def test_other_heartbeats(self) -> None:
@@ -548,7 +548,7 @@ class InMemory(MemoryCase):
 
     def test_a_message_to_several_peers_is_encoded_once(self) -> None:
         transports = [self.up(peer)[1] for peer in (2, 3)]
-        with mock.patch.object(links, "encode_frame", wraps=encode_frame) as encoding:
+        with mock.patch.object(link_manager, "encode_frame", wraps=encode_frame) as encoding:
             for message in reads(0, 2):
                 for peer in (2, 3):
                     self.links.send(peer, message)
@@ -661,13 +661,13 @@ class InMemory(MemoryCase):
         )
 
     def test_too_many_connections_without_hello(self) -> None:
-        self.patch(links, "STRANGERS_MAX", 2)
+        self.patch(link_manager, "STRANGERS_MAX", 2)
         self.up(2)
         strangers = [self.connect()[1] for _ in range(4)]
         self.assertEqual([transport.disconnecting for transport in strangers], [True, True, False, False])
 
     def test_strangers_that_left_do_not_count(self) -> None:
-        self.patch(links, "STRANGERS_MAX", 2)
+        self.patch(link_manager, "STRANGERS_MAX", 2)
         for _ in range(4):
             self.lose(self.connect()[0])
         (first, _), (_, transport) = self.connect(), self.connect()
@@ -676,9 +676,9 @@ class InMemory(MemoryCase):
         self.assertFalse(transport.disconnecting)
 
     def test_the_memory_of_troubles_is_bounded(self) -> None:
-        for number in range(3 * links.TROUBLES_MAX):
+        for number in range(3 * link_manager.TROUBLES_MAX):
             self.links._trouble("node 2", f"reason {number}")
-        self.assertLessEqual(len(self.links._troubles), links.TROUBLES_MAX)
+        self.assertLessEqual(len(self.links._troubles), link_manager.TROUBLES_MAX)
 
     def test_a_trouble_is_news_again_after_the_link_was_up(self) -> None:
         self.links._trouble("node 2", "a reason")
@@ -696,7 +696,7 @@ class InMemory(MemoryCase):
             told = ["the link to node 2 is up, at 192.168.1.1", "no link with node 2: it refused the link: too old"]
             self.assertEqual(self.told(events), told)
             lasting, _ = self.up(2)
-            self.clock.advance(links.SETTLED_S)
+            self.clock.advance(link_manager.SETTLED_S)
             self.lose(lasting)
             told += [told[0], "the link to node 2 is down: it closed the connection"]
             self.assertEqual(self.told(events), told)

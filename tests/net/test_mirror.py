@@ -6,7 +6,7 @@ import attrs
 
 from tests.net.samples import LOOPBACK, Listed, NetCase, Notes, config, free_port, hello, members
 from txvbcast.config import Address
-from txvbcast.net import mirror
+from txvbcast.net import self_probe
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import HelloRefused, Message, Read
@@ -19,7 +19,7 @@ class MirrorCase(NetCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(mirror, "PAUSE_S", 0.01)
+        self.patch(self_probe, "PAUSE_S", 0.01)
 
     async def clone(self, listed: Listed) -> tuple[Network, Notes]:
         """Another process of node 1, which listens elsewhere."""
@@ -88,7 +88,7 @@ class ByHand(MirrorCase):
 
     async def test_whoever_else_answers(self) -> None:
         """It is asked again, and told this node's Hello only when it says that it is this node."""
-        self.patch(mirror, "CONVERSATION_TIMEOUT_S", 0.02)
+        self.patch(self_probe, "CONVERSATION_TIMEOUT_S", 0.02)
         listed = members(2)
         accepted = self.accept(listed[0].peer)
         _, notes = await self.clone(listed)
@@ -126,7 +126,7 @@ class ByHand(MirrorCase):
         await self.until(lambda: bool(accepted))
         await network.stop()
         await self.until(lambda: accepted[0].lost)
-        self.patch(mirror, "PAUSE_S", 1000)
+        self.patch(self_probe, "PAUSE_S", 1000)
         network, _ = await self.clone(listed)
         await self.until(lambda: len(accepted) == 2)
         accepted[1].say(Read(nonce=1))

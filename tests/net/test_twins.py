@@ -8,7 +8,7 @@ import msgspec
 
 from tests.net.samples import LOOPBACK, PAIR, FakeTransport, MemoryCase, NetCase, config, free_port, hello, members
 from txvbcast.config import Address
-from txvbcast.net import link, twins
+from txvbcast.net import duplicate_nodes, link
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import HelloRefused, Message, Read, StillThere
 
@@ -119,7 +119,7 @@ class Meeting(MemoryCase):
         older, transport = self.up(2, start=1)
         self.come(2)
         older.dataReceived(encode_frame(ANSWER))
-        self.clock.advance(twins.ANSWER_COUNTS_S + 0.1)
+        self.clock.advance(duplicate_nodes.ANSWER_COUNTS_S + 0.1)
         (refusal,) = self.come(2)
         assert isinstance(refusal, HelloRefused)
         self.assertNotIsInstance(refusal.rival_ms, int)
@@ -150,7 +150,7 @@ class Meeting(MemoryCase):
         older.dataReceived(encode_frame(ANSWER))
         (refusal,) = self.come(2, "copy")
         assert isinstance(refusal, HelloRefused)
-        self.assertEqual(refusal.rival_ms, twins.ALWAYS_MS)
+        self.assertEqual(refusal.rival_ms, duplicate_nodes.ALWAYS_MS)
         self.assertIn("with the disk that the log names", refusal.reason)
 
     def test_one_with_the_disk_that_the_log_names_comes(self) -> None:
@@ -160,7 +160,7 @@ class Meeting(MemoryCase):
         self.assertEqual(self.come(2, "copy"), [])
         (refusal,) = said(transport)
         assert isinstance(refusal, HelloRefused)
-        self.assertEqual(refusal.rival_ms, twins.ALWAYS_MS)
+        self.assertEqual(refusal.rival_ms, duplicate_nodes.ALWAYS_MS)
         self.assertEqual([note[0] for note in self.notes.said], ["up", "down", "up"])
 
     def test_both_have_the_disk_that_the_log_names(self) -> None:
@@ -187,7 +187,7 @@ class Meeting(MemoryCase):
         older.dataReceived(encode_frame(ANSWER))
         (refusal,) = self.come(2, "copy", stored=5)
         assert isinstance(refusal, HelloRefused)
-        self.assertEqual(refusal.rival_ms, twins.ALWAYS_MS)
+        self.assertEqual(refusal.rival_ms, duplicate_nodes.ALWAYS_MS)
 
     def test_the_question_is_answered_by_the_link(self) -> None:
         linked, transport = self.up(2)
@@ -236,7 +236,7 @@ class Newcomer(MemoryCase):
         """Of two that are each linked with a part of the cluster, neither would."""
         self.dial(2)
         self.clock.advance(10**9)
-        self.dial(1).dataReceived(encode_frame(HelloRefused("a rival", rival_ms=twins.ALWAYS_MS)))
+        self.dial(1).dataReceived(encode_frame(HelloRefused("a rival", rival_ms=duplicate_nodes.ALWAYS_MS)))
         self.assertEqual(self.notes.superseded_by, ["a rival"])
 
     def test_a_refusal_without_a_rival(self) -> None:

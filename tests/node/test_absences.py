@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absences import Absences
-from txvbcast.node.held_changes import HeldChange, Notice
+from txvbcast.node.deferrable_changes import HeldChange, Notice
 from txvbcast.sim.world import World
 
 

@@ -16,11 +16,11 @@ from zope.interface.verify import verifyObject
 
 from tests.cluster.ledger import BatchLedger, Item, Ledger, flight_with, item
 from tests.core.samples import entry, examples, flight, standing
-from txvbcast.core.ordering import accepted_part
+from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
-from txvbcast.node import request_window
-from txvbcast.node.applications import REASON_CHARS_MAX, Applications, Performed
+from txvbcast.node import dedup
+from txvbcast.node.resource_managers import REASON_CHARS_MAX, Applications, Performed
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import U64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
 
@@ -450,7 +450,7 @@ class Numbered(ApplicationsCase):
 
     def test_a_client_that_hears_nothing(self) -> None:
         """Its oldest answers make room, and are not performed again."""
-        self.patch(request_window, "ANSWERS_MAX", 3)
+        self.patch(dedup, "ANSWERS_MAX", 3)
         self.ask(1, 1, 2)
         self.ask(2, 3, 4, 5)
         self.assertEqual(
@@ -461,7 +461,7 @@ class Numbered(ApplicationsCase):
 
     def test_many_clients(self) -> None:
         """Who has not asked for longest is forgotten as a whole."""
-        self.patch(request_window, "SESSIONS_MAX", 2)
+        self.patch(dedup, "SESSIONS_MAX", 2)
         for seq, name in enumerate(("x", "y", "x", "z"), 1):
             self.apply(asked(item(b"a", f"{name}#{seq}"), number=seq, mode=Mode.BROADCAST), seq)
         found = [self.applications.outcome(name) is None for name in ("x#1", "y#2", "x#3", "z#4")]
@@ -579,7 +579,7 @@ class Repeats(ApplicationsCase):
 
     def test_window(self) -> None:
         """The latest ones are remembered, by when they were asked last."""
-        self.patch(request_window, "ANSWERS_MAX", 3)
+        self.patch(dedup, "ANSWERS_MAX", 3)
         for number, name in enumerate(("r1", "r2", "r3", "r1"), 1):
             self.apply(asked(item(b"a", name), number=number), number)
         self.assertEqual([self.applications.outcome(f"r{k}") is None for k in (1, 2, 3)], [False] * 3)
@@ -591,7 +591,7 @@ class Repeats(ApplicationsCase):
 
     def test_window_is_full_in_the_middle_of_an_entry(self) -> None:
         """A repeat of the oldest stays one: it is not both aborted and performed."""
-        self.patch(request_window, "ANSWERS_MAX", 2)
+        self.patch(dedup, "ANSWERS_MAX", 2)
         repeat = asked(item(b"x", "r3"), item(b"a", "r1"), number=9)
         self.prepare(repeat)
         for number in (1, 2):
@@ -628,7 +628,7 @@ class SettlingInGeneral(unittest.TestCase):
     )
     def test_exactly_one(self, flights: list[tuple[list[Case], str, bool]], random: Any) -> None:
         """Every yes ends in one commit or abort, and what said no is never aborted."""
-        self.patch(request_window, "ANSWERS_MAX", 2)
+        self.patch(dedup, "ANSWERS_MAX", 2)
         ledger = Ledger()
         applications = Applications([ledger])
         late: list[tuple[Deferred[bool], bool]] = []

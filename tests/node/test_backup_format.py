@@ -10,7 +10,7 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.store.samples import entries
-from txvbcast.core.prefix import Prefix
+from txvbcast.core.compacted_prefix import Prefix
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import (
     FIRST_LINE,
@@ -22,7 +22,7 @@ from txvbcast.node.backup_format import (
     pack,
     unpack,
 )
-from txvbcast.node.state_format import VERSION, End, Frame, Head, Packer, Rows, pack_frame, pack_rows
+from txvbcast.node.snapshot_format import VERSION, End, Frame, Head, Packer, Rows, pack_frame, pack_rows
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, Run
 

@@ -11,18 +11,18 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from txvbcast.interfaces import IIncrementalResourceManager, ITable, Tx
-from txvbcast.managers import history, key_order
-from txvbcast.managers.kv import KeyValueManager
-from txvbcast.managers.program import ProgramManager
+from txvbcast.kv import history, sorted_keys
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.managers.external.manager import ProgramManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node import checksums
-from txvbcast.node.applications import Applications
-from txvbcast.node.checksums import TrackedTable, checksum_steps
+from txvbcast.node import row_checksums
+from txvbcast.node.resource_managers import Applications
+from txvbcast.node.row_checksums import TrackedTable, checksum_steps
 from txvbcast.security.users import User, Users
+from txvbcast.wire.external_messages import Offer, Piece, encode_state_message
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_operations import Compact, Grant, RemoveKeys, Revoke, SetKey, encode_command
 from txvbcast.wire.messages import LEVEL, Entry, Flight, FlightId, Label, Mode, StateSum
-from txvbcast.wire.program_messages import Offer, Piece, encode_state_message
 from txvbcast.wire.users import USERS_MANAGER, AddRole, AddUser, RemoveUser
 from txvbcast.wire.users import encode_command as encode_users_command
 
@@ -183,8 +183,8 @@ class ApplicationsTests(unittest.TestCase):
             self.assertNotEqual(after.checksum, before.checksum, name)
 
     def test_entries_applied_while_hashing_do_not_count(self) -> None:
-        self.patch(checksums, "STEP_BYTES", 1)
-        self.patch(key_order, "RUN_KEYS", 4)
+        self.patch(row_checksums, "STEP_BYTES", 1)
+        self.patch(sorted_keys, "RUN_KEYS", 4)
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for seed in range(20):
@@ -195,7 +195,7 @@ class ApplicationsTests(unittest.TestCase):
             self.assertEqual(result, Node(seed).checksum(), seed)
 
     def test_keys_deleted_while_they_are_sorted_still_count(self) -> None:
-        self.patch(key_order, "RUN_KEYS", 4)
+        self.patch(sorted_keys, "RUN_KEYS", 4)
         node = Node(1, 0)
         for number in range(20):
             node.apply("kv", put_payload(str(number), b""))
@@ -226,7 +226,7 @@ class TrackedTableTests(unittest.TestCase):
         return finish(checksum_steps({"t": restored}, 1))
 
     def test_overlapping_snapshots_and_checks_lose_nothing(self) -> None:
-        self.patch(checksums, "STEP_BYTES", 1)
+        self.patch(row_checksums, "STEP_BYTES", 1)
         for seed in range(40):
             self.interleave(Random(seed), LazyTable() if seed % 2 else Table())
 
@@ -269,5 +269,5 @@ class TrackedTableTests(unittest.TestCase):
         for number in range(100):
             table.set(str(number), (number,))
             tracked.checksum()
-        self.assertLessEqual(len(tracked._batches), checksums.BATCHES_MAX)
+        self.assertLessEqual(len(tracked._batches), row_checksums.BATCHES_MAX)
         self.assertEqual(dict(filter(None, tracked.changed_rows())), table.rows)

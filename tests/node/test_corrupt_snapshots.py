@@ -16,11 +16,11 @@ from txvbcast.core.inputs import SnapshotCorrupt, SnapshotUnreadable, StateKept,
 from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node import states
-from txvbcast.node.applications import Applications
+from txvbcast.node import snapshotter
 from txvbcast.node.block_checksums import BLOCK_BYTES, BlockChecksums
+from txvbcast.node.resource_managers import Applications
 from txvbcast.security.users import Users
-from txvbcast.store.state_files import read_verified
+from txvbcast.store.snapshot_files import read_verified
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import LEVEL, StatePiece
 
@@ -80,7 +80,7 @@ class CorruptSnapshotTests(StatesCase):
         self.file, self.intact = node.names, node.files[node.names]
 
     def corrupt(self) -> None:
-        self.node.files[self.file] = flipped(self.intact, 2 * states.PIECE_BYTES + 5)
+        self.node.files[self.file] = flipped(self.intact, 2 * snapshotter.PIECE_BYTES + 5)
 
     def send(self) -> list[StateRead]:
         """Request one chunk after the other, until the end or a rejection."""
@@ -119,7 +119,7 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_corrupt_chunk_is_not_sent(self) -> None:
         self.corrupt()
-        self.assertTrue(b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * states.PIECE_BYTES])
+        self.assertTrue(b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshotter.PIECE_BYTES])
         self.assertEqual(self.node.told, [SnapshotCorrupt(), SnapshotUnreadable(7)])
         self.assertEqual(self.send(), [])
         self.assert_replaced(42)
@@ -138,7 +138,7 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_merge_that_finds_corruption_is_abandoned(self) -> None:
         self.corrupt()
-        with mock.patch.object(states, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+        with mock.patch.object(snapshotter, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
             self.node.states.cut(prefix(42))
             self.node.settle()
         self.assert_replaced(42)
@@ -146,8 +146,8 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_full_snapshot_overtakes_a_merge(self) -> None:
         node = self.node
-        self.patch(states, "READ_BYTES", 500)  # which makes the merge slow
-        with mock.patch.object(states, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+        self.patch(snapshotter, "READ_BYTES", 500)  # which makes the merge slow
+        with mock.patch.object(snapshotter, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
             node.states.cut(prefix(42))
             while not node.told:
                 self.clock.advance(0.001)

@@ -9,11 +9,11 @@ import attrs
 from twisted.trial import unittest
 
 from tests.node.test_checksums import Managers, random_transaction
-from txvbcast.core.sums import GROUPS_MAX
+from txvbcast.core.checksums import GROUPS_MAX
 from txvbcast.errors import Aborted, StateDiffers, SubmissionError
-from txvbcast.managers import history, key_order
-from txvbcast.node import checksums
-from txvbcast.security.needs import check_manager
+from txvbcast.kv import history, sorted_keys
+from txvbcast.node import row_checksums
+from txvbcast.security.requirements import check_manager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
@@ -161,7 +161,7 @@ class OnDemandTests(CheckCase):
         self.assertEqual(self.status(1)["result"], "ok")
 
     def test_timeout_returns_the_results_so_far(self) -> None:
-        self.patch(checksums, "STEP_BYTES", 1)
+        self.patch(row_checksums, "STEP_BYTES", 1)
         self.start(3)
         self.assertEqual(self.check(timeout_s=0.01)["result"], "incomplete")
 
@@ -228,8 +228,8 @@ class FalsePositiveTests(unittest.TestCase):
     """However a node got its data, its checksum is that of the others."""
 
     def setUp(self) -> None:
-        self.patch(checksums, "STEP_BYTES", 2000)
-        self.patch(key_order, "RUN_KEYS", 8)
+        self.patch(row_checksums, "STEP_BYTES", 2000)
+        self.patch(sorted_keys, "RUN_KEYS", 8)
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
 

@@ -14,17 +14,17 @@ from tests.cluster.ledger import Ledger, flight_with, item
 from tests.core.samples import config, context, entry, standing, stored
 from txvbcast.config import LimitsConfig
 from txvbcast.core import effects, inputs
-from txvbcast.core.changes import Changes
 from txvbcast.core.effects import Effect, Share
 from txvbcast.core.inputs import Input
 from txvbcast.core.journal import Journal
+from txvbcast.core.membership_table import Table
 from txvbcast.core.standing import Peers
-from txvbcast.core.table import Table
+from txvbcast.core.vm_changes import Changes
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node import absence_records, absences
 from txvbcast.node.absence_records import Change
-from txvbcast.node.applications import Applications
 from txvbcast.node.driver import Driver, _One
+from txvbcast.node.resource_managers import Applications
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing
 

@@ -21,7 +21,7 @@ from twisted.trial import unittest
 
 from txvbcast.config import Config, HookConfig
 from txvbcast.config.file import parse
-from txvbcast.node import hook_run, hooks
+from txvbcast.node import hook_process, hooks
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.hooks import Hooks
 
@@ -192,7 +192,7 @@ class ToldTests(HooksCase):
         """What no variable can hold, and what is too long for one."""
         report = await self.report(reason="a\0b\udcff", source="x" * 1_000_000)
         self.assertEqual(report["environment"][b"VBCAST_REASON"], "a\N{REPLACEMENT CHARACTER}b?".encode())
-        self.assertEqual(len(report["environment"][b"VBCAST_SOURCE"]), hook_run.VARIABLE_CHARS_MAX)
+        self.assertEqual(len(report["environment"][b"VBCAST_SOURCE"]), hook_process.VARIABLE_CHARS_MAX)
         self.assertEqual(json.loads(report["input"])["source"], "x" * 1_000_000)
 
     async def test_former_member(self) -> None:
@@ -270,7 +270,7 @@ class EndTests(HooksCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.patch(hook_run, "GRACE_S", 2.0)
+        self.patch(hook_process, "GRACE_S", 2.0)
 
     def pids(self) -> list[int]:
         """The processes that have written their ids down."""
@@ -410,7 +410,7 @@ class FailureTests(HooksCase):
             await self.counted(made, failed=1)
         (line,) = lines
         self.assertTrue(line.endswith("xxx\\nend'"), line[-40:])
-        self.assertLess(len(line), hook_run.PRINTED_BYTES_MAX + 200)
+        self.assertLess(len(line), hook_process.PRINTED_BYTES_MAX + 200)
 
     async def test_programs_that_are_not_there(self) -> None:
         """They are named at the start, and run all the same: they may come."""

@@ -14,7 +14,7 @@ from twisted.trial import unittest
 
 from txvbcast.config.settings import LimitsConfig
 from txvbcast.errors import NoQuorum, OutcomeUnknown
-from txvbcast.node.leases import EXPIRE_BATCH_MAX, LOOK_S, LeaseClock
+from txvbcast.kv.lessor import EXPIRE_BATCH_MAX, LOOK_S, LeaseClock
 from txvbcast.wire.kv_operations import Expire
 from txvbcast.wire.messages import Standing
 

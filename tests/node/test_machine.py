@@ -7,7 +7,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.node.machine import difference, signs
+from txvbcast.runtime.machine_id import difference, signs
 
 
 class SignTests(unittest.TestCase):

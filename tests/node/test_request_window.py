@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from txvbcast.errors import Committed
-from txvbcast.node import request_window
-from txvbcast.node.request_window import RequestWindow
+from txvbcast.node import dedup
+from txvbcast.node.dedup import RequestWindow
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Label
 
@@ -102,8 +102,8 @@ class WindowTests(unittest.SynchronousTestCase):
     """Ranges of numbers are a matter of cost alone."""
 
     def setUp(self) -> None:
-        self.patch(request_window, "ANSWERS_MAX", ANSWERS_MAX)
-        self.patch(request_window, "SESSIONS_MAX", SESSIONS_MAX)
+        self.patch(dedup, "ANSWERS_MAX", ANSWERS_MAX)
+        self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
 
     @settings(max_examples=500)
     @given(entries=st.lists(st.lists(ASKED, min_size=1, max_size=4), max_size=12))
@@ -138,7 +138,7 @@ class WindowTests(unittest.SynchronousTestCase):
 
     def test_cost(self) -> None:
         """What is asked side by side is kept as one."""
-        self.patch(request_window, "ANSWERS_MAX", 65_536)
+        self.patch(dedup, "ANSWERS_MAX", 65_536)
         window = RequestWindow()
         for seq in range(1, 6):
             window.take([Label(1000, "kv", "a", seq * 1000)])
@@ -147,7 +147,7 @@ class WindowTests(unittest.SynchronousTestCase):
 
     def test_payloads(self) -> None:
         """They are digested only where a client keeps its answers waiting."""
-        self.patch(request_window, "PAYLOADS_BYTES_MAX", 4 * (1 + request_window._OBJECT_BYTES))
+        self.patch(dedup, "PAYLOADS_BYTES_MAX", 4 * (1 + dedup._OBJECT_BYTES))
         digested: list[bytes] = []
         window = RequestWindow(lambda payload: digested.append(payload) or 0)
         for heard in (True, False):
@@ -162,9 +162,9 @@ class OnDisk(unittest.SynchronousTestCase):
     """The window as it goes to disk."""
 
     def setUp(self) -> None:
-        self.patch(request_window, "ANSWERS_MAX", ANSWERS_MAX)
-        self.patch(request_window, "SESSIONS_MAX", SESSIONS_MAX)
-        self.patch(request_window, "ROW_ANSWERS", 3)
+        self.patch(dedup, "ANSWERS_MAX", ANSWERS_MAX)
+        self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
+        self.patch(dedup, "ROW_ANSWERS", 3)
 
     @settings(max_examples=100)
     @given(

@@ -9,9 +9,9 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, context, entry, flight, journal, standing
 from txvbcast.core import epochs
+from txvbcast.core.compacted_prefix import Prefix
 from txvbcast.core.journal import LIFE_BITS, Journal
-from txvbcast.core.prefix import Prefix
-from txvbcast.core.table import RESTORED
+from txvbcast.core.membership_table import RESTORED
 from txvbcast.node.backup_format import Title
 from txvbcast.node.restored_log import RestoredLog
 from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing

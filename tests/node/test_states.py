@@ -16,19 +16,19 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.core.samples import E1_1, E2_2, examples, flight
+from txvbcast.core.compacted_prefix import Prefix, Seen
 from txvbcast.core.effects import Persist, ReadState
 from txvbcast.core.inputs import Input, StateKept, StateRead, StateTaken
-from txvbcast.core.prefix import Prefix, Seen
-from txvbcast.core.table import Member
+from txvbcast.core.membership_table import Member
 from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
-from txvbcast.key_set import KeySet
-from txvbcast.managers import history
-from txvbcast.managers.kv import KeyValueManager
-from txvbcast.node import states
-from txvbcast.node.applications import Applications
-from txvbcast.node.state_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
-from txvbcast.node.states import States
+from txvbcast.kv import history
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.node import snapshotter
+from txvbcast.node.resource_managers import Applications
+from txvbcast.node.snapshot_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
+from txvbcast.node.snapshotter import States
+from txvbcast.runtime.sharded_set import KeySet
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, LEVEL, Entry, Label, Run, StatePiece
@@ -145,7 +145,7 @@ class Making(StatesCase):
         self.assertEqual(node.failures, [])
         sizes = [len(node.files[name]) for name in node.names.split()]
         for place, size in enumerate(sizes):  # so there are few, however often a state is made
-            self.assertLess(sum(sizes[place + 1 :]), states.MERGE_TIMES * size)
+            self.assertLess(sum(sizes[place + 1 :]), snapshotter.MERGE_TIMES * size)
         self.assertEqual(set(node.files), set(node.names.split()))
         again = node.again()
         self.assertEqual((again.kv.applied_seq, tuple(again.kv.items()), again.sum.value), kept)
@@ -260,7 +260,7 @@ class Making(StatesCase):
         unpacker = Unpacker(PACKED_FRAMES)
         rows = [len(frame.rows) for frame in unpacker.feed(self.node.files[self.node.names]) if hasattr(frame, "rows")]
         self.assertLessEqual(max(rows), 500)
-        self.assertGreater(self.clock.seconds(), states.PAUSE_S * 8)
+        self.assertGreater(self.clock.seconds(), snapshotter.PAUSE_S * 8)
 
     def test_short_steps_where_all_is_known(self) -> None:
         """Rows that a later run has, too, are passed over frame by frame."""
@@ -382,7 +382,7 @@ class Loading(StatesCase):
 class Sending(StatesCase):
     def setUp(self) -> None:
         super().setUp()
-        self.patch(states, "PIECE_BYTES", 1000)
+        self.patch(snapshotter, "PIECE_BYTES", 1000)
         for seq in range(1, 300):
             self.node.apply(seq, put_payload(f"key{seq}", b"value" * 10))
             if not seq % 99:
@@ -458,7 +458,7 @@ class Sending(StatesCase):
             node.states.cut(prefix(seq))
             node.settle_or_crash()
 
-        with mock.patch.object(states, "_to_merge", return_value=()):
+        with mock.patch.object(snapshotter, "_to_merge", return_value=()):
             for seq in range(10, 10 * chance.randint(2, 6), 10):
                 make_state(self.node, seq)
         taken = self.take()
@@ -477,7 +477,7 @@ class Sending(StatesCase):
         self.node, seq = Node(self.clock, {}), 1
         self.node.kv.on_level(LEVEL, seq)
         runs = [("stays", 500_000), ("a", 50_000)], [("a", 1)], [("a", 1)] * 8
-        with mock.patch.object(states, "_to_merge", return_value=()):
+        with mock.patch.object(snapshotter, "_to_merge", return_value=()):
             for puts in runs:
                 for key, size in puts:
                     seq += 1
@@ -519,7 +519,7 @@ class Sending(StatesCase):
                 self.node.states.cut(prefix(seq))
                 self.node.settle()
         self.assertEqual(self.piece(taken.name, taken.offset).offset, taken.offset)
-        self.clock.advance(states.SERVED_S + 1)
+        self.clock.advance(snapshotter.SERVED_S + 1)
         self.node.states.cut(prefix(500))
         self.node.settle()
         piece = self.piece(taken.name, taken.offset)

@@ -17,10 +17,10 @@ from twisted.web.resource import Resource
 
 from tests.security.certified import Users, directory, shown
 from tests.security.samples import CLUSTER
-from txvbcast.control.site import ApiSite
-from txvbcast.ports.authentication import Authenticator
-from txvbcast.ports.doors import Doors
-from txvbcast.security.program import ProgramCredentials
+from txvbcast.api.http.site import ApiSite
+from txvbcast.api.listeners.authentication import Authenticator
+from txvbcast.api.listeners.listener_set import Doors
+from txvbcast.security.client_credentials import ProgramCredentials
 
 reactor: Any = _reactor
 TIMEOUT_S = 30

@@ -9,8 +9,8 @@ from twisted.internet.task import Clock
 from twisted.trial import unittest
 
 from tests.security.certified import PASSWORD, TOKEN, Users
-from txvbcast.ports import authentication
-from txvbcast.ports.authentication import CHECKS_MAX, FAILURES_MAX, PAUSE_S, Authenticator, Paused
+from txvbcast.api.listeners import authentication
+from txvbcast.api.listeners.authentication import CHECKS_MAX, FAILURES_MAX, PAUSE_S, Authenticator, Paused
 from txvbcast.security.access import Unknown, Visitor
 
 

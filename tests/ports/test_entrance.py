@@ -13,10 +13,10 @@ from twisted.logger import capturedLogs, formatEvent
 
 from tests.ports.http_door import DoorCase, client_hello, heard, later
 from tests.security.certified import NOW, PASSWORD, TOKEN, Users, program
-from txvbcast.ports import entrance
-from txvbcast.ports.authentication import FAILURES_MAX, PAUSE_S, Authenticator
-from txvbcast.ports.doors import PLAIN_MAX
-from txvbcast.ports.entrance import HANDSHAKE_S
+from txvbcast.api.listeners import tls_sniffer
+from txvbcast.api.listeners.authentication import FAILURES_MAX, PAUSE_S, Authenticator
+from txvbcast.api.listeners.listener_set import PLAIN_MAX
+from txvbcast.api.listeners.tls_sniffer import HANDSHAKE_S
 from txvbcast.security.credentials import told
 
 
@@ -42,7 +42,7 @@ class Entering(DoorCase):
         with capturedLogs() as events:
             for _ in range(2):
                 self.assertEqual(await self.who(port, program(self.there, "node3")), "none")
-        said = [formatEvent(event) for event in events if event["log_namespace"] == entrance.__name__]
+        said = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
         why = "a program at 127.0.0.1 has the certificate of node 3, which is not a member: it opens nothing"
         self.assertEqual(said, [why])
 
@@ -54,7 +54,7 @@ class Entering(DoorCase):
             end = self.there.renew("admin", NOW, datetime.timedelta(days=20)).not_valid_after_utc
             for _ in range(2):
                 self.assertEqual(await self.who(port, program(self.there)), "named admin")
-        said = [formatEvent(event) for event in events if event["log_namespace"] == entrance.__name__]
+        said = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
         why = f"the certificate of user admin expires on {told(end)}: renew it with vbcast cert renew"
         self.assertEqual(said, [why])
 
@@ -180,7 +180,7 @@ class Handshakes(DoorCase):
         await self.until(lambda: not door._handshakes)
 
     async def test_too_many_of_one_address(self) -> None:
-        self.patch(entrance, "HANDSHAKES_MAX", 1)
+        self.patch(tls_sniffer, "HANDSHAKES_MAX", 1)
         door: Any = self.doors().of_http(self.site)
         port = self.listen(door)
         first = self.dial(port)

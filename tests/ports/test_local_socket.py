@@ -7,9 +7,9 @@ from typing import Any
 
 from tests.net.samples import free_port
 from tests.ports.http_door import DoorCase, later, reactor
+from txvbcast.api.listeners import listener_set, local_socket
+from txvbcast.api.listeners.local_socket import dial
 from txvbcast.config import Address
-from txvbcast.ports import doors, local_socket
-from txvbcast.ports.local_socket import dial
 
 
 class LocalSockets(DoorCase):
@@ -17,7 +17,7 @@ class LocalSockets(DoorCase):
 
     def open(self, host: str, port: int, **options: bool) -> Any:
         """One for a node that listens there."""
-        listening = doors.listen_on_machine(
+        listening = listener_set.listen_on_machine(
             reactor, Address(host, port), self.doors(**options).of_machine(self.site), 5
         )
         self.addCleanup(listening.stopListening)

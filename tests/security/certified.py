@@ -9,10 +9,10 @@ import attrs
 
 from txvbcast.config import Config, SecurityConfig
 from txvbcast.security.access import Open, Trust, Unknown, Visitor
+from txvbcast.security.cert_dir import Directory
+from txvbcast.security.client_credentials import ProgramCredentials
 from txvbcast.security.credentials import Credentials, load
-from txvbcast.security.directory import Directory
 from txvbcast.security.identity import Node
-from txvbcast.security.program import ProgramCredentials
 
 NOW = datetime.datetime.now(datetime.UTC)
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from cryptography import x509
 
-from txvbcast.security.authority import Authority, new_authority, new_key
+from txvbcast.security.ca import Authority, new_authority, new_key
 from txvbcast.security.identity import Node, User
 
 CLUSTER: Final = "0123456789abcdef0123456789abcdef"

@@ -12,7 +12,7 @@ from OpenSSL import crypto
 from twisted.trial import unittest
 
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, node, user
-from txvbcast.security.authority import BACKDATED, Authority, hosts_of, new_authority
+from txvbcast.security.ca import BACKDATED, Authority, hosts_of, new_authority
 from txvbcast.security.identity import Node
 
 

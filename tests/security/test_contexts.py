@@ -19,11 +19,11 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.security.samples import CLUSTER, DAY, KEY
-from txvbcast.security.authority import Authority, new_authority
+from txvbcast.security.ca import Authority, new_authority
 from txvbcast.security.contexts import HTTP_PROTOCOLS, NodeTLS, PortTLS, ProgramTLS, keying_material, peer_of
 from txvbcast.security.credentials import Credentials, Files
 from txvbcast.security.identity import Node, Principal, User
-from txvbcast.security.refusals import explain
+from txvbcast.security.tls_errors import explain
 
 NOW = datetime.datetime.now(datetime.UTC)
 RACK = new_authority("rack", CLUSTER, NOW)

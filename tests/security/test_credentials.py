@@ -16,7 +16,7 @@ from twisted.trial import unittest
 from tests.core.samples import examples
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, OTHER_KEY, node, user
 from txvbcast.errors import ConfigError
-from txvbcast.security.authority import Authority, new_key
+from txvbcast.security.ca import Authority, new_key
 from txvbcast.security.credentials import Credentials, Files, load
 from txvbcast.security.files import PrivateKey, write_certificates, write_key
 from txvbcast.security.identity import Node, User

@@ -8,10 +8,10 @@ from twisted.trial import unittest
 
 from tests.security.samples import CLUSTER, DAY, NOW
 from txvbcast.errors import ConfigError
-from txvbcast.security import directory
-from txvbcast.security.authority import hosts_of
+from txvbcast.security import cert_dir
+from txvbcast.security.ca import hosts_of
+from txvbcast.security.cert_dir import ADMIN, Directory
 from txvbcast.security.credentials import Credentials, load
-from txvbcast.security.directory import ADMIN, Directory
 from txvbcast.security.identity import Node, User
 
 
@@ -67,7 +67,7 @@ class DirectoryTests(unittest.TestCase):
 
     def test_interrupted_with_a_new_key(self) -> None:
         """The next renewal puts it right."""
-        patched = self.patch(directory, "write_certificates", self.interrupt)
+        patched = self.patch(cert_dir, "write_certificates", self.interrupt)
         self.assertRaises(KeyboardInterrupt, self.there.renew, "node9", NOW, with_new_key=True)
         patched.restore()
         self.assertRaises(ConfigError, self.load, "node9")
@@ -90,7 +90,7 @@ class DirectoryTests(unittest.TestCase):
 
     def test_rotation_that_was_interrupted(self) -> None:
         """The old authority goes on."""
-        patched = self.patch(directory, "write_key", self.interrupt)
+        patched = self.patch(cert_dir, "write_key", self.interrupt)
         self.assertRaises(KeyboardInterrupt, self.there.succeed, NOW)
         patched.restore()
         self.there.renew("node9", NOW)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.security.once import AGAIN_S, THINGS_MAX, Once
+from txvbcast.security.log_once import AGAIN_S, THINGS_MAX, Once
 
 
 class OnceTests(unittest.SynchronousTestCase):

@@ -18,10 +18,10 @@ from zope.interface import implementer
 
 from tests.core.samples import examples
 from tests.security.test_contexts import ONE, OTHER, TWO, shown
+from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.contexts import NodeTLS, PortTLS, ProgramTLS, keying_material, peer_of
-from txvbcast.security.refusals import explain
+from txvbcast.security.tls_errors import explain
 from txvbcast.security.transport import _Records, start_tls
-from txvbcast.sockets import prepare, send
 
 reactor: Any = _reactor
 OFFER = b"plain\n"

@@ -16,9 +16,9 @@ from txvbcast.errors import Forbidden, Overloaded
 from txvbcast.security import passwords, sessions
 from txvbcast.security.access import LOCAL, NOBODY, OPEN, Right, Trust, Unknown, Visitor
 from txvbcast.security.passwords import Passwords
-from txvbcast.security.rights import Keys
+from txvbcast.security.permissions import Keys
 from txvbcast.security.users import Token, User, Users
-from txvbcast.wire.spans import EVERYTHING, Span, with_prefix
+from txvbcast.wire.key_range import EVERYTHING, Span, with_prefix
 from txvbcast.wire.users import Allowed, Permission
 
 #: All keys that there are in a small world, and the places between them.

@@ -12,8 +12,8 @@ from twisted.trial import unittest
 
 from tests.security.samples import DAY
 from tests.security.test_contexts import NOW, ONE
-from txvbcast.security import validity
-from txvbcast.security.validity import LOOK_S, Validity
+from txvbcast.security import expiry
+from txvbcast.security.expiry import LOOK_S, Validity
 
 
 class ValidityTests(unittest.TestCase):
@@ -25,7 +25,7 @@ class ValidityTests(unittest.TestCase):
         self.end = ONE.chain[0].not_valid_after_utc
 
     def at(self, now: datetime.datetime) -> Any:
-        return mock.patch.object(validity, "now", lambda: now)
+        return mock.patch.object(expiry, "now", lambda: now)
 
     def warnings(self) -> list[str]:
         """What is logged in a day."""

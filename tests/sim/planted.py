@@ -17,38 +17,39 @@ import attrs
 import msgspec
 
 from tests import ROOT
-from txvbcast.core import chain, disks, electorate, epochs, journal, mastership, ordering, reads, table
+from txvbcast.core import disk_identity, election_quorum, epochs, hash_chain, journal, master_term, mastership, reads
+from txvbcast.core import membership_table as table
 from txvbcast.core.absence import Absence
 from txvbcast.core.catchup import Server, Transfer
-from txvbcast.core.chain import Chain
+from txvbcast.core.compacted_prefix import State
 from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.disks import Disks
+from txvbcast.core.coordinator import Submissions
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import Effect, Prepare, ReadReady, ReplyAborted, Send
 from txvbcast.core.election import Election
-from txvbcast.core.electorate import Electorate, Voice
-from txvbcast.core.flights import CoordinatorCore
-from txvbcast.core.following import Following
+from txvbcast.core.election_quorum import Electorate, Voice
+from txvbcast.core.flight_machines import CoordinatorCore
+from txvbcast.core.follower import Following
+from txvbcast.core.hash_chain import Chain
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
+from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership, MastershipCore
-from txvbcast.core.membership import Membership, is_fulfilled
-from txvbcast.core.ordering import MasterTerm
-from txvbcast.core.prefix import State
-from txvbcast.core.proposals import Proposals
+from txvbcast.core.member_monitor import Roster
+from txvbcast.core.membership_table import Member, needed
+from txvbcast.core.participant import Proposals
+from txvbcast.core.reconfiguration import Membership, is_fulfilled
 from txvbcast.core.replica import Replica
-from txvbcast.core.roster import Roster
 from txvbcast.core.signals import Advanced
 from txvbcast.core.standing import Peer
-from txvbcast.core.submissions import Submissions
-from txvbcast.core.table import Member, needed
 from txvbcast.errors import LocalProtocolError
-from txvbcast.node.applications import Applications, Performed
-from txvbcast.node.request_window import RequestWindow
+from txvbcast.node.dedup import RequestWindow
+from txvbcast.node.resource_managers import Applications, Performed
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
 from txvbcast.store.memory import Disk, MemoryStore
@@ -461,7 +462,7 @@ def master_without_vote_counts_itself() -> Iterator[None]:
             holders = {*voters, self.context.me}
             return sorted((watermarks.get(holder, 0) for holder in holders), reverse=True)[needed(voters) - 1]
 
-        with replaced(ordering, "majority_watermark", watermark):
+        with replaced(master_term, "majority_watermark", watermark):
             count(self)
 
     with replaced(MasterTerm, "count", counted):
@@ -561,7 +562,7 @@ def one_is_enough() -> Iterator[None]:
     def highest(voters: Any, watermarks: dict[int, int]) -> int:
         return max(watermarks.values(), default=0)
 
-    with replaced(ordering, "majority_watermark", highest):
+    with replaced(master_term, "majority_watermark", highest):
         yield
 
 
@@ -634,7 +635,7 @@ def returning_member_counts_early() -> Iterator[None]:
             holders = {*voters, *self.journal.table.ids_of(Standing.CATCHING_UP)}
             return sorted((watermarks.get(holder, 0) for holder in holders), reverse=True)[needed(voters) - 1]
 
-        with replaced(ordering, "majority_watermark", watermark):
+        with replaced(master_term, "majority_watermark", watermark):
             count(self)
 
     with replaced(MasterTerm, "count", early):
@@ -1086,8 +1087,8 @@ def third_party_ends_the_members_own_word() -> Iterator[None]:
 def counted_by(is_same_disk: Callable[[str, str], bool]) -> Iterator[None]:
     """Another rule for whose word a disk's is."""
     with (
-        replaced(disks, "is_same_disk", is_same_disk),
-        replaced(electorate, "is_same_disk", is_same_disk),
+        replaced(disk_identity, "is_same_disk", is_same_disk),
+        replaced(election_quorum, "is_same_disk", is_same_disk),
         replaced(mastership, "is_same_disk", is_same_disk),
     ):
         yield
@@ -1214,7 +1215,7 @@ def log_dropped_before_the_state_is_kept() -> Iterator[None]:
 @planted(23, ground="lossy disks")
 def logs_compared_by_epochs_alone() -> Iterator[None]:
     """The log has no hash chain, so different entries from an epoch that was claimed twice look the same."""
-    with replaced(chain, "next_hash", lambda parent, entry: 1):
+    with replaced(hash_chain, "next_hash", lambda parent, entry: 1):
         yield
 
 

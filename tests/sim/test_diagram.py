@@ -14,16 +14,16 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from tests.wire.samples import EPOCH, TYPICAL
-from txvbcast.core.state_tables import STATE_TABLES
 from txvbcast.sim import campaign, diagram
 from txvbcast.sim import trace as trace_module
 from txvbcast.sim.faults import FAULTS
+from txvbcast.sim.formatting import message_text, short_text
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
+from txvbcast.sim.state_tables import STATE_TABLES
 from txvbcast.sim.svg import Drawing, plain, shortened, width_of
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.trace import Trace, cut_text
-from txvbcast.sim.wording import message_text, short_text
 from txvbcast.sim.world import World
 from txvbcast.wire import messages as m
 

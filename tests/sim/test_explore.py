@@ -28,7 +28,7 @@ from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay
 from txvbcast.sim.explore.scopes import SCOPES
 from txvbcast.sim.explore.search import Happening, Result, Search, State
-from txvbcast.sim.explore.snapshot import FAR_S, OLD_S, TIMEOUT_S, Mould, Shelf, quantised
+from txvbcast.sim.explore.state_codec import FAR_S, OLD_S, TIMEOUT_S, Mould, Shelf, quantised
 from txvbcast.sim.explore.trace import SETTLED, read, shown, text_of, written
 
 #: Each wrong version is found within so many states of its scope.

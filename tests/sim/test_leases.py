@@ -7,9 +7,9 @@ from collections.abc import Mapping
 import attrs
 from twisted.trial import unittest
 
-from txvbcast.node import leases
-from txvbcast.node.held_changes import Notice
-from txvbcast.sim.holders import FULL_S, Holders
+from txvbcast.kv import lessor
+from txvbcast.node.deferrable_changes import Notice
+from txvbcast.sim.lease_holders import FULL_S, Holders
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.violations import Violation
@@ -37,10 +37,10 @@ class LeaseTests(unittest.TestCase):
     def test_early(self) -> None:
         """A master that gives leases less than their time is found."""
 
-        def follow(term: leases.Term, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
+        def follow(term: lessor.Term, times: Mapping[int, int], now_s: float, grace_s: float) -> None:
             term.ends_s = {lease: term.ends_s.get(lease, now_s + 0.5) for lease in times}
 
-        self.patch(leases.Term, "follow", follow)
+        self.patch(lessor.Term, "follow", follow)
         self.assertRaises(Violation, lambda: [run(seed) for seed in SEEDS])
         self.flushLoggedErrors()
 
@@ -61,5 +61,5 @@ class LeaseTests(unittest.TestCase):
     def test_holder_is_away(self) -> None:
         """Its lease stands still, and without that it would run out."""
         self.assertEqual(self.away(), 0)
-        self.patch(leases, "GIVEN_UP", frozenset({"snapshot"}))
+        self.patch(lessor, "GIVEN_UP", frozenset({"snapshot"}))
         self.assertEqual(self.away(), 1)

@@ -18,7 +18,7 @@ from tests import ROOT
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.journal import RUNS_MAX
-from txvbcast.sim.reach import KINDS, Reached, ReachWatcher, page
+from txvbcast.sim.coverage import KINDS, Reached, ReachWatcher, page
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 

@@ -8,9 +8,9 @@ from random import Random
 import attrs
 from twisted.trial import unittest
 
+from txvbcast.api.native.session import ClientConnection
 from txvbcast.client.batch import Batch
 from txvbcast.client.transactions import Transactions
-from txvbcast.control.client_connection import ClientConnection
 from txvbcast.errors import Committed
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.client_links import ClientConditions, ClientLinks

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.sim.script import play
+from txvbcast.sim.scenario import play
 
 STORIES = Path(__file__).parent / "scenarios"
 

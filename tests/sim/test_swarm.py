@@ -19,9 +19,9 @@ from tests.sim.planted import GROUNDS, QUIET
 from tests.thorough import THOROUGH
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.sim.campaign import CampaignResult, Result, run
+from txvbcast.sim.coverage import Reached, ReachWatcher
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
-from txvbcast.sim.reach import Reached, ReachWatcher
 from txvbcast.sim.swarm import Swarm
 
 #: Seeds and long runs of a thorough test.

@@ -19,9 +19,9 @@ from twisted.trial import unittest
 from tests.store.workload import Contents, Image, Workload, put_image, reopen, take_image
 from tests.thorough import THOROUGH
 from txvbcast.errors import CorruptStore
-from txvbcast.store import changing, checkpoints, database, progress, segments
+from txvbcast.store import checkpoints, database, mutator, progress, segments
 from txvbcast.store.database import DATABASE_NAME
-from txvbcast.store.verifying import verify
+from txvbcast.store.verify import verify
 from txvbcast.wire.messages import INTEGRITY_LEVEL, USERS_LEVEL
 
 CORRUPTION_SEEDS = range(300 if THOROUGH else 15)
@@ -68,7 +68,7 @@ class SweepCase(unittest.TestCase):
 
     def setUp(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 16 << 10)
-        self.patch(changing, "SPARES_MAX", 2)
+        self.patch(mutator, "SPARES_MAX", 2)
         self.patch(checkpoints, "COPIED_PAGES", 9)
         self.patch(checkpoints, "LOG_PAGES", 18)
         self.patch(progress, "IDLE_S", 3600)  # the workload decides when the store has been idle

@@ -8,7 +8,7 @@ from queue import SimpleQueue
 
 from twisted.trial import unittest
 
-from txvbcast.store.deleting import PIECE_BYTES, Deleter
+from txvbcast.store.deleter import PIECE_BYTES, Deleter
 
 
 class DeleterTests(unittest.SynchronousTestCase):

@@ -20,11 +20,12 @@ from tests.store.workload import Image, Workload, put_image, reopen, take_image
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.store import blocks, checkpoints, database, progress, segments, verifying
-from txvbcast.store.front import StoreFront
+from txvbcast.store import checkpoints, database, direct_io, progress, segments
+from txvbcast.store import verify as verifying
+from txvbcast.store.base import StoreFront
 from txvbcast.store.progress import Progress, ProgressFile, read_progress
 from txvbcast.store.sqlite import SqliteStore, draw_disk_id, inspect
-from txvbcast.store.verifying import verify
+from txvbcast.store.verify import verify
 from txvbcast.wire.messages import INTEGRITY_LEVEL, USERS_LEVEL
 
 WAL_NAME = f"{database.DATABASE_NAME}-wal"
@@ -92,8 +93,8 @@ class OpenSegmentTests(IntegrityCase):
         store, _ = self.open()
         await self.appended(store, 1, 20)
         await self.crash(store)
-        os.truncate(self.segment(), blocks.BLOCK_BYTES)
-        self.assert_corrupt(f"was truncated to {blocks.BLOCK_BYTES} bytes")
+        os.truncate(self.segment(), direct_io.BLOCK_BYTES)
+        self.assert_corrupt(f"was truncated to {direct_io.BLOCK_BYTES} bytes")
 
     async def test_older_copy_is_detected_after_crash_between_transaction_and_progress(self) -> None:
         self.patch(progress, "IDLE_S", 3600)

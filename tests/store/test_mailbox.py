@@ -9,7 +9,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
-from txvbcast.store.mailbox import Mailbox, ReactorMailbox
+from txvbcast.store.pipe_queue import Mailbox, ReactorMailbox
 
 
 class MailboxTests(unittest.TestCase):

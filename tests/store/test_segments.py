@@ -19,11 +19,11 @@ from tests.store import test_store as stores
 from tests.store.samples import entries, entry, make_format_1
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
-from txvbcast.store import blocks, changing, database, segments
+from txvbcast.store import database, direct_io, mutator, segments
+from txvbcast.store.base import StoreFront
 from txvbcast.store.entries import read_lent, read_log
-from txvbcast.store.front import StoreFront
 from txvbcast.store.sqlite import dump, inspect
-from txvbcast.store.verifying import verify
+from txvbcast.store.verify import verify
 from txvbcast.wire.messages import SEGMENTS_LEVEL, Entry
 
 SECTOR_BYTES = 512
@@ -99,7 +99,7 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
 
     async def test_through_the_cache(self) -> None:
         """On a file system that has no way past it."""
-        with mock.patch.object(blocks, "fcntl") as module:
+        with mock.patch.object(direct_io, "fcntl") as module:
             module.fcntl.side_effect = OSError(22, "Invalid argument")
             await self.crashed(1, 20, 21)
         self.assertEqual(await self.log(), entries(1, 21))
@@ -191,7 +191,7 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
     async def test_dropped(self) -> None:
         """Files are used again, or deleted; not while somebody reads them, and not if a copy shares them."""
         self.patch(segments, "SEGMENT_BYTES", 100)
-        self.patch(changing, "SPARES_MAX", 2)
+        self.patch(mutator, "SPARES_MAX", 2)
         store, _ = self.open()
         store.lend_log(0)
         for seq in range(1, 9):
@@ -229,14 +229,14 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
     async def test_crash_at_each_write(self) -> None:
         """Any steps, cut off before and behind each write and transaction: the log is as before the step, or behind."""
         self.patch(segments, "SEGMENT_BYTES", 30_000)
-        self.patch(blocks, "BUFFER_BYTES", 2 * blocks.BLOCK_BYTES)
-        self.patch(blocks, "READ_BYTES", 1000)
+        self.patch(direct_io, "BUFFER_BYTES", 2 * direct_io.BLOCK_BYTES)
+        self.patch(direct_io, "READ_BYTES", 1000)
         chance, model = Random(19), Model()
         await self.reopened()
         connection = self.enterContext(database.rewriting(self.path))
-        changer = self.enterContext(contextlib.closing(changing.Changer(connection, self.path)))
+        changer = self.enterContext(contextlib.closing(mutator.Changer(connection, self.path)))
         for _ in range(80):
-            before, step = model.facts(), changing.Step()
+            before, step = model.facts(), mutator.Step()
             for _ in range(chance.randint(1, 3)):
                 changer.add(step, model.draw(chance))
             *cut_off, done = [await self.next_life(image) for image in self.images(changer, step)]
@@ -245,7 +245,7 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
             for wanted in chance.sample(model.log, min(3, len(model.log))):
                 self.assertEqual(read_log(connection, self.path, wanted.seq, wanted.seq, 0), (wanted,))
 
-    def images(self, changer: changing.Changer, step: changing.Step) -> list[Path]:
+    def images(self, changer: mutator.Changer, step: mutator.Step) -> list[Path]:
         """Take a step; copies of the data directory from before each of its writes, and from its end."""
         images: list[Path] = []
 

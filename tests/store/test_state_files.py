@@ -10,8 +10,8 @@ from unittest import mock
 
 from twisted.trial import unittest
 
-from txvbcast.store.blocks import BLOCK_BYTES, PIECE_BYTES
-from txvbcast.store.state_files import SPARE_BYTES, StateFiles
+from txvbcast.store.direct_io import BLOCK_BYTES, PIECE_BYTES
+from txvbcast.store.snapshot_files import SPARE_BYTES, StateFiles
 
 OLD = b"o" * SPARE_BYTES.start
 

@@ -32,8 +32,8 @@ from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
-from txvbcast.store import checkpoints, database, directory, front, sqlite
-from txvbcast.store.front import StoreFront
+from txvbcast.store import base, checkpoints, database, directory, sqlite
+from txvbcast.store.base import StoreFront
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
 from txvbcast.wire.codec import encode_entry
@@ -315,7 +315,7 @@ class StoreContract:
 
     async def test_overflow(self) -> None:
         """One more operation than the bound is a failure."""
-        with mock.patch.object(front, "OPERATIONS_MAX", 4):
+        with mock.patch.object(base, "OPERATIONS_MAX", 4):
             store, _ = self.open()
             for token in range(8):
                 self.persist(store, token)

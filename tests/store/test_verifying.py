@@ -19,11 +19,12 @@ from txvbcast.config.file import load
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.backup_format import pack
-from txvbcast.store import checkpoints, database, verifying
+from txvbcast.store import checkpoints, database
+from txvbcast.store import verify as verifying
 from txvbcast.store.database import DATABASE_NAME, connect
-from txvbcast.store.restoring import restore
+from txvbcast.store.restore import restore
 from txvbcast.store.sqlite import SqliteStore
-from txvbcast.store.verifying import Verified, verify
+from txvbcast.store.verify import Verified, verify
 
 SEED = 311
 

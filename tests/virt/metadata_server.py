@@ -24,8 +24,8 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request, Site
 
 from tests.virt.recording_sink import RecordingSink, surroundings
+from txvbcast.adapters import polling
 from txvbcast.config import Address
-from txvbcast.virt import polling
 
 #: Far more than anybody reads.
 HUGE_BYTES = 16 << 20

@@ -20,8 +20,8 @@ from twisted.logger import globalLogPublisher
 from twisted.protocols.basic import LineReceiver
 
 from tests.virt.recording_sink import RecordingSink, surroundings
-from txvbcast.virt import pause
-from txvbcast.virt.uevents import KERNEL_GROUP, NETLINK_KOBJECT_UEVENT
+from txvbcast.adapters import pause
+from txvbcast.adapters.uevents import KERNEL_GROUP, NETLINK_KOBJECT_UEVENT
 
 #: Of linux/netlink.h: the header, the first type of message that a family defines, and "this is a request".
 _HEADER = struct.Struct("=IHHII")

@@ -30,7 +30,7 @@ from twisted.trial import unittest
 
 from tests.blackbox.machine import is_reference
 from tests.virt.qemu_guest import Guest, GuestMissing, guest
-from txvbcast.virt.qmp_protocol import QMP, Event
+from txvbcast.adapters.qmp_protocol import QMP, Event
 
 reactor = cast(Any, _reactor)
 

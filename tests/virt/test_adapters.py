@@ -16,12 +16,12 @@ from zope.interface.verify import verifyObject
 from tests.virt.recording_sink import surroundings
 from tests.virt.test_sink import RecordingNode
 from txvbcast import plugins
+from txvbcast.adapters import BUILT_IN, BuiltIn, pause
+from txvbcast.adapters import supervisor as module
+from txvbcast.adapters.supervisor import Adapters
 from txvbcast.config import PluginConfig
 from txvbcast.errors import ConfigError
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory, IChangeSink
-from txvbcast.virt import BUILT_IN, BuiltIn, pause
-from txvbcast.virt import adapters as module
-from txvbcast.virt.adapters import Adapters
 
 
 @implementer(IChangeAdapter)
@@ -232,7 +232,7 @@ class BuiltInTests(unittest.SynchronousTestCase):
         """The module of the name is imported, and makes it."""
         adapter = BuiltIn("pause").make({}, surroundings(Clock()))
         self.assertTrue(verifyObject(IChangeAdapter, adapter))
-        self.assertEqual(type(adapter).__module__, "txvbcast.virt.pause")
+        self.assertEqual(type(adapter).__module__, "txvbcast.adapters.pause")
 
     def test_library_missing(self) -> None:
         """An adapter's own library is not there: the configuration cannot be used, and the text says why."""

@@ -12,9 +12,9 @@ from zope.interface.verify import verifyObject
 from tests.virt import metadata_server as broken
 from tests.virt.metadata_server import AwsPages, CloudTestCase
 from tests.virt.recording_sink import surroundings
+from txvbcast.adapters import BUILT_IN, aws
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import IChangeAdapter
-from txvbcast.virt import BUILT_IN, aws
 
 
 def aws_time(in_s: float) -> str:

@@ -13,10 +13,10 @@ from tests.virt import metadata_server as broken
 from tests.virt.metadata_server import AzurePages, CloudTestCase, azure_event
 from tests.virt.recording_sink import surroundings
 from tests.virt.test_sink import RecordingNode
+from txvbcast.adapters import BUILT_IN, azure, polling
+from txvbcast.adapters.sink import Sink
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import Clearance, IChangeAdapter
-from txvbcast.virt import BUILT_IN, azure, polling
-from txvbcast.virt.sink import Sink
 
 EVENTS = "/metadata/scheduledevents"
 INSTANCE = "/metadata/instance"

@@ -16,7 +16,7 @@ from twisted.trial import unittest
 
 from tests.blackbox.machine import is_reference
 from tests.virt.recording_sink import RecordingSink, surroundings
-from txvbcast.virt import BUILT_IN, cgroup
+from txvbcast.adapters import BUILT_IN, cgroup
 
 #: Until a machine that is busy has done what was asked of it.
 TIMEOUT_S = 20.0

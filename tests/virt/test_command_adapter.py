@@ -19,10 +19,10 @@ from zope.interface.verify import verifyObject
 
 from tests import ROOT
 from tests.virt.recording_sink import RecordingSink, surroundings
+from txvbcast.adapters import command
+from txvbcast.adapters.child import Child
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import Clearance, IChangeAdapter
-from txvbcast.virt import command
-from txvbcast.virt.child import Child
 
 BEGIN = {"event": "begin", "id": "job-1", "kind": "snapshot"}
 

@@ -23,7 +23,7 @@ EXAMPLE = ROOT / "examples" / "adapter.py"
 FIND = """
 from tests.virt.recording_sink import surroundings
 from txvbcast.config import PluginConfig
-from txvbcast.virt.adapters import load
+from txvbcast.adapters.supervisor import load
 print(load(0, PluginConfig(name="markers", plugin="markers", kinds=("custom",)), surroundings(None)).folder)
 """
 

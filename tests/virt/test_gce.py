@@ -13,9 +13,9 @@ from zope.interface.verify import verifyObject
 from tests.virt import metadata_server as broken
 from tests.virt.metadata_server import CloudTestCase, GcePages
 from tests.virt.recording_sink import surroundings
+from txvbcast.adapters import BUILT_IN, gce, polling
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import IChangeAdapter
-from txvbcast.virt import BUILT_IN, gce, polling
 
 MIGRATE = "MIGRATE_ON_HOST_MAINTENANCE"
 TERMINATE = "TERMINATE_ON_HOST_MAINTENANCE"

@@ -21,7 +21,7 @@ from twisted.trial import unittest
 from tests.test_docs import DOCS, ROOT, blocks
 from tests.virt.libvirt_daemons import libvirt, require
 from tests.virt.recording_sink import RecordingSink, surroundings
-from txvbcast.virt.polling import BACK_OFF_S_MAX
+from txvbcast.adapters.polling import BACK_OFF_S_MAX
 
 UUID = "6695eb01-f6a4-8304-79aa-97f2502e193f"
 OTHER = "11111111-1111-4111-8111-111111111111"
@@ -29,9 +29,9 @@ MISSING = "" if libvirt else "the Python module libvirt is not installed"
 LIFECYCLE = "LIFECYCLE"
 
 if libvirt:
-    from txvbcast.virt import libvirt as adapter
-    from txvbcast.virt.libvirt import Subject, device_kind, job_facts, job_kind, read_settings
-    from txvbcast.virt.libvirt_events import EVENTS_MAX, Connection, Event, EventThread, Guest, Lane, Mailbox
+    from txvbcast.adapters import libvirt as adapter
+    from txvbcast.adapters.libvirt import Subject, device_kind, job_facts, job_kind, read_settings
+    from txvbcast.adapters.libvirt_events import EVENTS_MAX, Connection, Event, EventThread, Guest, Lane, Mailbox
 
     HOST = Subject(is_host=True)
     MEMBER = Subject(is_host=False, member=2)
@@ -95,7 +95,7 @@ class MissingTests(unittest.TestCase):
         """And where to read how it is installed."""
         program = (
             "import sys; sys.modules['libvirt'] = None; from tests.virt.recording_sink import surroundings\n"
-            "from txvbcast.virt import BUILT_IN; BUILT_IN['libvirt'].make({}, surroundings(None))"
+            "from txvbcast.adapters import BUILT_IN; BUILT_IN['libvirt'].make({}, surroundings(None))"
         )
         ran = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=60)
         (said,) = ran.stderr.splitlines()[-1:]

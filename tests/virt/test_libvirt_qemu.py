@@ -36,8 +36,8 @@ from tests.virt.libvirt_daemons import (
 from tests.virt.recording_sink import RecordingSink, surroundings
 
 if libvirt:
-    from txvbcast.virt import libvirt as adapter
-    from txvbcast.virt.libvirt_events import Connection, Event, Lane, Mailbox, event_thread
+    from txvbcast.adapters import libvirt as adapter
+    from txvbcast.adapters.libvirt_events import Connection, Event, Lane, Mailbox, event_thread
 
 
 class DaemonCase(unittest.TestCase):

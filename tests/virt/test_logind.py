@@ -30,11 +30,11 @@ from zope.interface.verify import verifyObject
 from tests.blackbox.machine import is_reference
 from tests.virt.private_bus import Pipe, PrivateBus, Service, reply
 from tests.virt.recording_sink import RecordingSink, surroundings
+from txvbcast.adapters import logind
+from txvbcast.adapters.dbus import Bus, member
+from txvbcast.adapters.logind import MANAGER, NAME, PROPERTIES
+from txvbcast.adapters.polling import Unreachable
 from txvbcast.interfaces import Clearance, IChangeAdapter
-from txvbcast.virt import logind
-from txvbcast.virt.dbus import Bus, member
-from txvbcast.virt.logind import MANAGER, NAME, PROPERTIES
-from txvbcast.virt.polling import Unreachable
 
 DELAY_MAX_US = 5_000_000
 LOGIND = Path("/lib/systemd/systemd-logind")

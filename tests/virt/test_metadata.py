@@ -21,9 +21,9 @@ from twisted.trial import unittest
 from tests.blackbox.machine import is_reference
 from tests.virt import metadata_server as broken
 from tests.virt.metadata_server import AzurePages, MetadataServer
-from txvbcast.virt import metadata
-from txvbcast.virt.metadata import BODY_BYTES_MAX, Answer, Appointments, Metadata, parse_time
-from txvbcast.virt.polling import Unreachable
+from txvbcast.adapters import cloud_metadata
+from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX, Answer, Appointments, Metadata, parse_time
+from txvbcast.adapters.polling import Unreachable
 
 
 class Form(msgspec.Struct):
@@ -218,7 +218,7 @@ class BodyTests(unittest.SynchronousTestCase):
     """A body that goes on after it was cut off, as a transport may have it."""
 
     def test_too_long(self) -> None:
-        body = metadata._Body("GET /x")
+        body = cloud_metadata._Body("GET /x")
         transport = StringTransport()
         body.makeConnection(transport)
         for _ in range(3):

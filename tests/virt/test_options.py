@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 from twisted.trial import unittest
 
-from txvbcast.config.yamlreader import OPTIONS, Key, compose, section
-from txvbcast.virt.options import Options
+from txvbcast.adapters.options import Options
+from txvbcast.config.schema import OPTIONS, Key, compose, section
 
 
 class OptionsTests(unittest.TestCase):

@@ -23,10 +23,10 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.blackbox.machine import failure, is_reference, isolated
 from tests.virt.recording_sink import RecordingSink, surroundings
-from txvbcast.node import machine as machines
-from txvbcast.virt import BUILT_IN, generation, pause, uevents, vmclock
-from txvbcast.virt.pause import Clocks, Pause
-from txvbcast.virt.polling import Unreachable
+from txvbcast.adapters import BUILT_IN, generation, pause, uevents, vmclock
+from txvbcast.adapters.pause import Clocks, Pause
+from txvbcast.adapters.polling import Unreachable
+from txvbcast.runtime import machine_id as machines
 
 #: How long a process is stopped, and what is told at the least.
 STOPPED_S, SHORTEST = 0.6, "200ms"
@@ -97,7 +97,7 @@ class PauseCase(unittest.TestCase):
         self.addCleanup(globalLogPublisher.removeObserver, self._log)
 
     def _log(self, event: Any) -> None:
-        if event.get("log_namespace") == "txvbcast.virt.pause" and event["log_level"] == LogLevel.info:
+        if event.get("log_namespace") == "txvbcast.adapters.pause" and event["log_level"] == LogLevel.info:
             self.logged.append(event["log_format"].format(**event))
 
     def machine(self, **more: Any) -> Hypervisor:

@@ -6,8 +6,8 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.virt import polling
-from txvbcast.virt.polling import BACK_OFF_S_MAX, RETRY_AFTER_S_MAX, Poller, Unreachable
+from txvbcast.adapters import polling
+from txvbcast.adapters.polling import BACK_OFF_S_MAX, RETRY_AFTER_S_MAX, Poller, Unreachable
 
 
 class PollerTests(unittest.TestCase):

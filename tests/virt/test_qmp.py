@@ -18,10 +18,10 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests.virt.recording_sink import RecordingSink, surroundings
+from txvbcast.adapters import BUILT_IN, polling, qmp
+from txvbcast.adapters.qmp_machine import Balloon, Job, Look, Machine, MemorySize, Migration, RunState
+from txvbcast.adapters.qmp_protocol import LINE_BYTES_MAX, Event
 from txvbcast.interfaces import Clearance, IChangeAdapter
-from txvbcast.virt import BUILT_IN, polling, qmp
-from txvbcast.virt.qmp_machine import Balloon, Job, Look, Machine, MemorySize, Migration, RunState
-from txvbcast.virt.qmp_protocol import LINE_BYTES_MAX, Event
 
 reactor: Any = _reactor
 

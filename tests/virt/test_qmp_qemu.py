@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 
 from tests.virt.qemu import Machine, QemuCase, reactor
 from tests.virt.recording_sink import RecordingSink, surroundings
-from txvbcast.virt import qmp
+from txvbcast.adapters import qmp
 
 #: Events by name, and the word of theirs that tells them apart.
 _MIGRATION = {"MIGRATION": "status", "STOP": "", "RESUME": ""}

@@ -10,10 +10,10 @@ from twisted.internet.task import Clock
 from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
+from txvbcast.adapters import sink as sinks
+from txvbcast.adapters.sink import Sink
 from txvbcast.interfaces import Clearance, IChangeSink
-from txvbcast.node.held_changes import Notice
-from txvbcast.virt import sink as sinks
-from txvbcast.virt.sink import Sink
+from txvbcast.node.deferrable_changes import Notice
 
 
 class RecordingHeld:

@@ -19,8 +19,8 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests.virt.recording_sink import RecordingSink, surroundings
+from txvbcast.adapters import vmware
 from txvbcast.interfaces import Clearance, IChangeAdapter
-from txvbcast.virt import vmware
 
 TOOLS = Path(__file__).parent / "fake_vmtoolsd.py"
 

@@ -11,11 +11,11 @@ from typing import Any
 
 import msgspec
 
+from tests.wire.describe import UNIONS
 from txvbcast.wire import client_messages as c
 from txvbcast.wire import messages as m
-from txvbcast.wire.describe import UNIONS
+from txvbcast.wire.external_messages import ProgramTx
 from txvbcast.wire.hello import members_digest
-from txvbcast.wire.program_messages import ProgramTx
 
 CLUSTER_ID = "6f1d2c1e-demo"
 

@@ -17,13 +17,13 @@ from twisted.trial import unittest
 
 from tests.core.samples import examples
 from tests.wire import samples as samples
+from tests.wire.describe import UNIONS
 from tests.wire.samples import framed
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError, StoreError
 from txvbcast.wire import codec
 from txvbcast.wire import messages as m
 from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.codec import CorruptEntry, FrameDecoder, decode_entry, encode_entry, encode_frame
-from txvbcast.wire.describe import UNIONS
 from txvbcast.wire.limits import DETAIL_CHARS_MAX, FRAME_BYTES_MAX
 
 QUICK = examples(150, derandomize=True, database=None)

@@ -11,12 +11,12 @@ import re
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.wire.describe import client_tables, message_tables
 from tests.wire.samples import CLIENT_TYPICAL, TYPICAL
 from tests.wire.test_hello import DIGEST_OF_TWO
-from txvbcast.control import client_connection, client_port, client_queries
+from txvbcast.api.native import protocol, queries, session
 from txvbcast.wire import codec, datagram
 from txvbcast.wire.client_messages import CLIENT_OPCODES
-from txvbcast.wire.describe import client_tables, message_tables
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import OPCODES
 
@@ -103,12 +103,12 @@ class PageTests(unittest.TestCase):
             f"| {codec.HEADER_BYTES} | length | body |",
             f"| {datagram.HEADER_BYTES} | the rest | body |",
             f"`{DIGEST_OF_TWO}`",
-            f"within {client_port.HELLO_TIMEOUT_S:g} seconds",
-            f"at most {client_port.HELLO_BYTES_MAX} bytes",
-            f"for {client_port.UNREAD_S:g} seconds",
-            f"{client_connection.SESSION_CHARS_MAX} characters",
-            f"{client_queries.QUERIES_MAX} queries",
-            f"{client_queries.KEYS_MAX} keys",
-            f"{client_queries.FOLLOWERS_MAX} followers",
+            f"within {protocol.HELLO_TIMEOUT_S:g} seconds",
+            f"at most {protocol.HELLO_BYTES_MAX} bytes",
+            f"for {protocol.UNREAD_S:g} seconds",
+            f"{session.SESSION_CHARS_MAX} characters",
+            f"{queries.QUERIES_MAX} queries",
+            f"{queries.KEYS_MAX} keys",
+            f"{queries.FOLLOWERS_MAX} followers",
         ):
             self.assertIn(words, self.page)

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import attrs
 import click
 
-from txvbcast.cli.api import Answer, Api
+from txvbcast.cli.http_client import Answer, Api
 from txvbcast.cli.session import Session, printable, text_argument, to_ms
 
 name_argument: Final = click.argument("name", metavar="NAME")

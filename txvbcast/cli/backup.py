@@ -13,20 +13,20 @@ from typing import IO, Any
 
 import click
 
-from txvbcast.cli.api import STREAM_SILENCE_S
+from txvbcast.cli.atomic_file import whole_file
 from txvbcast.cli.backup_source import choose_source
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.http_client import STREAM_SILENCE_S
 from txvbcast.cli.session import NODE_ID, Session, json_command, node_command, printable
-from txvbcast.cli.whole_file import whole_file
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.backup_format import Title, mark_without_quorum, unpack
 from txvbcast.store.database import DATABASE_NAME
-from txvbcast.store.restoring import refuse_used
-from txvbcast.store.restoring import restore as restore_to
+from txvbcast.store.restore import refuse_used
+from txvbcast.store.restore import restore as restore_to
 from txvbcast.store.space import about_size
-from txvbcast.store.verifying import verify as verify_directory
+from txvbcast.store.verify import verify as verify_directory
 
 #: So much of a file is read at once.
 PIECE_BYTES = 1 << 18

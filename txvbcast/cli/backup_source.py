@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import attrs
 
-from txvbcast.cli.api import SHORT_S, Api
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.http_client import SHORT_S, Api
 
 #: Linearizable reads for nodes below feature level 8, which do not check their backups against a quorum.  The first
 #: needs the role admin, the second a key-value store.

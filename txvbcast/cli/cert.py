@@ -12,13 +12,13 @@ from typing import Any, Final
 import click
 from cryptography import x509
 
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.session import json_command, printable, text_argument
 from txvbcast.cli.tables import console, table
 from txvbcast.config.file import load as load_config
 from txvbcast.errors import ConfigError
+from txvbcast.security.cert_dir import Directory
 from txvbcast.security.credentials import WARNED, load, read_authorities, subject_of, told
-from txvbcast.security.directory import Directory
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 _DAYS: Final = click.option(

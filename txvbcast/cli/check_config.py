@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.session import json_command, printable
 from txvbcast.errors import ConfigError
 from txvbcast.node.hooks import flaws

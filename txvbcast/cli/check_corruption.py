@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.failures import Exit
+from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.session import Duration, Session, node_command, printable
 
 #: The node answers when the timeout is over; the command waits this much longer for that answer.

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 from txvbcast.errors import ConfigError
 
 if TYPE_CHECKING:
-    from txvbcast.security.program import ProgramCredentials
+    from txvbcast.security.client_credentials import ProgramCredentials
 
 _CA: Final = "VBCAST_CA"
 _CERT: Final = "VBCAST_CERT"
@@ -57,7 +57,9 @@ def given_credentials() -> ProgramCredentials | None:
     ca, cert, key, token = (os.environ.get(name) or None for name in (_CA, _CERT, _KEY, _TOKEN))
     if ca is None and cert is None and key is None and token is None:
         return None
-    from txvbcast.security.program import ProgramCredentials  # takes a while to load, which others need not wait for
+    from txvbcast.security.client_credentials import (
+        ProgramCredentials,  # takes a while to load, which others need not wait for
+    )
 
     try:
         return ProgramCredentials(ca, cert, key, token or "")

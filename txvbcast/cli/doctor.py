@@ -13,18 +13,18 @@ import attrs
 import click
 import msgspec
 
-from txvbcast.cli.api import Answer
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.adapters.pause import Clocks
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.http_client import Answer
 from txvbcast.cli.session import Session, node_command, printable
-from txvbcast.cli.status import differences, diverged, fetch, master_of, needed, refusals, repairs, voters, what
+from txvbcast.cli.status_text import differences, diverged, fetch, master_of, needed, refusals, repairs, voters, what
 from txvbcast.cli.tables import percent, short_duration
 from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
+from txvbcast.core.absence_stats import Prediction
 from txvbcast.core.estimator import PAST_MIN
-from txvbcast.core.history import Prediction
 from txvbcast.security.credentials import WARNED
 from txvbcast.store.space import about_size
-from txvbcast.virt.pause import Clocks
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 

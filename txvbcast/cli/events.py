@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.session import Session, node_command, printable
 
 _NAMED = ("id", "kind", "node_id", "reason", "time_s")

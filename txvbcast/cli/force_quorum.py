@@ -10,15 +10,15 @@ from typing import Final
 
 import click
 
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.atomic_file import whole_file
+from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.session import json_command, printable
-from txvbcast.cli.whole_file import whole_file
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.core import epochs
 from txvbcast.errors import ConfigError, StoreError
-from txvbcast.store.forcing import Survivor, look
-from txvbcast.store.forcing import force_quorum as force
+from txvbcast.store.force_quorum import Survivor, look
+from txvbcast.store.force_quorum import force_quorum as force
 
 
 @click.command(

@@ -20,9 +20,9 @@ from xml.etree import ElementTree
 import attrs
 import click
 
-from txvbcast.cli.failures import Exit, Failed
-from txvbcast.cli.running import end_change
+from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.session import DURATION, Session, node_command, printable, to_ms
+from txvbcast.cli.subprocesses import end_change
 from txvbcast.config.units import format_duration
 
 #: Where libvirt, from 6.5.0 on, looks for more than one script.

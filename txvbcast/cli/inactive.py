@@ -9,9 +9,9 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.failures import Exit, Failed
-from txvbcast.cli.running import end_change, run_command
+from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.session import DURATION, NODE_ID, Session, node_command, to_ms
+from txvbcast.cli.subprocesses import end_change, run_command
 from txvbcast.cli.tables import console, percent, short_duration, table
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.config.units import format_duration

@@ -11,16 +11,16 @@ from typing import Final
 
 import click
 
-from txvbcast.cli.api import Api
 from txvbcast.cli.credentials import credential_options
+from txvbcast.cli.failover import apis, first_that_answers
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, DEFAULT_HOST, DEFAULT_NAME, DEFAULT_PORT, write_cluster
-from txvbcast.cli.joining import Joining, join
-from txvbcast.cli.nodes import apis, first_that_answers
+from txvbcast.cli.init_join import Joining, join
 from txvbcast.cli.session import NODE_ID, json_command
 from txvbcast.cli.unit import unit_name
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 
 
 @click.command(short_help="Write the configuration of a new cluster, or of a new node.")

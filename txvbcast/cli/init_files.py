@@ -17,7 +17,7 @@ from txvbcast.config import Address
 from txvbcast.config.addresses import check_host, is_wildcard
 from txvbcast.config.validation import check_name
 from txvbcast.errors import ConfigError
-from txvbcast.security.directory import Directory
+from txvbcast.security.cert_dir import Directory
 
 DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_NAME: Final = "vbcast"

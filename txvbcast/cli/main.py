@@ -15,7 +15,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from txvbcast.cli.failures import Exit, Failed, OutputClosed
+from txvbcast.cli.exit_codes import Exit, Failed, OutputClosed
 from txvbcast.cli.session import root_options
 
 #: Command: module and attribute, in the order of the help.
@@ -26,7 +26,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "reload": ("txvbcast.cli.reload", "reload"),
     "cert": ("txvbcast.cli.cert", "cert"),
     "status": ("txvbcast.cli.show_status", "status"),
-    "kv": ("txvbcast.cli.kv", "kv"),
+    "kv": ("txvbcast.cli.kv.command", "kv"),
     "submit": ("txvbcast.cli.submit", "submit"),
     "inactive": ("txvbcast.cli.inactive", "inactive"),
     "hook": ("txvbcast.cli.hook", "hook"),
@@ -42,7 +42,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "doctor": ("txvbcast.cli.doctor", "doctor"),
     "check-corruption": ("txvbcast.cli.check_corruption", "check_corruption"),
     "support": ("txvbcast.cli.support", "support"),
-    "bench": ("txvbcast.cli.bench.command", "bench"),
+    "bench": ("txvbcast.bench.command", "bench"),
 }
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from txvbcast.cli.failures import Exit
+from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.session import NODE_ID, Session, node_command
-from txvbcast.cli.status import fetch
+from txvbcast.cli.status_text import fetch
 
 #: A handover waits for what is under way; the node gives up by itself before this.
 HANDOVER_S = 30.0

@@ -6,11 +6,11 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.api import Answer
 from txvbcast.cli.force_quorum import force_quorum
-from txvbcast.cli.joining import CHANGE_S
+from txvbcast.cli.http_client import Answer
+from txvbcast.cli.init_join import CHANGE_S
 from txvbcast.cli.session import NODE_ID, Session, node_command, printable
-from txvbcast.cli.status import fetch, master_of, standing, what
+from txvbcast.cli.status_text import fetch, master_of, standing, what
 from txvbcast.cli.tables import console, table
 
 #: How long the node may take until it says whether there is a master; it gives up by itself before this.

@@ -13,10 +13,10 @@ from urllib.parse import urlsplit
 
 import click
 
-from txvbcast.cli.api import DEFAULT_NODE, Api
 from txvbcast.cli.credentials import credential_options
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.nodes import Failover, apis, first_that_answers
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.failover import Failover, apis, first_that_answers
+from txvbcast.cli.http_client import DEFAULT_NODE, Api
 from txvbcast.config.units import format_duration, parse_duration
 
 NODE_VARIABLE = "VBCAST_NODE"

@@ -7,10 +7,10 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.session import DURATION, Session, node_command
-from txvbcast.cli.status import fetch, view
-from txvbcast.cli.status_page import show
+from txvbcast.cli.status_text import fetch, view
+from txvbcast.cli.status_watch import show
 from txvbcast.cli.tables import console
 
 

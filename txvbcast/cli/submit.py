@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.session import TIMEOUT, Session, node_command, printable, read_input, text_argument, to_ms
 from txvbcast.wire.kv import decode_result
 

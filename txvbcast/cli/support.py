@@ -14,12 +14,12 @@ from typing import IO, Any, Final
 import attrs
 import click
 
-from txvbcast.cli.api import Answer, Api
+from txvbcast.cli.atomic_file import whole_file
 from txvbcast.cli.doctor import Finding, lines, of_history, of_machine, of_status
-from txvbcast.cli.failures import Exit, Failed
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.http_client import Answer, Api
 from txvbcast.cli.session import Session, node_command
-from txvbcast.cli.status import others
-from txvbcast.cli.whole_file import whole_file
+from txvbcast.cli.status_text import others
 
 #: Nodes that are asked at once.
 AT_ONCE: Final = 8

@@ -3,11 +3,11 @@
 Importing this installs no reactor.
 """
 
-from txvbcast.client.answers import KeyValue, Outcomes
 from txvbcast.client.effects import Event
 from txvbcast.client.failures import BadRequest, ChangesLost, ClientClosed, Unreachable
 from txvbcast.client.reactor_client import Client, connect
-from txvbcast.security.program import ProgramCredentials as Credentials
+from txvbcast.client.results import KeyValue, Outcomes
+from txvbcast.security.client_credentials import ProgramCredentials as Credentials
 
 __all__ = [
     "BadRequest",

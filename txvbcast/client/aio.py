@@ -9,13 +9,13 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, cast
 
 from txvbcast.client import effects, forks
-from txvbcast.client.answers import Outcomes
+from txvbcast.client.async_base import LoopClient
 from txvbcast.client.endpoints import host_and_port
-from txvbcast.client.loop_client import LoopClient
+from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_session
 from txvbcast.errors import Committed
-from txvbcast.security.program import ProgramCredentials
+from txvbcast.security.client_credentials import ProgramCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame

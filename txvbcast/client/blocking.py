@@ -21,25 +21,25 @@ from typing import Any, Final, TypeVar
 
 import attrs
 
-from txvbcast.client import answers, effects, flows, forks
-from txvbcast.client.answers import KeyValue, Outcomes
-from txvbcast.client.blocking_keys import Lease, Lock, Watch
+from txvbcast.client import effects, forks, recipes, results
+from txvbcast.client.blocking_kv import Lease, Lock, Watch
 from txvbcast.client.effects import Event
 from txvbcast.client.endpoints import host_and_port
+from txvbcast.client.external_manager import Serving, give_state, next_work, offer_state
 from txvbcast.client.failures import ClientClosed, Unreachable
-from txvbcast.client.flows import Flow, KeyStep, Pause, Submission, Wanted
-from txvbcast.client.followers import Waiting
-from txvbcast.client.keeping import full_time_s
-from txvbcast.client.key_answers import Transacted, Watching
+from txvbcast.client.keepalive import full_time_s
+from txvbcast.client.kv_results import Transacted, Watching
 from txvbcast.client.query import Question
-from txvbcast.client.serving import Serving, give_state, next_work, offer_state
+from txvbcast.client.recipes import Flow, KeyStep, Pause, Submission, Wanted
+from txvbcast.client.results import KeyValue, Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CLOSED, CONNECT_S, SessionDriver, new_lease_id, new_session
+from txvbcast.client.subscriptions import Waiting
 from txvbcast.client.tls_channel import TlsChannel
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import IResourceManager
-from txvbcast.security.program import ProgramCredentials
-from txvbcast.security.refusals import explain
+from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.tls_errors import explain
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
@@ -321,17 +321,17 @@ class Client(SessionDriver):
         :param consistency: ``linearizable``: it sees every write that was answered before; ``local``: what the node
             in use has performed.
         """
-        return answers.key_value(self._ask(answers.get_keys(rm, key, consistency), timeout))
+        return results.key_value(self._ask(results.get_keys(rm, key, consistency), timeout))
 
     def items(
         self, prefix: str = "", consistency: str = "linearizable", timeout: float = 5.0, rm: str = "kv"
-    ) -> answers.Items:
+    ) -> results.Items:
         """Keys, values and versions of all keys that start with ``prefix``, in order.
 
         A long listing comes in parts, each of its own moment, and ``timeout`` is for each of them.  A watch from behind
         the ``applied`` of the result misses nothing.
         """
-        listing = answers.Listing(rm, prefix, consistency)
+        listing = results.Listing(rm, prefix, consistency)
         while not listing.complete:
             listing.add(self._ask(listing.question, timeout))
         return listing.items
@@ -351,7 +351,7 @@ class Client(SessionDriver):
 
         :mod:`txvbcast.client.steps` makes conditions and steps.
         """
-        return self.run(flows.transact(rm, conditions, then, otherwise, timeout, request_id))
+        return self.run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id))
 
     def watch(self, prefix: str = "", since: int | None = None, rm: str = "kv") -> Watch:
         """What becomes of the keys that start with ``prefix``, for ``for``; to leave the loop ends it.
@@ -369,7 +369,7 @@ class Client(SessionDriver):
         ``with`` keeps it until the block is left, from a thread of its own, and ends it then.
         """
         lease = Lease(self, new_lease_id(), full_time_s(ttl), timeout, rm)
-        self.run(flows.grant(rm, lease.id, lease.ttl, timeout))
+        self.run(recipes.grant(rm, lease.id, lease.ttl, timeout))
         return lease
 
     def lock(self, name: str, ttl: int = 20, wait: float | None = None, timeout: float = 5.0, rm: str = "kv") -> Lock:
@@ -380,7 +380,7 @@ class Client(SessionDriver):
         :param ttl: it is free so many seconds after its holder has died.
         :param wait: seconds to wait for it, then Aborted; by default for ever.
         """
-        return Lock(self, flows.lock_name(name), full_time_s(ttl), wait, timeout, rm)
+        return Lock(self, recipes.lock_name(name), full_time_s(ttl), wait, timeout, rm)
 
     def serve(self, manager: IResourceManager) -> None:
         """Have ``manager`` vote on the transactions of its name, and perform them in order.
@@ -434,11 +434,11 @@ class Client(SessionDriver):
 
     def outcome(self, request_id: str, timeout: float = 5.0) -> Committed | None:
         """What became of a transaction, as far as the node in use knows; None is not a No."""
-        return answers.committed_or_none(self._ask(answers.ask_outcome(request_id), timeout))
+        return results.committed_or_none(self._ask(results.ask_outcome(request_id), timeout))
 
     def status(self, timeout: float = 5.0) -> dict[str, Any]:
         """What the node in use says of itself and of the cluster, as ``GET /v1/status``."""
-        return answers.status_document(self._ask(wire.AskStatus(1), timeout))
+        return results.status_document(self._ask(wire.AskStatus(1), timeout))
 
     def _ask(self, message: Question, timeout_s: float | None) -> Any:
         question = _Question()

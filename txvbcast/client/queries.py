@@ -5,7 +5,7 @@ node; the first answer counts.
 
 **Events.**  Every node numbers what it sees by itself, and begins anew when it starts.  What all of them see,
 the log and the epochs put in order.  So whoever follows events goes on, after a change, with what the other node
-keeps and lies behind the place that was reached; :mod:`txvbcast.client.places` keeps that.
+keeps and lies behind the place that was reached; :mod:`txvbcast.client.event_cursor` keeps that.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ import msgspec
 
 from txvbcast.client import effects
 from txvbcast.client.effects import Effect, Send, TellAnswer, TellEvent, TellQueryFailed
+from txvbcast.client.event_cursor import Facts, Progress
 from txvbcast.client.failures import Failure
 from txvbcast.client.link import Link
-from txvbcast.client.places import Facts, Progress
 from txvbcast.client.query import Query, Question
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire import client_messages as wire

@@ -6,7 +6,7 @@ from typing import Union
 
 import attrs
 
-from txvbcast.client.places import Progress
+from txvbcast.client.event_cursor import Progress
 from txvbcast.wire import client_messages as wire
 
 Question = Union[

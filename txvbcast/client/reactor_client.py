@@ -16,16 +16,16 @@ from twisted.python.failure import Failure as TwistedFailure
 from zope.interface import implementer
 
 from txvbcast.client import effects, forks
-from txvbcast.client.answers import Outcomes
-from txvbcast.client.loop_client import LoopClient
+from txvbcast.client.async_base import LoopClient
+from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_session
-from txvbcast.clocks import check_thread
 from txvbcast.errors import Committed
-from txvbcast.security.program import ProgramCredentials
-from txvbcast.security.refusals import TLS_ERRORS
+from txvbcast.runtime.clock import check_thread
+from txvbcast.runtime.sockets import send
+from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.tls_errors import TLS_ERRORS
 from txvbcast.security.transport import start_tls
-from txvbcast.sockets import send
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame

@@ -16,7 +16,7 @@ from typing import Final
 from txvbcast.client.effects import Effect, SetTimer, Using
 from txvbcast.client.failures import BadRequest
 from txvbcast.client.link import Link, State
-from txvbcast.client.links import Links
+from txvbcast.client.link_pool import Links
 from txvbcast.client.queries import Queries
 from txvbcast.client.query import Question
 from txvbcast.client.targets import Targets

@@ -20,7 +20,7 @@ from txvbcast.client import effects
 from txvbcast.client.effects import Effect
 from txvbcast.client.session import Session
 from txvbcast.errors import RemoteProtocolError, SubmissionError
-from txvbcast.security.program import ProgramCredentials
+from txvbcast.security.client_credentials import ProgramCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder

@@ -6,7 +6,7 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
-from txvbcast.security.program import ProgramCredentials
+from txvbcast.security.client_credentials import ProgramCredentials
 
 _READ_BYTES: Final = 256 * 1024
 

@@ -46,9 +46,7 @@ from txvbcast.config import (
     SecurityConfig,
 )
 from txvbcast.config.addresses import parse_address
-from txvbcast.config.units import DURATION_WANTED, SIZE_WANTED, parse_duration, parse_size
-from txvbcast.config.validation import Problem, problems
-from txvbcast.config.yamlreader import (
+from txvbcast.config.schema import (
     NUMBER,
     OPTIONS,
     TEXT,
@@ -66,6 +64,8 @@ from txvbcast.config.yamlreader import (
     scalar,
     section,
 )
+from txvbcast.config.units import DURATION_WANTED, SIZE_WANTED, parse_duration, parse_size
+from txvbcast.config.validation import Problem, problems
 from txvbcast.errors import ConfigError
 
 #: A longer file is refused unread.

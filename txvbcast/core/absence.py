@@ -10,21 +10,21 @@ from collections.abc import Callable, Mapping
 
 import attrs
 
-from txvbcast.core.changes import Changes
 from txvbcast.core.context import ReplicaContext
+from txvbcast.core.coordinator import Submissions
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.election import Election
-from txvbcast.core.following import Following
+from txvbcast.core.follower import Following
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.core.journal import Journal
-from txvbcast.core.ordering import MasterTerm
-from txvbcast.core.proposals import Proposals
-from txvbcast.core.roster import Departure, Roster
+from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.member_monitor import Departure, Roster
+from txvbcast.core.membership_table import leave_step
+from txvbcast.core.participant import Proposals
 from txvbcast.core.signals import OwnStandingChanged
 from txvbcast.core.standing import OwnLife, Peer
-from txvbcast.core.submissions import Submissions
-from txvbcast.core.table import leave_step
+from txvbcast.core.vm_changes import Changes
 from txvbcast.wire.messages import (
     AbsenceOver,
     Confirmed,

@@ -17,12 +17,12 @@ import math
 
 import attrs
 
+from txvbcast.core.compacted_prefix import State
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import ReadLog, ReadState, Send, TakeState
 from txvbcast.core.inputs import StateRead, StateTaken
 from txvbcast.core.journal import Journal
-from txvbcast.core.prefix import State
 from txvbcast.core.signals import Advanced
 from txvbcast.wire.messages import STATES_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchState, StatePiece
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.catchup import Server
+from txvbcast.core.compacted_prefix import Mark
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.copies import Copies
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import Cut
-from txvbcast.core.following import Following
+from txvbcast.core.follower import Following
 from txvbcast.core.journal import Journal
 from txvbcast.core.mastership import Mastership
-from txvbcast.core.prefix import Mark
+from txvbcast.core.witness_snapshot import Copies
 from txvbcast.wire.messages import STATES_LEVEL, Standing
 
 #: What an entry counts besides its payload until the next state: about as much as it costs to perform it again.

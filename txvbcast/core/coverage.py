@@ -2,7 +2,7 @@
 
 A test that never gets into a situation proves nothing about it.  A part of the core says
 :meth:`~txvbcast.core.context.ReplicaContext.reach` in a branch where a defect could hide; the
-simulator collects what its runs have reached (:mod:`txvbcast.sim.reach`) and names what
+simulator collects what its runs have reached (:mod:`txvbcast.sim.coverage`) and names what
 none of them did.  The idea is that of FoundationDB's code probes and of Antithesis'
 "sometimes" assertions.  Nothing in the core may depend on what was reached.
 """

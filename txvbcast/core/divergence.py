@@ -10,7 +10,7 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.inputs import Identity
 from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers

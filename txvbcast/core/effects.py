@@ -7,7 +7,7 @@ from typing import Union
 
 import msgspec
 
-from txvbcast.core.prefix import Prefix
+from txvbcast.core.compacted_prefix import Prefix
 from txvbcast.wire.messages import (
     Entry,
     Flight,

@@ -11,15 +11,15 @@ from msgspec import UNSET
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.effects import Send
-from txvbcast.core.following import Following
+from txvbcast.core.follower import Following
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.mastership import Mastership
+from txvbcast.core.membership_table import claim_rank, is_quorum
 from txvbcast.core.signals import TermGoesOn
 from txvbcast.core.standing import OwnLife, Peer
-from txvbcast.core.table import claim_rank, is_quorum
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,

@@ -13,11 +13,11 @@ from math import inf
 import attrs
 import msgspec
 
-from txvbcast.core import shares
+from txvbcast.core import slices
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import Effect, ReplyAborted, ReplyForwarded, ReplyOverloaded, ReplyUnknown, Share
-from txvbcast.core.shares import Unanswered
+from txvbcast.core.slices import Unanswered
 from txvbcast.wire.labels import cut, neighbours
 from txvbcast.wire.messages import (
     FlightId,
@@ -64,7 +64,7 @@ class Forwarding:
     @property
     def waiting_clients(self) -> int:
         """How many transactions are not answered yet."""
-        return sum([shares.count(batch.unanswered) for _, batch in self.under_way.values()])
+        return sum([slices.count(batch.unanswered) for _, batch in self.under_way.values()])
 
     def choose(self, absent: Collection[int], master: int) -> int:
         """Who submits for this node: a normal member, the master if it is one; 0 for nobody."""
@@ -109,7 +109,7 @@ class Forwarding:
         if name not in self.under_way:
             return []  # its clients have long heard that nobody knows
         _, batch = self.under_way[name]
-        answered = shares.take(batch.unanswered, places.start, places.stop)
+        answered = slices.take(batch.unanswered, places.start, places.stop)
         if not batch.unanswered:
             del self.under_way[name]
         return answered

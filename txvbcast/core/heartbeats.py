@@ -9,20 +9,20 @@ import msgspec
 from msgspec import UNSET
 
 from txvbcast.core.absence import Absence
+from txvbcast.core.checksums import StateSums
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.effects import SendDatagram
 from txvbcast.core.election import Election
-from txvbcast.core.following import Following
+from txvbcast.core.follower import Following
 from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import Liveness
+from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
-from txvbcast.core.ordering import MasterTerm
 from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.standing import OwnLife, Peer
-from txvbcast.core.sums import StateSums
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, QuorumCheck, QuorumCheckReply, Read, Standing
 
 #: What a node says of itself in its replies, by the state of its own life; in any other it is catching up.

@@ -8,7 +8,7 @@ from typing import Union
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from txvbcast.core.prefix import Prefix, State
+from txvbcast.core.compacted_prefix import Prefix, State
 from txvbcast.wire.messages import (
     LEVEL,
     ChangeMember,

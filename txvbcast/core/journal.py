@@ -15,13 +15,13 @@ import attrs
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from txvbcast.core.chain import Chain
+from txvbcast.core.compacted_prefix import Mark, Prefix, Seen, State
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import Effect, Install, Persist, Send
-from txvbcast.core.prefix import Mark, Prefix, Seen, State
+from txvbcast.core.hash_chain import Chain
+from txvbcast.core.membership_table import Member, Table, with_members, with_standing
 from txvbcast.core.signals import Installed, LifeKept, Signal
-from txvbcast.core.table import Member, Table, with_members, with_standing
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine, MembersEntry, Run
 

@@ -6,14 +6,14 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
+from txvbcast.core.coordinator import Submissions
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.election import Election
-from txvbcast.core.following import Following
+from txvbcast.core.follower import Following
 from txvbcast.core.journal import Journal
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.operator_requests import OperatorRequests
 from txvbcast.core.reads import Reads
-from txvbcast.core.submissions import Submissions
 from txvbcast.wire.messages import Refuse
 
 #: A node without a master for this many heartbeat timeouts refuses transactions at the door.

@@ -18,13 +18,13 @@ from txvbcast.core import epochs
 from txvbcast.core.catchup import Transfer
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.effects import Send
 from txvbcast.core.inputs import Identity, StateTaken
 from txvbcast.core.journal import Journal
-from txvbcast.core.ordering import MasterTerm
+from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.membership_table import is_same_disk
 from txvbcast.core.signals import ClaimWon, HandedOver, TermBegun, TermEnded, TermOpened
-from txvbcast.core.table import is_same_disk
 from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy, MembersEntry, Probe, StatePiece
 
 

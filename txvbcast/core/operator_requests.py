@@ -5,11 +5,11 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.context import ReplicaContext
+from txvbcast.core.coordinator import Submissions
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import MoveAnswered, StopAllowed
 from txvbcast.core.election import Election
 from txvbcast.core.inputs import MasterMoveRequested, ReplaceRequested
-from txvbcast.core.submissions import Submissions
 from txvbcast.wire.messages import HandoverWhy, MoveMaster, MoveRefused
 
 #: A move of mastership is given up after this many heartbeat timeouts.

@@ -13,8 +13,8 @@ from txvbcast.core.coverage import CoverageMark
 from txvbcast.core.effects import ReadFailed, ReadReady
 from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
-from txvbcast.core.ordering import MasterTerm
-from txvbcast.core.table import is_quorum
+from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.membership_table import is_quorum
 from txvbcast.wire.messages import QuorumCheck, QuorumCheckReply, Read, ReadAt
 
 

@@ -15,12 +15,12 @@ from txvbcast.config import ProtocolConfig
 from txvbcast.core import inputs, signals
 from txvbcast.core.absence import Absence
 from txvbcast.core.catchup import Server
-from txvbcast.core.changes import Changes
+from txvbcast.core.checksums import StateSums
 from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import NEWS, TICK, TURN, ReplicaContext
-from txvbcast.core.copies import Copies
+from txvbcast.core.coordinator import Submissions
 from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disks import Disks
+from txvbcast.core.disk_identity import Disks
 from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import (
     Apply,
@@ -33,25 +33,25 @@ from txvbcast.core.effects import (
     SubmitForwarded,
 )
 from txvbcast.core.election import Election
-from txvbcast.core.following import Following
+from txvbcast.core.follower import Following
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT, Liveness
+from txvbcast.core.master_term import EVERYBODY, MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
-from txvbcast.core.members import Members
-from txvbcast.core.membership import Membership
+from txvbcast.core.member_events import Members
+from txvbcast.core.member_monitor import Roster
+from txvbcast.core.membership_table import initial, is_quorum
 from txvbcast.core.operator_requests import OperatorRequests
-from txvbcast.core.ordering import EVERYBODY, MasterTerm
-from txvbcast.core.proposals import Proposals
+from txvbcast.core.participant import Proposals
+from txvbcast.core.proxy_announcements import ThirdParty
 from txvbcast.core.reads import QuorumChecks, Reads
-from txvbcast.core.roster import Roster
+from txvbcast.core.reconfiguration import Membership
 from txvbcast.core.standing import OwnLife, Peers
-from txvbcast.core.submissions import Submissions
-from txvbcast.core.sums import StateSums
-from txvbcast.core.table import initial, is_quorum
-from txvbcast.core.third_party import ThirdParty
+from txvbcast.core.vm_changes import Changes
+from txvbcast.core.witness_snapshot import Copies
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Flight, FlightId, Standing

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from txvbcast.threads import start_thread
+from txvbcast.runtime.threads import start_thread
 
 #: Where the machine's operator says whether programs are to have any.
 SETTING: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")

@@ -20,7 +20,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.config import Config
-from txvbcast.core.changes import silence_timeout_s
+from txvbcast.core.vm_changes import silence_timeout_s
 from txvbcast.daemon.large_pages import LargePages
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines

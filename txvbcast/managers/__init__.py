@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from txvbcast.interfaces import IResourceManagerFactory
-from txvbcast.managers.kv import KeyValueFactory
-from txvbcast.managers.program import ProgramFactory
+from txvbcast.kv.manager import KeyValueFactory
+from txvbcast.managers.external.manager import ProgramFactory
 
 #: Factories that need no plugin.
 BUILT_IN: dict[str, IResourceManagerFactory] = {

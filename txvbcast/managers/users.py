@@ -11,7 +11,7 @@ import msgspec
 from zope.interface import implementer
 
 from txvbcast.interfaces import IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows, Tx
-from txvbcast.security.rights import ADMIN, BUILT_IN, ROOT
+from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.security.users import FIRST_USERS, Token, User, Users
 from txvbcast.wire.messages import USERS_LEVEL
 from txvbcast.wire.users import (

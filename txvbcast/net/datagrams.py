@@ -19,8 +19,8 @@ from twisted.logger import Logger
 from txvbcast.config import Address, Config
 from txvbcast.config.addresses import parse_address
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net.encryption import Encryption
-from txvbcast.net.names import is_ipv6, is_literal, resolve
+from txvbcast.net.resolver import is_ipv6, is_literal, resolve
+from txvbcast.net.tls import Encryption
 from txvbcast.security.sealing import UnknownKey
 from txvbcast.wire.datagram import decode_datagram, encode_datagram
 from txvbcast.wire.messages import MemberLine, Message

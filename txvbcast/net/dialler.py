@@ -11,7 +11,7 @@ from twisted.internet.interfaces import IDelayedCall, IProtocolFactory, IStreamC
 from twisted.python.failure import Failure
 
 from txvbcast.config import Address
-from txvbcast.net.names import is_ipv4, is_ipv6
+from txvbcast.net.resolver import is_ipv4, is_ipv6
 
 #: How long a connection may take to be made.  Short, because the kernel repeats its own attempts ever more rarely,
 #: and a member that comes back is to be linked within about a second.

@@ -5,7 +5,7 @@ dialling side answers with its own only when it has accepted what it read.  A di
 reached the wrong node can therefore leave before that node takes its connection for a newer
 one of the pair and closes a link that works.  When the answer arrives, both sides have
 accepted.  Where both know TLS, that begins behind the first Hello, and Hello is said anew
-(:mod:`txvbcast.net.encryption`).
+(:mod:`txvbcast.net.tls`).
 
 **Writing.**  What is sent to a peer within one turn of the reactor leaves as one write.  While
 the transport is full the frames wait here, counted; a peer that lets more than
@@ -32,12 +32,12 @@ from twisted.internet.protocol import connectionDone
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.clocks import Turn
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.net.encryption import Encryption, Securable
-from txvbcast.security.refusals import explain
-from txvbcast.sockets import prepare, send
+from txvbcast.net.tls import Encryption, Securable
+from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.sockets import prepare, send
+from txvbcast.security.tls_errors import explain
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls, StillThere

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from txvbcast.config import Address
 from txvbcast.config.units import format_duration
 from txvbcast.errors import ConfigError
-from txvbcast.net.names import resolve
+from txvbcast.net.resolver import resolve
 
 log = Logger()
 

@@ -9,16 +9,16 @@ from typing import Any, Final
 from twisted.internet.defer import Deferred, DeferredList
 from twisted.internet.error import CannotListenError
 
-from txvbcast.clocks import Turn
 from txvbcast.config import Config
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net.datagrams import Datagrams
-from txvbcast.net.encryption import Encryption
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Receiver
-from txvbcast.net.links import Links, configured
+from txvbcast.net.link_manager import Links, configured
 from txvbcast.net.listening import cannot_listen, listen_when_there
-from txvbcast.net.mirror import Mirror
-from txvbcast.net.names import is_ipv6
+from txvbcast.net.resolver import is_ipv6
+from txvbcast.net.self_probe import Mirror
+from txvbcast.net.tls import Encryption
+from txvbcast.runtime.clock import Turn
 from txvbcast.security.credentials import Credentials
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import MemberLine, Message

@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.clocks import Timer
 from txvbcast.core.inputs import PastAbsence
+from txvbcast.runtime.clock import Timer
 
 #: Records of absences that are kept for people and for the estimator: one when each begins, one when it is over.
 ABSENCES_KEPT = 2000

@@ -16,18 +16,18 @@ from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 
 from txvbcast import errors
-from txvbcast.clocks import Clock
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.config.units import DURATION_S_MAX, format_duration
 from txvbcast.core import effects, inputs
 from txvbcast.core.inputs import Input, PastAbsence
+from txvbcast.core.membership_table import leave_step, unsafe_now
 from txvbcast.core.replica import Replica
-from txvbcast.core.report import absence_of
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
-from txvbcast.core.table import leave_step, unsafe_now
+from txvbcast.core.status import absence_of
 from txvbcast.node.absence_records import ABSENCES_KEPT, Change, ChangeRecord
+from txvbcast.node.deferrable_changes import WAIT_S, HeldChange, Notice, cancel, check_outcome
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.held_changes import WAIT_S, HeldChange, Notice, cancel, check_outcome
+from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Standing
 

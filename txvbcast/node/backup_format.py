@@ -15,7 +15,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import StoreError
-from txvbcast.node.state_format import FRAMES, HEADER, Frame, Head, Unpacker, check_order, pack_frame
+from txvbcast.node.snapshot_format import FRAMES, HEADER, Frame, Head, Unpacker, check_order, pack_frame
 from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry

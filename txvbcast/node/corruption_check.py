@@ -1,6 +1,6 @@
 """Run corruption checks: put a marker in the log, and checksum this node's data when a marker is applied.
 
-The checksums are exchanged and compared in :mod:`txvbcast.core.sums`.
+The checksums are exchanged and compared in :mod:`txvbcast.core.checksums`.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.clocks import Clock, Timer
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.inputs import Checksummed, Input
 from txvbcast.core.replica import Replica
 from txvbcast.errors import Aborted, Committed, SubmissionError
+from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import CHECK_MARKER
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, StateSum
 

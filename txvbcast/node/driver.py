@@ -18,23 +18,24 @@ from twisted.internet.defer import Deferred, fail
 from twisted.logger import Logger, LogLevel
 
 from txvbcast import errors
-from txvbcast.clocks import Clock, Timer, Turn
 from txvbcast.config import ProtocolConfig
-from txvbcast.core import effects, epochs, inputs, report
+from txvbcast.core import effects, epochs, inputs
+from txvbcast.core import status as report
+from txvbcast.core.absence_stats import Counters, predictions
 from txvbcast.core.context import TURN
 from txvbcast.core.effects import Share
-from txvbcast.core.history import Counters, predictions
 from txvbcast.core.inputs import Identity, Input, PastAbsence, StoredState
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
 from txvbcast.node.absence_records import ABSENCES_KEPT, past_document
 from txvbcast.node.absences import Absences
-from txvbcast.node.applications import Applications, Performed
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.figures import Figures
-from txvbcast.node.state_format import Loaded
-from txvbcast.node.states import StateFiles, States
+from txvbcast.node.metrics import Figures
+from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.snapshot_format import Loaded
+from txvbcast.node.snapshotter import StateFiles, States
+from txvbcast.runtime.clock import Clock, Timer, Turn
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import (

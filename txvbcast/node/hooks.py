@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from txvbcast.config import ANY_EVENT, Config, HookConfig
 from txvbcast.config.addresses import reached_by
 from txvbcast.node.event_log import Event, EventLog
-from txvbcast.node.hook_run import Ended, Run
+from txvbcast.node.hook_process import Ended, Run
 
 log = Logger()
 

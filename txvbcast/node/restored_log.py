@@ -17,11 +17,11 @@ from msgspec import UNSET
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
+from txvbcast.core.compacted_prefix import Prefix
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.inputs import StoredState
 from txvbcast.core.journal import LIFE_BITS, Journal
-from txvbcast.core.prefix import Prefix
-from txvbcast.core.table import RESTORED, initial
+from txvbcast.core.membership_table import RESTORED, initial
 from txvbcast.node.backup_format import Title
 from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEntry, Standing
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from txvbcast.interfaces import IIncrementalResourceManager
-from txvbcast.node.applications import Applications, Part, Performed, runs_of
-from txvbcast.node.state_format import Loaded
+from txvbcast.node.resource_managers import Applications, Part, Performed, runs_of
+from txvbcast.node.snapshot_format import Loaded
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 

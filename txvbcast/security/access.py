@@ -9,7 +9,7 @@ from typing import Final, Protocol
 import attrs
 
 from txvbcast.errors import Forbidden as Forbidden
-from txvbcast.wire.spans import EVERYTHING, Span
+from txvbcast.wire.key_range import EVERYTHING, Span
 
 
 class Right(enum.Enum):

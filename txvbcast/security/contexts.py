@@ -19,7 +19,7 @@ from zope.interface import implementer
 
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.identity import Principal, principal_of
-from txvbcast.security.refusals import check_peer, refusal
+from txvbcast.security.tls_errors import check_peer, refusal
 
 #: For HTTP, in the order of preference.
 HTTP_PROTOCOLS: Final = (b"h2", b"http/1.1")

@@ -3,7 +3,7 @@
 That gathers what is written until the next turn of the reactor, and leaves it to the one after that to hand it to the
 socket.  A node writes once a turn as it is, and each hop of a transaction would wait for two rounds of the event loop.
 
-Besides, the protocol's transport stays the TCP connection there, and :func:`txvbcast.sockets.send` would go past TLS.
+Besides, the protocol's transport stays the TCP connection there, and :func:`txvbcast.runtime.sockets.send` would go past TLS.
 Here it is the one that encrypts.
 """
 
@@ -22,7 +22,7 @@ from twisted.protocols.tls import TLSMemoryBIOFactory, TLSMemoryBIOProtocol
 from twisted.python.failure import Failure
 from zope.interface import directlyProvides, providedBy
 
-from txvbcast.sockets import send
+from txvbcast.runtime.sockets import send
 
 #: Type, version and length.
 _HEAD_BYTES: Final = 5

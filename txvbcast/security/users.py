@@ -14,10 +14,10 @@ from twisted.logger import Logger
 from txvbcast.errors import Forbidden
 from txvbcast.security import sessions
 from txvbcast.security.access import OPEN, Right, Trust, Unknown, Visitor
-from txvbcast.security.once import Once
+from txvbcast.security.log_once import Once
 from txvbcast.security.passwords import Passwords
-from txvbcast.security.rights import ADMIN, BUILT_IN, NO_RIGHTS, Rights
-from txvbcast.wire.spans import EVERYTHING, Span
+from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_RIGHTS, Rights
+from txvbcast.wire.key_range import EVERYTHING, Span
 from txvbcast.wire.users import Permission
 
 log = Logger()

@@ -24,8 +24,8 @@ from zope.interface import implementer
 
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.sim.checks import Violation
+from txvbcast.sim.coverage import Reached, ReachWatcher
 from txvbcast.sim.options import Options
-from txvbcast.sim.reach import Reached, ReachWatcher
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.trace import Tally
 from txvbcast.sim.watch import Watcher

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.control.client_connection import OUTSTANDING_MAX, ClientConnection, ClientConnections, PortFacts
+from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, ClientConnections, PortFacts
 from txvbcast.sim.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

@@ -15,8 +15,8 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.core import epochs
 from txvbcast.errors import Committed
 from txvbcast.interfaces import IResourceManager, Tx
+from txvbcast.sim.callbacks import Hooks
 from txvbcast.sim.clock import SimClock
-from txvbcast.sim.hooks import Hooks
 from txvbcast.sim.network import Conditions, SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import Outcome, Read

@@ -126,7 +126,7 @@ def flight_messages(nodes: int, mode: Mode, coordinator: int) -> dict[str, int]:
     """How many messages of each type a lonely flight leads to, if nothing is lost and nobody is away.
 
     A node never sends to itself.  That an entry is committed is told to all at once; that every normal member has it,
-    at once to who waits for that, and to all others in a while (:class:`txvbcast.core.ordering.MasterTerm`).  Of two
+    at once to who waits for that, and to all others in a while (:class:`txvbcast.core.master_term.MasterTerm`).  Of two
     nodes both have it when it is committed.
     """
     others = nodes - 1

@@ -16,9 +16,9 @@ from itertools import pairwise
 import attrs
 
 from txvbcast.core import epochs
+from txvbcast.sim.formatting import message_text, short_text
 from txvbcast.sim.svg import Drawing, shortened, width_of
 from txvbcast.sim.trace import STANDINGS, Happening, Passage, Phase, Trace
-from txvbcast.sim.wording import message_text, short_text
 from txvbcast.wire import messages
 
 #: So many messages are drawn at most, so many lines of text and so many small marks: the latest.

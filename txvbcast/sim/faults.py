@@ -9,11 +9,11 @@ from random import Random
 from twisted.python.failure import Failure
 
 from txvbcast.core.journal import RUNS_MAX
-from txvbcast.core.table import is_same_disk
+from txvbcast.core.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absence_records import Change
-from txvbcast.node.held_changes import HeldChange, Notice
+from txvbcast.node.deferrable_changes import HeldChange, Notice
 from txvbcast.sim.network import SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

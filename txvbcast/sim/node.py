@@ -7,18 +7,18 @@ from typing import Any, Protocol
 
 import msgspec
 
-from txvbcast.clocks import Turn
 from txvbcast.config import ProtocolConfig
 from txvbcast.core.effects import Effect
 from txvbcast.core.inputs import Identity, Input
 from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
-from txvbcast.node.applications import Applications, Performed
 from txvbcast.node.driver import Driver
-from txvbcast.node.state_format import Loaded
+from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.snapshot_format import Loaded
 from txvbcast.node.witness import Witness
+from txvbcast.runtime.clock import Turn
+from txvbcast.sim.callbacks import Hooks
 from txvbcast.sim.clock import NodeClock, SimClock
-from txvbcast.sim.hooks import Hooks
 from txvbcast.sim.network import SimNetwork
 from txvbcast.sim.recorder import Recorder
 from txvbcast.sim.violations import Violation

@@ -12,10 +12,10 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.effects import Effect, Notify, Send, SendDatagram
 from txvbcast.core.inputs import Input
+from txvbcast.sim.formatting import entry_text, message_text
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.outcomes import Outcome, Read
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.wording import entry_text, message_text
 from txvbcast.wire.messages import Entry, Heartbeat, HeartbeatReply, Message
 
 #: Events that tell of a member's standing.

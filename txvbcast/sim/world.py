@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from txvbcast.config import ProtocolConfig
+from txvbcast.sim.callbacks import Hooks
 from txvbcast.sim.checks import Violation, all_checks, check_outcomes
 from txvbcast.sim.cluster import Cluster
-from txvbcast.sim.hooks import Hooks
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.watch import Watcher
 

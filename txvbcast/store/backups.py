@@ -20,12 +20,12 @@ from txvbcast.config import Config
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import Title, pack
 from txvbcast.node.driver import Driver
-from txvbcast.node.states import Stored
+from txvbcast.node.snapshotter import Stored
+from txvbcast.runtime.threads import start_thread
 from txvbcast.store import database
 from txvbcast.store.entries import read_lent
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, read_verified
 from txvbcast.store.sqlite import Reactor, SqliteStore
-from txvbcast.store.state_files import DIRECTORY_NAME, read_verified
-from txvbcast.threads import start_thread
 
 #: So much is read at a time, and so many entries of the log.
 PIECE_BYTES: Final = 128 << 10

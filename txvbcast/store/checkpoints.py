@@ -19,7 +19,7 @@ from collections.abc import Callable
 
 import apsw
 
-from txvbcast.threads import start_thread
+from txvbcast.runtime.threads import start_thread
 
 #: After about this many further pages in the write-ahead log they are copied.
 COPIED_PAGES = 64

@@ -25,9 +25,9 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import StoredState
-from txvbcast.core.table import renamed
+from txvbcast.core.membership_table import renamed
 from txvbcast.errors import CorruptStore, DiskFull, StoreError
-from txvbcast.store import records, segments
+from txvbcast.store import absence_history, segments
 from txvbcast.store.directory import START_ANEW, Files, doubt_about, signs_of, sync_directory, sync_file
 from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
 from txvbcast.store.progress import Progress, ProgressFile
@@ -191,7 +191,7 @@ def open_for_writing(
 ) -> tuple[apsw.Connection, StoredState]:
     """Open or make the database in ``directory`` and begin a new incarnation in it, durably.
 
-    This overwrites the evidence of corruption, so :func:`txvbcast.store.verifying.check_store` must have passed.
+    This overwrites the evidence of corruption, so :func:`txvbcast.store.verify.check_store` must have passed.
 
     :param machine: what tells this machine from others.
     :raises StoreError: it cannot be written.
@@ -580,7 +580,7 @@ def _sync_all(connection: apsw.Connection) -> None:
 
 def _make_tables(connection: apsw.Connection, node_id: int, cluster_id: str) -> None:
     connection.execute("BEGIN IMMEDIATE")
-    for statement in (*_SCHEMA, records.SCHEMA):
+    for statement in (*_SCHEMA, absence_history.SCHEMA):
         connection.execute(statement)
     meta = Meta(
         format=FORMAT_WITH_MEMBERS,
@@ -607,7 +607,7 @@ def _begin_incarnation(
     else:
         meta = attrs.evolve(_told_from_backups(meta), signs=json.dumps({**known, **file, **machine}))
     meta = attrs.evolve(meta, incarnation=meta.incarnation + 1, begun=meta.incarnation + 1)
-    connection.execute(records.SCHEMA)
+    connection.execute(absence_history.SCHEMA)
     replace_meta(connection, meta)
     return StoredState(
         incarnation=meta.incarnation,

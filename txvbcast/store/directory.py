@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from txvbcast.errors import DiskFull, StoreError
-from txvbcast.node.machine import difference
+from txvbcast.runtime.machine_id import difference
 
 LOCK_NAME = "lock"
 

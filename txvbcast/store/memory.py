@@ -11,13 +11,13 @@ from functools import partial
 
 import attrs
 
-from txvbcast.clocks import Clock, Timer, Turn
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
-from txvbcast.core.table import renamed
+from txvbcast.core.membership_table import renamed
 from txvbcast.errors import StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
-from txvbcast.store.front import KEPT, Answer, Operation, Read, Remember, StoreFront, Write
+from txvbcast.runtime.clock import Clock, Timer, Turn
+from txvbcast.store.base import KEPT, Answer, Operation, Read, Remember, StoreFront, Write
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry
 

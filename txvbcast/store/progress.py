@@ -16,9 +16,9 @@ from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.store.blocks import BLOCK_BYTES, write_fully
+from txvbcast.runtime.threads import start_thread
+from txvbcast.store.direct_io import BLOCK_BYTES, write_fully
 from txvbcast.store.directory import Files, sync_directory
-from txvbcast.threads import start_thread
 
 FILE_NAME: Final = "progress"
 #: The end of the log is recorded once no entry has been appended for this long.

@@ -11,10 +11,10 @@ from pathlib import Path
 import apsw
 
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.runtime.threads import start_thread
+from txvbcast.store.base import Answer, Read
 from txvbcast.store.database import refusals
 from txvbcast.store.entries import read_log
-from txvbcast.store.front import Answer, Read
-from txvbcast.threads import start_thread
 
 
 class Reader:

@@ -22,7 +22,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore
-from txvbcast.store import blocks
+from txvbcast.store import direct_io
 from txvbcast.store.directory import START_ANEW, Files, sync_directory
 from txvbcast.wire.codec import encode_entry, is_whole_entry
 from txvbcast.wire.messages import Entry
@@ -90,7 +90,7 @@ class OpenSegment:
             sync_directory(data_dir)
         if spare is not None:
             spare.rename(self.path)
-        self._file = blocks.Appender(self.path)
+        self._file = direct_io.Appender(self.path)
         self.files = Files([self.path])
 
     def takes(self, seq: int) -> bool:
@@ -161,7 +161,7 @@ def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[Head, 
     :raises CorruptStore: one was damaged, or is missing.
     """
     path = segment.path(data_dir)
-    with contextlib.closing(blocks.Window(path)) as file:
+    with contextlib.closing(direct_io.Window(path)) as file:
         yield from _Reading(segment, path, file).records(first)
 
 
@@ -215,7 +215,7 @@ class _Reading:
 
     segment: Segment
     path: Path
-    file: blocks.Window
+    file: direct_io.Window
 
     def records(self, first: int) -> Iterator[tuple[Head, bytes]]:
         """From that entry on."""
@@ -249,9 +249,9 @@ class _Reading:
             if known.seq + 1 == wanted:
                 return known.end, wanted
         low, high, seq = 0, self.file.size, self.segment.first
-        while seq < wanted and high - low > blocks.READ_BYTES:
+        while seq < wanted and high - low > direct_io.READ_BYTES:
             middle = (low + high) // 2
-            head = next(self._heads(middle, min(high, middle + blocks.READ_BYTES)), None)
+            head = next(self._heads(middle, min(high, middle + direct_io.READ_BYTES)), None)
             if head is not None and head.seq <= wanted:
                 low, seq = head.offset, head.seq
             else:

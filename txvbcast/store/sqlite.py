@@ -20,22 +20,22 @@ import attrs
 import msgspec
 from twisted.logger import Logger
 
-from txvbcast.clocks import Clock, Turn
 from txvbcast.core.inputs import PastAbsence, StoredState
-from txvbcast.node import machine
-from txvbcast.store import database, records
-from txvbcast.store.changing import Changer, Step
+from txvbcast.runtime import machine_id
+from txvbcast.runtime.clock import Clock, Turn
+from txvbcast.runtime.threads import start_thread
+from txvbcast.store import absence_history, database
+from txvbcast.store.base import Answer, Operation, Read, StoreFront, Write
 from txvbcast.store.checkpoints import Checkpoints
-from txvbcast.store.deleting import Deleter
+from txvbcast.store.deleter import Deleter
 from txvbcast.store.directory import DirectoryLock, Files, make_directory
 from txvbcast.store.entries import read_log_in_pieces
-from txvbcast.store.front import Answer, Operation, Read, StoreFront, Write
-from txvbcast.store.mailbox import Mailbox, ReactorMailbox
+from txvbcast.store.mutator import Changer, Step
+from txvbcast.store.pipe_queue import Mailbox, ReactorMailbox
 from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
-from txvbcast.store.state_files import DIRECTORY_NAME, StateFiles, read_all
-from txvbcast.store.verifying import check_store
-from txvbcast.threads import start_thread
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, StateFiles, read_all
+from txvbcast.store.verify import check_store
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -92,7 +92,7 @@ class SqliteStore(StoreFront):
         reactor: Reactor,
         on_failure: Callable[[Exception], None],
         turn: Turn | None = None,
-        signs: Callable[[], Mapping[str, str]] = machine.signs,
+        signs: Callable[[], Mapping[str, str]] = machine_id.signs,
     ) -> tuple[SqliteStore, StoredState]:
         """Open the store in ``data_dir``, or make it, and begin a new incarnation.
 
@@ -203,7 +203,7 @@ class SqliteStore(StoreFront):
 
     def _recall(self) -> tuple[PastAbsence, ...]:
         try:
-            absences, problem = records.read(self._reading)
+            absences, problem = absence_history.read(self._reading)
         except apsw.Error as error:
             self._forget(f"{self._path}: {error}")
             return ()
@@ -381,7 +381,7 @@ def inspect(data_dir: Path) -> dict[str, int | str]:
     return {**attrs.asdict(meta), "last_seq": last_seq}
 
 
-def draw_disk_id(data_dir: Path, signs: Callable[[], Mapping[str, str]] = machine.signs) -> tuple[str, str]:
+def draw_disk_id(data_dir: Path, signs: Callable[[], Mapping[str, str]] = machine_id.signs) -> tuple[str, str]:
     """Give the store in ``data_dir`` a fresh disk_id, as it takes one by itself when it notices that it is a copy.
 
     :returns: the disk_id that it has now, and those that it had before, separated by blanks.

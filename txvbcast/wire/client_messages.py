@@ -12,8 +12,8 @@ from typing import Final, Union
 
 import msgspec
 
+from txvbcast.wire.external_messages import ProgramTx
 from txvbcast.wire.messages import U64_MAX, Count, Mode, NodeId, Positive, Signed
-from txvbcast.wire.program_messages import ProgramTx
 
 
 class FailureKind(enum.Enum):

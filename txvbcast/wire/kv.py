@@ -1,6 +1,6 @@
 """What the built-in key-value store is asked to do, and what it answers, as bytes.
 
-Clients write these payloads and read these results; :mod:`txvbcast.managers.kv` performs them.
+Clients write these payloads and read these results; :mod:`txvbcast.kv.manager` performs them.
 """
 
 from __future__ import annotations

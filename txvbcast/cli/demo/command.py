@@ -20,8 +20,8 @@ import click
 from rich.console import Console
 
 from txvbcast.cli.demo.show import Show
-from txvbcast.cli.failures import Exit
-from txvbcast.cli.local import ENDS, LocalCluster, LocalNode, ended_like_interrupted
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.local_cluster import ENDS, LocalCluster, LocalNode, ended_like_interrupted
 from txvbcast.cli.session import NODE_VARIABLE
 from txvbcast.cli.tables import console
 from txvbcast.errors import ConfigError

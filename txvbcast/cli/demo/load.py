@@ -19,8 +19,8 @@ from urllib.parse import quote
 
 import attrs
 
-from txvbcast.cli.api import Api
-from txvbcast.cli.failures import TYPE_PREFIX, Failed
+from txvbcast.cli.exit_codes import TYPE_PREFIX, Failed
+from txvbcast.cli.http_client import Api
 
 #: What every key begins with.
 PREFIX = "demo/"

@@ -15,8 +15,8 @@ from txvbcast.cli.demo.check import Comparison, State, changed_logs, compare, sh
 from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, Load, Outcome, Write
 from txvbcast.cli.demo.steps import CALM_S, Absence, How, Plan, Result
 from txvbcast.cli.demo.view import View, Watch
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import LocalCluster, LocalNode
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.tables import table
 from txvbcast.errors import VbcastError
 from txvbcast.wire.messages import Entry

@@ -12,8 +12,8 @@ import attrs
 from txvbcast.cli.demo.check import shortened
 from txvbcast.cli.demo.load import Load, Outcome, Write
 from txvbcast.cli.demo.view import View, Watch
-from txvbcast.cli.failures import Failed
-from txvbcast.cli.local import LOOK_S, LocalCluster
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.local_cluster import LOOK_S, LocalCluster
 
 #: How long a node is frozen, and how long a killed one stays away.
 FREEZE_S = 4.0

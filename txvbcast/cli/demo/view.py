@@ -15,9 +15,9 @@ from rich.live import Live
 from rich.padding import Padding
 from rich.text import Text
 
-from txvbcast.cli.api import Api
 from txvbcast.cli.demo.load import Load
-from txvbcast.cli.failures import Failed
+from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.http_client import Api
 from txvbcast.cli.tables import table
 
 #: How often each node is asked for its status.

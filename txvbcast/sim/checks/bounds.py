@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.effects import Send
-from txvbcast.core.following import AHEAD_MAX
+from txvbcast.core.follower import AHEAD_MAX
 from txvbcast.core.inputs import ReadRequested, Received, Submitted
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode

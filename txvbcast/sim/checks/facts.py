@@ -13,7 +13,7 @@ import attrs
 
 from txvbcast.core.effects import Apply, Persist
 from txvbcast.core.journal import members_of
-from txvbcast.core.table import NO_DISK
+from txvbcast.core.membership_table import NO_DISK
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.store.memory import Disk

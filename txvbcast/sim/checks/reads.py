@@ -7,12 +7,12 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from txvbcast.errors import Committed
-from txvbcast.sim import linearizability, witness
+from txvbcast.sim import history_check, linearizability
+from txvbcast.sim.history_check import AFTER_ALL, Asked, Get, Logged, Set
 from txvbcast.sim.linearizability import NEVER, Operation, Verdict, Write
 from txvbcast.sim.outcomes import Outcome, Read
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.sim.witness import AFTER_ALL, Asked, Get, Logged, Set
 
 #: The search for an order stops here: the log has been found to be one by then.
 STEPS_MAX = 50_000
@@ -56,7 +56,7 @@ class Reads(Watcher):
         """
         performed = min(self.world.serving.items())[1].recorder.performed
         self._check_values(performed)
-        for complaint in witness.check(self._asked(performed), _logged(performed)):
+        for complaint in history_check.check(self._asked(performed), _logged(performed)):
             raise Violation(f"invariant 16: {complaint}")
         finding = linearizability.check(self._history(performed), STEPS_MAX)
         if finding.verdict is Verdict.NOT_LINEARIZABLE:

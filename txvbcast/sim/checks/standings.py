@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist
 from txvbcast.core.journal import members_of
-from txvbcast.core.table import NO_DISK
+from txvbcast.core.membership_table import NO_DISK
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation

@@ -10,7 +10,7 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist
 from txvbcast.core.inputs import Received
-from txvbcast.core.table import NO_DISK
+from txvbcast.core.membership_table import NO_DISK
 from txvbcast.sim.checks.facts import Facts, MasterTerm
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode

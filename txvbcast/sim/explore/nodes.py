@@ -16,17 +16,17 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core import effects, inputs
+from txvbcast.core.compacted_prefix import Prefix, State
 from txvbcast.core.context import NEWS, TICK, TURN
 from txvbcast.core.effects import Persist, ReadLog, Share
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import members_of
-from txvbcast.core.prefix import Prefix, State
+from txvbcast.core.membership_table import renamed
 from txvbcast.core.replica import Replica
-from txvbcast.core.table import renamed
 from txvbcast.errors import StateDiffers
 from txvbcast.sim.explore.scopes import Scope
-from txvbcast.sim.explore.snapshot import FAR_S, TICK_S, TIMEOUT_S, Mould, Shelf, renumber
-from txvbcast.store.front import KEPT
+from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S, Mould, Shelf, renumber
+from txvbcast.store.base import KEPT
 from txvbcast.wire.messages import (
     NEW_DISK,
     ChangeMember,

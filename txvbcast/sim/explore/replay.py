@@ -14,16 +14,16 @@ from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.clocks import Clock
 from txvbcast.core.effects import Effect, Persist, ReadLog
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded, Unsafe
 from txvbcast.interfaces import IResourceManager, Refused, Tx
-from txvbcast.node.applications import Applications, Performed
 from txvbcast.node.driver import Driver
+from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.runtime.clock import Clock
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.clock import NodeClock, SimClock
-from txvbcast.sim.explore.judge import Judge, Past
+from txvbcast.sim.explore.invariants import Judge, Past
 from txvbcast.sim.explore.nodes import (
     FROZEN_S,
     STALE_REPLY,
@@ -41,9 +41,9 @@ from txvbcast.sim.explore.nodes import (
     quiet_time,
 )
 from txvbcast.sim.explore.scopes import Scope, Submission
-from txvbcast.sim.explore.snapshot import FAR_S, TICK_S
+from txvbcast.sim.explore.state_codec import FAR_S, TICK_S
 from txvbcast.sim.explore.trace import SETTLED, Line, Trace, TraceError
-from txvbcast.sim.wording import message_text
+from txvbcast.sim.formatting import message_text
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, MemberLine, Message
 

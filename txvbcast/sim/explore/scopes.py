@@ -21,7 +21,7 @@ from txvbcast.config import (
 from txvbcast.core.catchup import WINDOW_ENTRIES
 from txvbcast.core.replica import Replica
 from txvbcast.core.standing import Peer
-from txvbcast.sim.explore.snapshot import FAR_S, TICK_S, TIMEOUT_S
+from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Mode
 

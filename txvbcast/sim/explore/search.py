@@ -21,7 +21,7 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.explore.judge import Judge, Past
+from txvbcast.sim.explore.invariants import Judge, Past
 from txvbcast.sim.explore.nodes import Event, Local, Locals, Outcome, Packet, another_disk
 from txvbcast.sim.explore.scopes import BUDGETS, Scope
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply

@@ -12,7 +12,7 @@ import attrs
 from txvbcast.sim.explore.nodes import Event
 from txvbcast.sim.explore.scopes import SCOPES, Scope
 from txvbcast.sim.explore.search import Counterexample, Happening
-from txvbcast.sim.wording import message_text
+from txvbcast.sim.formatting import message_text
 
 #: The line between how the cluster settles and what happens to it.
 SETTLED = "settled"

@@ -1,0 +1,168 @@
+"""What the page shows now: looked up, and put into words for the wire, once for all who watch."""
+
+from __future__ import annotations
+
+import platform
+import time
+from collections.abc import Callable
+from importlib.metadata import version
+from typing import Any, Final
+
+import msgspec
+from twisted.internet.interfaces import IDelayedCall, IReactorTime
+from twisted.internet.task import LoopingCall
+
+from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, Standings, Work, master_of, state_of
+from txvbcast.api.interfaces import Event, Node
+
+#: Viewers are told of the node's work after so many samples; while there are none, standings are looked at this often.
+TOLD_SAMPLES: Final = 4
+QUIET_SAMPLES: Final = 40
+
+#: After an event the standings are looked at as soon as all is done that belongs to it, and not again before a moment.
+SOON_S: Final = 0.01
+PAUSE_S: Final = 0.1
+
+_VERSIONS: Final = {"txvbcast": version("txvbcast"), "python": platform.python_version()}
+
+#: A node performs what the others do in these states of its own.
+_AT_WORK: Final = ("normal", "leaving")
+
+Listener = Callable[[bytes], None]
+
+
+def frame(kind: str, document: object) -> bytes:
+    """An event of the stream."""
+    return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(document))
+
+
+class Live:
+    """That of one node.
+
+    :param wall_s: seconds of the wall clock, for the table of absences.
+    """
+
+    def __init__(self, node: Node, node_id: int, clock: IReactorTime, wall_s: Callable[[], float] = time.time) -> None:
+        self._node = node
+        self._node_id = node_id
+        self._clock = clock
+        self._wall_s = wall_s
+        self._work = Work(node.figures)
+        self._standings = Standings()
+        self._listeners: dict[Listener, None] = {}
+        self._samples = 0
+        self._takes_part = False
+        self._knows_others = False
+        self._told_s = float("-inf")
+        self._soon: IDelayedCall | None = None
+        self._unsubscribe: Callable[[], None] = lambda: None
+        self._sampling = LoopingCall(self._sample)
+        self._sampling.clock = clock
+
+    def start(self) -> None:
+        """Begin to remember."""
+        self._unsubscribe = self._node.events.subscribe(self._on_event)
+        self._look()
+        self._sampling.start(SAMPLE_S)
+
+    def stop(self) -> None:
+        """Remember nothing more."""
+        self._unsubscribe()
+        self._unsubscribe = lambda: None
+        if self._sampling.running:
+            self._sampling.stop()
+        if self._soon is not None and self._soon.active():
+            self._soon.cancel()
+
+    def subscribe(self, listener: Listener) -> Callable[[], None]:
+        """Have ``listener`` called with everything new, until the answer is called."""
+        self._listeners[listener] = None
+        return lambda: self._forget(listener)
+
+    def _forget(self, listener: Listener) -> None:
+        self._listeners.pop(listener, None)
+
+    def whole(self) -> bytes:
+        """All that is known, for somebody who begins to watch."""
+        now_ms, view = self._look()
+        return frame("whole", {**view, "samples": list(self._work.samples), "periods": self._standings.all(now_ms)})
+
+    # --- inside ---
+
+    def _sample(self) -> None:
+        self._work.sample(self._now_ms(), self._takes_part)
+        self._samples += 1
+        if self._samples % (TOLD_SAMPLES if self._listeners else QUIET_SAMPLES) == 0:
+            self._tell()
+
+    def _on_event(self, event: Event) -> None:
+        if self._soon is None:
+            wait_s = max(SOON_S, self._told_s + PAUSE_S - self._clock.seconds())
+            self._soon = self._clock.callLater(wait_s, self._tell)
+
+    def _tell(self) -> None:
+        if self._soon is not None and self._soon.active():
+            self._soon.cancel()
+        self._soon = None
+        self._told_s = self._clock.seconds()
+        _, view = self._look()
+        news = {**view, "samples": self._work.take(), "periods": self._standings.take()}
+        told = frame("more", news) if self._listeners else b""
+        for listener in tuple(self._listeners):
+            listener(told)
+
+    def _now_ms(self) -> int:
+        return round(self._clock.seconds() * 1000)
+
+    def _look(self) -> tuple[int, dict[str, Any]]:
+        """The time, and how everything stands."""
+        status, now_ms = self._node.status(), self._now_ms()
+        self._takes_part = status["state"] in _AT_WORK
+        self._knows_others = self._knows_others or status["master"] is not None
+        if self._knows_others:  # which it does not before it has heard a master
+            self._standings.look(status, now_ms, self._wall_s())
+        return now_ms, {"now_ms": now_ms, **_view(status), **self._absences()}
+
+    def _absences(self) -> dict[str, Any]:
+        """Those that are over, the latest first, and those that were announced here and are not.
+
+        Of its own the node has records, which outlive it.
+        """
+        own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
+        others = [each for each in self._standings.absences if each["member"] != self._node_id]
+        latest = sorted([*own, *others], key=lambda each: -float(each["began"]))[:ABSENCES_MAX]
+        return {"absences": latest, "changes": self._node.absences.under_way()}
+
+
+def _view(status: dict[str, Any]) -> dict[str, Any]:
+    """What the page shows of a status."""
+    quorum = status["quorum"]
+    return {
+        "node_id": status["node_id"],
+        "name": status["name"],
+        "cluster": status["cluster"],
+        "master": master_of(status),
+        "hindrance": quorum["hindrance"],
+        "needed": quorum["needed"],
+        "voters": len(quorum["voters"]),
+        "members": [_member(member, state_of(member, status.get("stopped", ()))) for member in status["members"]],
+        "leases": status.get("leases"),
+        "adapters": status["adapters"],
+        "disk": status.get("disk"),
+        "versions": {**_VERSIONS, "level": status["level"]},
+    }
+
+
+def _member(member: dict[str, Any], state: str) -> dict[str, Any]:
+    return {
+        "node_id": member["node_id"],
+        "name": member["name"],
+        "state": state,
+        "role": member["role"],
+        "kind": member["kind"],
+        "expected_ms": member["expected_ms"],
+        "remaining_ms": member["remaining_ms"],
+        "vms": member["vms"],
+        "owed_entries": member["queue_entries"],
+        "owed_bytes": member["queue_bytes"],
+    }

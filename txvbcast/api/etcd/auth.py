@@ -1,0 +1,273 @@
+"""etcd's Auth service, on the users and roles of the cluster.  What etcd calls the role ``root`` is ``admin`` here."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from txvbcast.api.etcd.backend import REQUEST_S, TIMED_OUT, TOO_MANY, Node
+from txvbcast.api.etcd.convert import end_of
+from txvbcast.api.etcd.proto.enums import PermissionType
+from txvbcast.api.etcd.proto.messages import (
+    AuthDisableResponse,
+    AuthEnableResponse,
+    AuthenticateResponse,
+    AuthRoleAddResponse,
+    AuthRoleDeleteResponse,
+    AuthRoleGetResponse,
+    AuthRoleGrantPermissionResponse,
+    AuthRoleListResponse,
+    AuthRoleRevokePermissionResponse,
+    AuthStatusResponse,
+    AuthUserAddResponse,
+    AuthUserChangePasswordResponse,
+    AuthUserDeleteResponse,
+    AuthUserGetResponse,
+    AuthUserGrantRoleResponse,
+    AuthUserListResponse,
+    AuthUserRevokeRoleResponse,
+    Permission,
+)
+from txvbcast.api.etcd.proto.services import unary
+from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, invalid
+from txvbcast.errors import Overloaded, SubmissionError
+from txvbcast.node.user_admin import NotChanged, UserChanges
+from txvbcast.security.access import Trust, Unknown
+from txvbcast.security.identity import check_user
+from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
+from txvbcast.wire import users as commands
+from txvbcast.wire.users import Allowed, Command, Failure
+
+
+def _precondition(words: str) -> CallError:
+    return CallError(Code.FAILED_PRECONDITION, f"etcdserver: {words}")
+
+
+NOT_ENABLED: Final = _precondition("authentication is not enabled")
+DECIDED: Final = _precondition(
+    "'security:' in the configuration of the nodes decides whether authentication is enabled"
+)
+NO_USERS: Final = CallError(Code.UNIMPLEMENTED, "etcdserver: this node has no users and roles")
+NO_SUCH_USER: Final = _precondition("user name not found")
+NO_SUCH_ROLE: Final = _precondition("role name not found")
+NO_USER_NAME: Final = invalid("user name is empty")
+NO_ROLE_NAME: Final = invalid("role name is empty")
+WRONG: Final = invalid("authentication failed, invalid user ID or password")
+INVALID: Final = invalid("invalid auth management")
+
+_FAILURES: Final[Mapping[Failure, CallError]] = {
+    Failure.USER_EXISTS: _precondition("user name already exists"),
+    Failure.NO_SUCH_USER: NO_SUCH_USER,
+    Failure.ROLE_EXISTS: _precondition("role name already exists"),
+    Failure.NO_SUCH_ROLE: NO_SUCH_ROLE,
+    Failure.NOT_GRANTED: _precondition("role is not granted to the user"),
+    Failure.NOT_ALLOWED: _precondition("permission is not granted to the role"),
+    Failure.LAST_ADMIN: INVALID,
+    Failure.BUILT_IN: INVALID,
+}
+_ALLOWED: Final[Mapping[int, Allowed]] = {
+    PermissionType.READ: Allowed.READ,
+    PermissionType.WRITE: Allowed.WRITE_ONLY,
+    PermissionType.READWRITE: Allowed.WRITE,
+}
+_TYPES: Final = {allowed: number for number, allowed in _ALLOWED.items()}
+#: All keys; of the others there is nothing to say, as etcd has it with its root.
+_EVERYTHING: Final = {"key": b"", "range_end": b"\0"}
+_BUILT_IN: Final = {"read": PermissionType.READ, "write": PermissionType.READWRITE}
+
+
+def role_of(name: str) -> str:
+    """The role that etcd calls so."""
+    return ADMIN if name == ROOT else name
+
+
+def _name_of(role: str) -> str:
+    """What etcd calls a role."""
+    return ROOT if role == ADMIN else role
+
+
+class AuthService:
+    """Answers for one node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def methods(self) -> Sequence[Method]:
+        """All calls."""
+        service = "/etcdserverpb.Auth"
+        return (
+            unary(f"{service}/AuthEnable", self.enable),
+            unary(f"{service}/AuthDisable", self.disable),
+            unary(f"{service}/AuthStatus", self.status),
+            unary(f"{service}/Authenticate", self.log_in),
+            unary(f"{service}/UserAdd", self.add_user),
+            unary(f"{service}/UserGet", self.look_up_user),
+            unary(f"{service}/UserList", self.list_users),
+            unary(f"{service}/UserDelete", self.remove_user),
+            unary(f"{service}/UserChangePassword", self.set_password),
+            unary(f"{service}/UserGrantRole", self.grant),
+            unary(f"{service}/UserRevokeRole", self.revoke),
+            unary(f"{service}/RoleAdd", self.add_role),
+            unary(f"{service}/RoleGet", self.look_up_role),
+            unary(f"{service}/RoleList", self.list_roles),
+            unary(f"{service}/RoleDelete", self.remove_role),
+            unary(f"{service}/RoleGrantPermission", self.allow),
+            unary(f"{service}/RoleRevokePermission", self.forbid),
+        )
+
+    @property
+    def _changes(self) -> UserChanges:
+        """:raises CallError: this node has none."""
+        if self._node.users is None:
+            raise NO_USERS
+        return self._node.users
+
+    async def _perform(self, command: Command) -> Any:
+        """Have the cluster perform a command; the header of its answer.
+
+        :raises CallError: it is refused, or nobody has put it in order.
+        """
+        try:
+            await self._changes.perform(command, REQUEST_S)
+        except NotChanged as refusal:
+            failure = None if refusal.failure is None else _FAILURES.get(refusal.failure)
+            raise failure or _precondition(str(refusal)) from refusal
+        except SubmissionError as error:
+            raise TIMED_OUT from error
+        return self._node.header()
+
+    async def _hash(self, password: str) -> bytes:
+        try:
+            return await self._changes.hash(password)
+        except Overloaded as error:
+            raise TOO_MANY from error
+
+    # --- who somebody is --------------------------------------------------------------------------
+
+    def enable(self, request: Any, caller: Caller) -> Any:
+        """Whoever had to say who he is hears that it is so already."""
+        if caller.visitor.trust is Trust.OPEN:
+            raise DECIDED
+        return AuthEnableResponse(header=self._node.header())
+
+    def disable(self, request: Any, caller: Caller) -> Any:
+        """Whoever did not have to say who he is hears that it is so already."""
+        if caller.visitor.trust is not Trust.OPEN:
+            raise DECIDED
+        return AuthDisableResponse(header=self._node.header())
+
+    def status(self, request: Any, caller: Caller) -> Any:
+        """Whether the caller has to say who he is."""
+        return AuthStatusResponse(header=self._node.header(), enabled=caller.visitor.trust is not Trust.OPEN)
+
+    async def log_in(self, request: Any, caller: Caller) -> Any:
+        """A token for a name and a password."""
+        if caller.visitor.trust is Trust.OPEN:
+            raise NOT_ENABLED
+        users, by_password = self._changes.users, self._node.by_password
+        try:
+            if by_password is None:
+                visitor = await users.by_password(request.name, request.password)
+            else:
+                visitor = await by_password(request.name, request.password, caller.peer.rpartition(":")[0])
+        except Unknown as error:
+            raise WRONG from error
+        except Overloaded as error:
+            raise TOO_MANY from error
+        return AuthenticateResponse(header=self._node.header(), token=users.begin_session(visitor.user))
+
+    # --- users ------------------------------------------------------------------------------------
+
+    async def add_user(self, request: Any, caller: Caller) -> Any:
+        """Add one."""
+        if not request.name:
+            raise NO_USER_NAME
+        try:
+            check_user(request.name)
+        except ValueError as error:
+            raise invalid(str(error)) from error
+        password = await self._hash("" if request.options.no_password else request.password)
+        return AuthUserAddResponse(header=await self._perform(commands.AddUser(request.name, password)))
+
+    async def look_up_user(self, request: Any, caller: Caller) -> Any:
+        """His roles."""
+        await self._node.be_current()
+        user = self._changes.users.users.get(request.name)
+        if user is None:
+            raise NO_SUCH_USER
+        return AuthUserGetResponse(header=self._node.header(), roles=sorted(map(_name_of, user.roles)))
+
+    async def list_users(self, request: Any, caller: Caller) -> Any:
+        """Their names."""
+        await self._node.be_current()
+        return AuthUserListResponse(header=self._node.header(), users=sorted(self._changes.users.users))
+
+    async def remove_user(self, request: Any, caller: Caller) -> Any:
+        """Remove one."""
+        return AuthUserDeleteResponse(header=await self._perform(commands.RemoveUser(request.name)))
+
+    async def set_password(self, request: Any, caller: Caller) -> Any:
+        """Give one another password."""
+        command = commands.ChangeUser(request.name, password=await self._hash(request.password))
+        return AuthUserChangePasswordResponse(header=await self._perform(command))
+
+    async def grant(self, request: Any, caller: Caller) -> Any:
+        """Give one a role."""
+        command = commands.ChangeUser(request.user, grant=(role_of(request.role),))
+        return AuthUserGrantRoleResponse(header=await self._perform(command))
+
+    async def revoke(self, request: Any, caller: Caller) -> Any:
+        """Take a role from one."""
+        command = commands.ChangeUser(request.name, revoke=(role_of(request.role),))
+        return AuthUserRevokeRoleResponse(header=await self._perform(command))
+
+    # --- roles ------------------------------------------------------------------------------------
+
+    async def add_role(self, request: Any, caller: Caller) -> Any:
+        """Add one."""
+        if not request.name:
+            raise NO_ROLE_NAME
+        return AuthRoleAddResponse(header=await self._perform(commands.AddRole(request.name)))
+
+    async def look_up_role(self, request: Any, caller: Caller) -> Any:
+        """What it allows."""
+        await self._node.be_current()
+        name, roles = role_of(request.role), self._changes.users.roles
+        if name in BUILT_IN:
+            found = [Permission(permType=_BUILT_IN[name], **_EVERYTHING)] if name in _BUILT_IN else []
+        elif name in roles:
+            found = list(map(_permission, roles[name]))
+        else:
+            raise NO_SUCH_ROLE
+        return AuthRoleGetResponse(header=self._node.header(), perm=found)
+
+    async def list_roles(self, request: Any, caller: Caller) -> Any:
+        """Their names."""
+        await self._node.be_current()
+        names = sorted(map(_name_of, (*BUILT_IN, *self._changes.users.roles)))
+        return AuthRoleListResponse(header=self._node.header(), roles=names)
+
+    async def remove_role(self, request: Any, caller: Caller) -> Any:
+        """Remove one, also from its users."""
+        return AuthRoleDeleteResponse(header=await self._perform(commands.RemoveRole(role_of(request.role))))
+
+    async def allow(self, request: Any, caller: Caller) -> Any:
+        """Have one allow more."""
+        if not request.HasField("perm") or request.perm.permType not in _ALLOWED:
+            raise invalid("permission not given")
+        perm = request.perm
+        permission = commands.Permission(_ALLOWED[perm.permType], perm.key, end_of(perm))
+        command = commands.ChangeRole(role_of(request.name), allow=(permission,))
+        return AuthRoleGrantPermissionResponse(header=await self._perform(command))
+
+    async def forbid(self, request: Any, caller: Caller) -> Any:
+        """Have one allow less."""
+        command = commands.ChangeRole(role_of(request.role), forbid=((request.key, end_of(request)),))
+        return AuthRoleRevokePermissionResponse(header=await self._perform(command))
+
+
+def _permission(kept: commands.Permission) -> Any:
+    """As etcd says it."""
+    single = kept.key + b"\0"
+    end = b"" if kept.end == single else b"\0" if kept.end is None else kept.end
+    return Permission(permType=_TYPES[kept.allowed], key=kept.key, range_end=end)

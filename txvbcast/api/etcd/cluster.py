@@ -1,0 +1,161 @@
+"""etcd's services about the cluster itself: Cluster, Maintenance and health."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.internet.task import deferLater
+from zlib_ng.zlib_ng import crc32
+
+from txvbcast.api.etcd.backend import TIMED_OUT, Node
+from txvbcast.api.etcd.convert import key_value
+from txvbcast.api.etcd.proto.enums import AlarmAction, ServingStatus
+from txvbcast.api.etcd.proto.messages import (
+    AlarmResponse,
+    DefragmentResponse,
+    HashKVResponse,
+    HashResponse,
+    HealthCheckResponse,
+    Member,
+    MemberListResponse,
+    MoveLeaderResponse,
+    StatusResponse,
+)
+from txvbcast.api.etcd.proto.services import UNARY, unary
+from txvbcast.api.etcd.ranges import ROWS_AT_ONCE
+from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, UnaryHandler
+from txvbcast.errors import NoQuorum, Unsafe
+from txvbcast.security.access import OPEN
+from txvbcast.wire.messages import Role
+
+#: What clients are told that this is: they use what that version of etcd can do.
+VERSION: Final = "3.4.31"
+
+BY_VBCAST: Final = "etcdserver: members are changed with 'vbcast members'"
+NOT_LEADER: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: not leader")
+BAD_TARGET: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
+
+
+def _refuse(error: CallError, request: Any, caller: Caller) -> Any:
+    raise error
+
+
+class ClusterService:
+    """Answers for one node."""
+
+    def __init__(self, node: Node, clock: IReactorTime) -> None:
+        self._node = node
+        self._clock = clock
+
+    def methods(self) -> Sequence[Method]:
+        """All calls."""
+        served: dict[str, UnaryHandler] = {
+            "/etcdserverpb.Cluster/MemberList": self.members,
+            "/etcdserverpb.Maintenance/Status": self.status,
+            "/etcdserverpb.Maintenance/Alarm": self.alarms,
+            "/etcdserverpb.Maintenance/Defragment": self.defragment,
+            "/etcdserverpb.Maintenance/Hash": self.hash,
+            "/etcdserverpb.Maintenance/HashKV": self.hash_keys,
+            "/etcdserverpb.Maintenance/MoveLeader": self.move_leader,
+            "/grpc.health.v1.Health/Check": self.health,
+        }
+        for path in UNARY:
+            if path.startswith("/etcdserverpb.Cluster/"):
+                served.setdefault(path, partial(_refuse, CallError(Code.UNIMPLEMENTED, BY_VBCAST)))
+        return tuple(unary(path, handler) for path, handler in served.items())
+
+    # --- members ----------------------------------------------------------------------------------
+
+    def members(self, request: Any, caller: Caller) -> Any:
+        """All nodes, with the addresses at which they answer programs like this one."""
+        replica = self._node.driver.replica
+        addresses = self._node.addresses()
+        scheme = "http" if caller.visitor == OPEN else "https"  # with which the caller has come
+        found = [
+            Member(
+                ID=line.id,
+                name=line.name,
+                peerURLs=[f"http://{line.peer}"],
+                clientURLs=[f"{scheme}://{address}" for address in (addresses.get(line.id),) if address],
+                isLearner=replica.journal.table[line.id].role is Role.LEARNER,
+            )
+            for line in replica.context.members
+        ]
+        header = self._node.header()
+        header.ClearField("revision")
+        return MemberListResponse(header=header, members=found)
+
+    # --- maintenance ------------------------------------------------------------------------------
+
+    def status(self, request: Any, caller: Caller) -> Any:
+        """How far the node is, and who is master."""
+        replica, node = self._node.driver.replica, self._node
+        size = node.driver.status()["state_on_disk"]["size_bytes"]
+        return StatusResponse(
+            header=node.header(),
+            version=VERSION,
+            dbSize=size,
+            dbSizeInUse=size,
+            leader=replica.master,
+            raftIndex=replica.journal.committed,
+            raftTerm=node.epoch,
+            raftAppliedIndex=replica.journal.applied,
+            errors=[] if replica.master else ["etcdserver: no leader"],
+        )
+
+    def alarms(self, request: Any, caller: Caller) -> Any:
+        """There are none to be raised by clients."""
+        if request.action not in tuple(map(int, AlarmAction)):
+            raise CallError(Code.UNKNOWN, "etcdserver: unknown alarm action")
+        return AlarmResponse()
+
+    def defragment(self, request: Any, caller: Caller) -> Any:
+        """There is nothing to do: what is dropped is used again."""
+        return DefragmentResponse()
+
+    async def hash(self, request: Any, caller: Caller) -> Any:
+        """Of all keys as they are on this node."""
+        header, checksum = await self._checksum(0)
+        return HashResponse(header=header, hash=checksum)
+
+    async def hash_keys(self, request: Any, caller: Caller) -> Any:
+        """Of all keys as of a revision."""
+        header, checksum = await self._checksum(request.revision)
+        compacted = max(0, self._node.store.compacted_at)
+        return HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
+
+    async def _checksum(self, revision: int) -> tuple[Any, int]:
+        """Of all keys as of a revision, and the header as of when that began."""
+        for _ in self._node.kv.arrange():
+            await deferLater(self._clock, 0.0)
+        rows = self._node.store.between(b"", None, self._node.place_at(revision))
+        header, checksum = self._node.header(), 0
+        while some := tuple(islice(rows, ROWS_AT_ONCE)):
+            for name, value in some:
+                checksum = crc32(key_value(name, value).SerializeToString(deterministic=True), checksum)
+            await deferLater(self._clock, 0.0)
+        return header, checksum
+
+    async def move_leader(self, request: Any, caller: Caller) -> Any:
+        """Hand mastership over; only the master itself does."""
+        replica = self._node.driver.replica
+        if replica.master != self._node.node_id:
+            raise NOT_LEADER
+        try:
+            await self._node.driver.move_master(request.targetID)
+        except (ValueError, Unsafe) as error:
+            raise BAD_TARGET from error
+        except NoQuorum as error:
+            raise TIMED_OUT from error
+        return MoveLeaderResponse(header=self._node.header())
+
+    # --- health -------------------------------------------------------------------------------------
+
+    def health(self, request: Any, caller: Caller) -> Any:
+        """Whether there is a master."""
+        serves = bool(self._node.driver.replica.master)
+        return HealthCheckResponse(status=ServingStatus.SERVING if serves else ServingStatus.NOT_SERVING)

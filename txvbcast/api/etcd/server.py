@@ -1,0 +1,56 @@
+"""The etcd interface of a node: all services together, and the documents beside them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
+
+from twisted.internet.interfaces import IReactorTime
+
+from txvbcast.api.etcd.auth import AuthService
+from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.cluster import VERSION, ClusterService
+from txvbcast.api.etcd.kv import KvService
+from txvbcast.api.etcd.lease import LeaseService
+from txvbcast.api.etcd.locks import LockService
+from txvbcast.api.etcd.permissions import RightsGuard
+from txvbcast.api.etcd.require_leader import LeaderGuard
+from txvbcast.api.etcd.snapshot import SnapshotService
+from txvbcast.api.etcd.watch import WatchService
+from txvbcast.api.grpc.calls import Method
+
+_JSON: Final = "application/json"
+
+#: Answers a plain GET: the HTTP status, the body, and its type.
+Document = Callable[[], tuple[int, bytes, str]]
+
+
+def methods(node: Node, clock: IReactorTime) -> Sequence[Method]:
+    """Every call that is answered."""
+    leases = LeaseService(node, clock)
+    services = (
+        KvService(node, clock),
+        WatchService(node, clock),
+        leases,
+        LockService(node, clock, leases.new_id),
+        ClusterService(node, clock),
+        SnapshotService(node, clock),
+        AuthService(node),
+    )
+    has_leader, has_right = LeaderGuard(node, clock).guard, RightsGuard(node).guard
+    return tuple(has_leader(has_right(method)) for service in services for method in service.methods())
+
+
+def documents(node: Node) -> Mapping[str, Document]:
+    """What programs look at before they call anything."""
+
+    def version() -> tuple[int, bytes, str]:
+        versions = {"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"}
+        return 200, json.dumps(versions).encode(), _JSON
+
+    def health() -> tuple[int, bytes, str]:
+        serves = bool(node.driver.replica.master)
+        return 200 if serves else 503, json.dumps({"health": str(serves).lower()}).encode(), _JSON
+
+    return {"/version": version, "/health": health}

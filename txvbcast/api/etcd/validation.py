@@ -1,0 +1,174 @@
+"""What is wrong with a request to the KV service, in etcd's words; and transactions as commands to the store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Final
+
+from txvbcast.api.etcd.convert import end_of
+from txvbcast.api.etcd.proto.enums import CompareResult, CompareTarget, SortOrder, SortTarget
+from txvbcast.api.grpc.calls import invalid
+from txvbcast.wire.kv_operations import (
+    OPERATIONS_MAX,
+    Choose,
+    Compare,
+    ReadKeys,
+    Relation,
+    RemoveKeys,
+    SetKey,
+    Step,
+    Target,
+    Transaction,
+)
+
+NO_KEY: Final = invalid("key is not provided")
+NO_SUCH_KEY: Final = invalid("key not found")
+VALUE_GIVEN: Final = invalid("value is provided")
+LEASE_GIVEN: Final = invalid("lease is provided")
+BAD_COMPARE: Final = invalid("invalid target or result of a compare")
+BAD_ORDER: Final = invalid("invalid sort option")
+TOO_MANY_OPERATIONS: Final = invalid("too many operations in txn request")
+DUPLICATE_KEY: Final = invalid("duplicate key given in txn request")
+
+_ORDERS: Final = frozenset(map(int, SortOrder))
+_SORT_TARGETS: Final = frozenset(map(int, SortTarget))
+_TARGETS: Final[Mapping[int, tuple[Target, str]]] = {
+    CompareTarget.VERSION: (Target.VERSION, "version"),
+    CompareTarget.CREATE: (Target.CREATED, "create_revision"),
+    CompareTarget.MOD: (Target.MODIFIED, "mod_revision"),
+    CompareTarget.VALUE: (Target.VALUE, "value"),
+    CompareTarget.LEASE: (Target.LEASE, "lease"),
+}
+_RELATIONS: Final[Mapping[int, Relation]] = {
+    CompareResult.EQUAL: Relation.EQUAL,
+    CompareResult.NOT_EQUAL: Relation.NOT_EQUAL,
+    CompareResult.LESS: Relation.LESS,
+    CompareResult.GREATER: Relation.GREATER,
+}
+
+
+def check_range(request: Any) -> None:
+    """:raises CallError: it names no key, or an order that there is not."""
+    if not request.key:
+        raise NO_KEY
+    if request.sort_order not in _ORDERS or request.sort_target not in _SORT_TARGETS:
+        raise BAD_ORDER
+
+
+def check_put(request: Any) -> None:
+    """:raises CallError: it names no key, or gives what it says to leave alone."""
+    if not request.key:
+        raise NO_KEY
+    if request.ignore_value and request.value:
+        raise VALUE_GIVEN
+    if request.ignore_lease and request.lease:
+        raise LEASE_GIVEN
+
+
+def check_delete(request: Any) -> None:
+    """:raises CallError: it names no key."""
+    if not request.key:
+        raise NO_KEY
+
+
+def check_txn(request: Any) -> None:
+    """:raises CallError: it has too many operations, or some that cannot be done, or not together."""
+    _check_operations(request, OPERATIONS_MAX)
+    for operations in (request.success, request.failure):
+        _writes(operations)
+
+
+_CHECKS: Final = {"request_range": check_range, "request_put": check_put, "request_delete_range": check_delete}
+
+
+def _check_operations(request: Any, allowed: int) -> None:
+    count = max(len(request.compare), len(request.success), len(request.failure))
+    if count > allowed:
+        raise TOO_MANY_OPERATIONS
+    if not all(compare.key for compare in request.compare):
+        raise NO_KEY
+    if not all(compare.target in _TARGETS and compare.result in _RELATIONS for compare in request.compare):
+        raise BAD_COMPARE
+    for operation in (*request.success, *request.failure):
+        kind = operation.WhichOneof("request")
+        if kind is None:
+            raise NO_SUCH_KEY
+        if kind == "request_txn":
+            _check_operations(operation.request_txn, allowed - count)
+        else:
+            _CHECKS[kind](getattr(operation, kind))
+
+
+def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
+    """Which keys are set, and which spans deleted.
+
+    :raises CallError: a key would be set twice, or set and deleted.
+    """
+    kinds = [(operation.WhichOneof("request"), operation) for operation in operations]
+    deleted = [_span(operation.request_delete_range) for kind, operation in kinds if kind == "request_delete_range"]
+    written: set[bytes] = set()
+    for kind, operation in kinds:
+        if kind != "request_txn":
+            continue
+        (then, deleted_then), (otherwise, deleted_else) = map(
+            _writes, (operation.request_txn.success, operation.request_txn.failure)
+        )
+        _check_new(then | otherwise, written, deleted)
+        written |= then | otherwise
+        deleted += deleted_then + deleted_else
+    for kind, operation in kinds:
+        if kind == "request_put":
+            _check_new({operation.request_put.key}, written, deleted)
+            written.add(operation.request_put.key)
+    return written, deleted
+
+
+def _span(request: Any) -> tuple[bytes, bytes]:
+    return request.key, request.range_end or request.key + b"\0"
+
+
+def _check_new(keys: set[bytes], written: set[bytes], deleted: Sequence[tuple[bytes, bytes]]) -> None:
+    if keys & written or any(begin <= key < end for key in keys for begin, end in deleted):
+        raise DUPLICATE_KEY
+
+
+# --- commands -----------------------------------------------------------------------------------
+
+
+def setting(request: Any) -> SetKey:
+    """The command of a put."""
+    value = None if request.ignore_value else request.value
+    return SetKey(request.key, value, None if request.ignore_lease else request.lease)
+
+
+def transaction(request: Any) -> Transaction:
+    """The command of a transaction."""
+    return Transaction(tuple(_choice(request)))
+
+
+def _choice(request: Any) -> Iterator[Step]:
+    branches = [
+        [step for operation in each for step in _steps(operation)] for each in (request.success, request.failure)
+    ]
+    yield Choose(tuple(map(_compare, request.compare)), len(branches[0]), len(branches[1]))
+    for branch in branches:
+        yield from branch
+
+
+def _steps(operation: Any) -> Iterator[Step]:
+    kind = operation.WhichOneof("request")
+    request = getattr(operation, kind)
+    if kind == "request_txn":
+        yield from _choice(request)
+    elif kind == "request_put":
+        yield setting(request)
+    elif kind == "request_delete_range":
+        yield RemoveKeys(request.key, end_of(request))
+    else:
+        yield ReadKeys(request.key, end_of(request), request.revision)
+
+
+def _compare(compare: Any) -> Compare:
+    target, field = _TARGETS[compare.target]
+    relation = _RELATIONS[compare.result]
+    return Compare(compare.key, end_of(compare), target, relation, getattr(compare, field))

@@ -1,0 +1,49 @@
+"""Who calls: whom the connection names, or a token that is sent with a call."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from txvbcast.api.grpc.calls import Caller, CallError, Code, Method
+from txvbcast.api.listeners.authentication import Paused
+from txvbcast.security.access import WITHOUT_TLS, Unknown, Visitor
+from txvbcast.security.requirements import NOTHING
+
+#: What each call fails with that came without TLS to a port that wants it.
+TLS_WANTED: Final = CallError(
+    Code.FAILED_PRECONDITION,
+    "this port speaks TLS alone: use https://, as in etcdctl --endpoints=https://HOST:PORT --cacert=ca.pem",
+)
+
+#: etcd's own words: its clients get themselves another token when they hear them.
+BAD_TOKEN: Final = CallError(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+
+_BEARER: Final = "Bearer "
+
+#: Finds out whose token that is, given it and the address from which it came.
+ByToken = Callable[[str, str], Visitor]
+
+
+def identified(method: Method, caller: Caller, by_token: ByToken) -> Caller:
+    """``caller`` as the one whose token is in the metadata, if there is one.
+
+    :raises CallError: it is nobody's; or nothing is done for whoever calls.
+    """
+    if caller.visitor.may_everything:
+        return caller
+    if caller.visitor == WITHOUT_TLS:
+        raise TLS_WANTED
+    if method.need is NOTHING:  # whoever logs in anew may still send the token from before
+        return caller
+    token = caller.metadata.get("token") or caller.metadata.get("authorization", "").removeprefix(_BEARER)
+    if not token:
+        return caller
+    try:
+        return attrs.evolve(caller, visitor=by_token(token, caller.peer.rpartition(":")[0]))
+    except Paused as error:
+        raise CallError(Code.RESOURCE_EXHAUSTED, str(error)) from error
+    except Unknown:
+        raise BAD_TOKEN from None

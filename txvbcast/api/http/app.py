@@ -1,0 +1,632 @@
+"""The HTTP interface of a node: every path, what it reads and what it answers.
+
+Handlers read strictly (:mod:`txvbcast.api.http.parsing`), ask the node, and answer JSON; whatever
+goes wrong is a :class:`~txvbcast.api.http.problems.Problem`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from twisted.internet.interfaces import IReactorTime
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.web.server import Request
+from werkzeug.exceptions import HTTPException, MethodNotAllowed
+from werkzeug.routing import BaseConverter
+
+from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.http import parsing
+from txvbcast.api.http.backup import BackupStream
+from txvbcast.api.http.dashboard_routes import PageRequests
+from txvbcast.api.http.events import EventStream
+from txvbcast.api.http.kv import WITNESS, KeyRequests
+from txvbcast.api.http.leases import LeaseRequests
+from txvbcast.api.http.members import AddressBody, MemberBody, NoBody, addition, listed, relocation
+from txvbcast.api.http.metrics import Metrics
+from txvbcast.api.http.parsing import bytes_field, read_body, read_query
+from txvbcast.api.http.problems import Problem, bad_field, of_submission
+from txvbcast.api.http.routing import Routes
+from txvbcast.api.http.site import ApiSite, answer, answer_text, body_of, problem_body, visitor_of
+from txvbcast.api.http.sse import KIND, last_event_id
+from txvbcast.api.http.submit import Submitter
+from txvbcast.api.http.support import Support
+from txvbcast.api.http.users import UserRequests
+from txvbcast.api.interfaces import Backups, HttpLimits, KeyValues, Leases, Node
+from txvbcast.config import CHANGE_OUTCOMES
+from txvbcast.config.reloading import Reloaded
+from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError, Unsafe
+from txvbcast.node.deferrable_changes import Notice
+from txvbcast.node.user_admin import UserChanges
+from txvbcast.security.access import Access, Open
+from txvbcast.security.requirements import (
+    ADMIN,
+    ANY,
+    KEEP,
+    KEYS,
+    NOTHING,
+    OPERATE,
+    OWN_PASSWORD,
+    READ_KEYS,
+    TRANSACTION,
+    WATCH,
+    WRITE_KEYS,
+    WRITE_SOME,
+    check_manager,
+    check_transaction,
+)
+from txvbcast.wire.key_range import EVERYTHING
+from txvbcast.wire.messages import NODE_ID_MAX, U64_MAX, ChangeMember, MemberChange
+
+_log = Logger()
+
+#: Default time to wait for the checksums of a corruption check.
+CHECK_TIMEOUT_MS = 60_000
+
+#: Why a node in such a state is not ready, though the cluster is.
+_NOT_NORMAL = {
+    "leaving": "this node announces an absence: use another node until it is back",
+    "inactive": "this node has announced an absence: use another node until it is back",
+    "returning": "this node was away and asks the cluster whether it has missed anything: use another node",
+    "catching_up": "this node was away and takes in what it has missed: use another node",
+}
+
+
+class _Anything(BaseConverter):
+    """The rest of the path, whatever it holds: slashes at any place, line ends."""
+
+    part_isolating = False
+    regex = "(?s:.+)"
+
+
+class HttpApi:
+    """The HTTP interface of one node.
+
+    :ivar site: listen with this.
+    """
+
+    route = Routes()
+    app = route.app
+    app.url_map.converters["anything"] = _Anything
+
+    def __init__(
+        self,
+        node: Node,
+        node_id: int,
+        clock: IReactorTime,
+        kv: KeyValues | None = None,
+        limits: HttpLimits | None = None,
+        backups: Backups | None = None,
+        leases: Leases | None = None,
+        access: Access | None = None,
+        users: UserChanges | None = None,
+        reload: Callable[[], Reloaded] | None = None,
+        pages: Pages | None = None,
+        support: Support | None = None,
+    ) -> None:
+        self.access = access or Open()
+        self._node = node
+        self._node_id = node_id
+        self._metrics = Metrics(node, clock)
+        self._clock = clock
+        self._limits = limits or HttpLimits()
+        self._submitter = Submitter(node, self._limits.payload_bytes_max)
+        self._kv = kv
+        self._keys = KeyRequests(node, kv, self._submitter, self._limits, clock, self.access)
+        self._leases = LeaseRequests(self._keys, self._submitter, leases, clock, self.access)
+        self._users = UserRequests(self._keys, users)
+        self._page = PageRequests(node, node_id, self._limits, clock, self.access, pages or Pages())
+        self._backups = backups
+        self._reload = reload
+        self._support = support
+        self._streams: set[EventStream] = set()
+        self._backup_streams: set[BackupStream] = set()
+        self._leaving = ""
+        self.site = ApiSite(self.app.resource(), self._limits.body_bytes_max, self._limits.requests_max, clock)
+
+    def start(self) -> None:
+        """Begin to remember what the page shows."""
+        self._page.live.start()
+
+    def leave(self, reason: str) -> None:
+        """The node stops: it is not ready any more, and answers what still comes."""
+        self._leaving = reason
+
+    def close(self) -> None:
+        """End every stream and backup; the listening port is the caller's to stop."""
+        self._keys.close()
+        self._page.close()
+        for stream in tuple(self._streams):
+            stream.close()
+        for backup in tuple(self._backup_streams):
+            backup.close()
+
+    # --- the page ---
+
+    @route("GET", "/", ANY)
+    def get_page(self, request: Request) -> bytes:
+        """The cluster, for people."""
+        return self._page.file(request, "page.html")
+
+    @route("GET", "/page/<name>", NOTHING)
+    def get_page_file(self, request: Request, name: str) -> bytes:
+        """What the page is made of."""
+        return self._page.file(request, name)
+
+    @route("GET", "/page/live", WATCH)
+    async def get_page_stream(self, request: Request) -> bytes | None:
+        """What the page shows, as a stream; for the page alone, and other with each version."""
+        return await self._page.watch(request)
+
+    # --- the node ---
+
+    @route("GET", "/v1/status", ANY)
+    def get_status(self, request: Request) -> bytes:
+        """The node's view of the cluster."""
+        read_query(request.uri)
+        return answer(request, self._node.status())
+
+    @route("GET", "/metrics", ANY)
+    async def get_metrics(self, request: Request) -> bytes:
+        """The node's figures, for Prometheus."""
+        read_query(request.uri)
+        return answer_text(request, *await self._metrics.page(request.getHeader("accept") or ""))
+
+    @route("GET", "/healthz", NOTHING)
+    def get_health(self, request: Request) -> bytes:
+        """The process is alive."""
+        read_query(request.uri)
+        return answer(request, {"alive": True})
+
+    @route("GET", "/readyz", NOTHING)
+    def get_readiness(self, request: Request) -> bytes:
+        """The node is normal and has a master and a quorum; 503 with the reason if not."""
+        read_query(request.uri)
+        reason = self._leaving or _why_not_ready(self._node.status())
+        return answer(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
+
+    # --- transactions ---
+
+    @route("POST", "/v1/tx", TRANSACTION)
+    async def post_tx(self, request: Request) -> bytes:
+        """Hand in a transaction and wait for its outcome."""
+        read_query(request.uri)
+        body = read_body(body_of(request), parsing.SubmitBody)
+        mode, payload = parsing.mode(body.mode), parsing.payload(body)
+        try:
+            check_manager(body.rm)
+        except ValueError as error:
+            raise bad_field("rm", str(error)) from error
+        visitor = visitor_of(request)
+        if not visitor.may_everything:
+            is_of_keys = self._kv is not None and body.rm == self._kv.name
+            check_transaction(self.access, visitor, payload, self._keys.of_lease if is_of_keys else None)
+        committed = await self._submitter.submit(
+            body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
+        )
+        return answer(request, {**_committed(committed), "mode": mode.value})
+
+    @route("GET", "/v1/tx/<anything:request_id>", ANY)
+    def get_tx(self, request: Request, request_id: str) -> bytes:
+        """What became of the transaction with that ``request_id``."""
+        read_query(request.uri)
+        committed = self._node.outcome(request_id)
+        if committed is None:
+            raise Problem(
+                "not-found",
+                "this node knows of no committed transaction with that request_id; unknown is not never: "
+                "it may be under way, or older than what the cluster remembers",
+                {"request_id": request_id},
+            )
+        return answer(request, {"request_id": request_id, "outcome": "committed", **_committed(committed)})
+
+    # --- keys and values ---
+
+    @route("GET", "/v1/kv", READ_KEYS)
+    async def get_kv_items(self, request: Request) -> bytes | None:
+        """Every key that starts with ``prefix``, with its value and version; or, with ``watch``, what changes."""
+        return await self._keys.list_or_watch(request)
+
+    @route("POST", "/v1/kv", KEYS)
+    async def post_kv(self, request: Request) -> bytes:
+        """Have a transaction on several keys performed."""
+        return await self._keys.transact(request)
+
+    @route("GET", "/v1/kv/<anything:key>", READ_KEYS)
+    async def get_kv(self, request: Request, key: str) -> bytes:
+        """The value of ``key``."""
+        return await self._keys.get(request, key)
+
+    @route("PUT", "/v1/kv/<anything:key>", WRITE_KEYS)
+    async def put_kv(self, request: Request, key: str) -> bytes:
+        """Set ``key`` to the body."""
+        return await self._keys.put(request, key)
+
+    @route("DELETE", "/v1/kv/<anything:key>", WRITE_KEYS)
+    async def delete_kv(self, request: Request, key: str) -> bytes:
+        """Remove ``key``; not-found when it was not there."""
+        return await self._keys.delete(request, key)
+
+    # --- leases ---
+
+    @route("GET", "/v1/leases", ANY)
+    async def get_leases(self, request: Request) -> bytes:
+        """All leases."""
+        return await self._leases.list(request)
+
+    @route("POST", "/v1/leases", WRITE_SOME)
+    async def post_lease(self, request: Request) -> bytes:
+        """Begin a lease."""
+        return await self._leases.grant(request)
+
+    @route("GET", "/v1/leases/<int:lease>", READ_KEYS)
+    async def get_lease(self, request: Request, lease: int) -> bytes:
+        """How long a lease has still to run, and its keys."""
+        return await self._leases.look_up(request, lease)
+
+    @route("POST", "/v1/leases/<int:lease>/keep", KEEP)
+    async def post_keep(self, request: Request, lease: int) -> bytes:
+        """Give a lease its full time anew."""
+        return await self._leases.keep(request, lease)
+
+    @route("DELETE", "/v1/leases/<int:lease>", WRITE_KEYS)
+    async def delete_lease(self, request: Request, lease: int) -> bytes:
+        """End a lease, and delete its keys."""
+        return await self._leases.revoke(request, lease)
+
+    # --- absences ---
+
+    @route("GET", "/v1/inactive", ANY)
+    def get_changes(self, request: Request) -> bytes:
+        """This node's absences, newest last."""
+        read_query(request.uri)
+        return answer(request, {"changes": self._node.absences.documents()})
+
+    @route("POST", "/v1/inactive", OPERATE)
+    async def post_change(self, request: Request) -> bytes:
+        """Announce an absence of this node and wait for the cluster's word; or ask whether it may be."""
+        read_query(request.uri)
+        body = read_body(body_of(request), parsing.InactiveBody)
+        expected_s = None if body.expected_ms is None else body.expected_ms / 1000
+        try:
+            if body.dry_run:
+                return answer(request, _admission(self._node.absences.refusal(body.member, expected_s)))
+            hold_s = body.wait_ms / 1000
+            notice = Notice(body.kind, body.facts, body.source, True, hold_s, body.member, expected_s)
+            held = self._node.absences.hold(notice)
+        except ValueError as error:
+            raise Problem("bad-request", str(error)) from error
+        go = await held.go
+        document = {
+            "change_id": held.change_id,
+            "member": held.member,
+            "confirmed": go.confirmed,
+            "expected_ms": round(held.announced_s * 1000),
+        }
+        return answer(request, {**document, **({"unsafe": go.unsafe} if go.unsafe else {})})
+
+    @route("GET", "/v1/inactive/history", ANY)
+    def get_history(self, request: Request) -> bytes:
+        """The absences that are over, also those of earlier lives of the node, and how well they were foretold."""
+        read_query(request.uri)
+        return answer(request, self._node.history())
+
+    @route("PATCH", "/v1/inactive/<int:change_id>", OPERATE)
+    def patch_change(self, request: Request, change_id: int) -> bytes:
+        """Estimate anew how long an absence takes, from now on."""
+        read_query(request.uri)
+        body = read_body(body_of(request), parsing.EstimateBody)
+        try:
+            self._node.absences.update(change_id, body.expected_ms / 1000)
+        except KeyError:
+            raise _no_such_change(change_id) from None
+        except ValueError as error:
+            raise bad_field("expected_ms", str(error)) from error
+        return answer(request, {"change_id": change_id, "expected_ms": body.expected_ms})
+
+    @route("DELETE", "/v1/inactive/<int:change_id>", OPERATE)
+    def delete_change(self, request: Request, change_id: int) -> bytes:
+        """The absence is over."""
+        query = read_query(request.uri, "outcome")
+        outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
+        try:
+            self._node.absences.end(change_id, outcome)
+        except KeyError:
+            raise _no_such_change(change_id) from None
+        return answer(request, {"change_id": change_id, "outcome": outcome})
+
+    @route("POST", "/v1/master", OPERATE)
+    async def post_master(self, request: Request) -> bytes:
+        """Make another node master."""
+        read_query(request.uri)
+        to = read_body(body_of(request), parsing.MasterBody).to
+        if not 1 <= to <= NODE_ID_MAX:
+            raise bad_field("to", f"expected a node id from 1 to {NODE_ID_MAX}, got {to}")
+        try:
+            await self._node.move_master(to)
+        except Unsafe as error:
+            raise Problem("aborted", str(error)) from error
+        except ValueError as error:
+            raise bad_field("to", str(error)) from error
+        return answer(request, {"master": to})
+
+    @route("POST", "/v1/corruption-check", OPERATE)
+    async def post_corruption_check(self, request: Request) -> bytes:
+        """Run a corruption check and return each member's result."""
+        timeout_s = parsing.timeout_s({"timeout_ms": str(CHECK_TIMEOUT_MS), **read_query(request.uri, "timeout_ms")})
+        return answer(request, await self._node.check_corruption(timeout_s))
+
+    @route("POST", "/v1/reload", OPERATE)
+    def post_reload(self, request: Request) -> bytes:
+        """Read the configuration of this node again."""
+        read_query(request.uri)
+        if self._reload is None:
+            raise Problem("not-found", "this node has no configuration that it could read again")
+        try:
+            found = self._reload()
+        except ConfigError as error:
+            raise Problem("aborted", str(error)) from error
+        return answer(request, {"changed": list(found.changed), "waiting": list(found.waiting)})
+
+    @route("GET", "/v1/support", ADMIN)
+    async def get_support(self, request: Request) -> bytes:
+        """What others need to know of this node to find a fault."""
+        read_query(request.uri)
+        if self._support is None:
+            raise Problem("not-found", "this node has no configuration of which it could tell")
+        return answer(request, await self._support.document())
+
+    # --- members ---
+
+    @route("GET", "/v1/members", ANY)
+    def get_members(self, request: Request) -> bytes:
+        """Who the members are: what a node has to know that is to join."""
+        read_query(request.uri)
+        return answer(request, listed(self._node.status()))
+
+    @route("POST", "/v1/members", ADMIN)
+    async def post_member(self, request: Request) -> bytes:
+        """Add a member."""
+        read_query(request.uri)
+        return await self._change_member(request, addition(read_body(body_of(request), MemberBody)))
+
+    @route("PATCH", "/v1/members/<int:member>", ADMIN)
+    async def patch_member(self, request: Request, member: int) -> bytes:
+        """Give a member another address."""
+        read_query(request.uri)
+        return await self._change_member(request, relocation(member, read_body(body_of(request), AddressBody)))
+
+    @route("DELETE", "/v1/members/<int:member>", ADMIN)
+    async def delete_member(self, request: Request, member: int) -> bytes:
+        """Remove a member for good."""
+        read_query(request.uri)
+        return await self._change_member(request, ChangeMember(MemberChange.REMOVE, member))
+
+    @route("POST", "/v1/members/<int:member>/promote", ADMIN)
+    async def post_promotion(self, request: Request, member: int) -> bytes:
+        """Give a learner a vote."""
+        read_query(request.uri)
+        read_body(body_of(request) or b"{}", NoBody)
+        return await self._change_member(request, ChangeMember(MemberChange.PROMOTE, member))
+
+    async def _change_member(self, request: Request, change: ChangeMember) -> bytes:
+        if not 1 <= change.member <= NODE_ID_MAX:
+            raise bad_field("node_id", f"expected a node id from 1 to {NODE_ID_MAX}, got {change.member}")
+        try:
+            await self._node.change_member(change)
+        except Unsafe as error:
+            raise Problem("aborted", str(error), {"node_id": change.member}) from error
+        return answer(request, listed(self._node.status()))
+
+    @route("POST", "/v1/members/<int:member>/replace", ADMIN)
+    async def post_replacement(self, request: Request, member: int) -> bytes:
+        """Give the disk of a member up for lost."""
+        read_query(request.uri)
+        read_body(body_of(request) or b"{}", NoBody)
+        try:
+            await self._node.replace_member(member)
+        except Unsafe as error:
+            raise Problem("aborted", str(error)) from error
+        except ValueError as error:
+            raise Problem("not-found", str(error), {"member": member}) from error
+        status = self._node.status()
+        return answer(
+            request, {"member": member, "master": status["master"], "hindrance": status["quorum"]["hindrance"]}
+        )
+
+    # --- backups ---
+
+    @route("GET", "/v1/backup", OPERATE)
+    async def get_backup(self, request: Request) -> bytes | None:
+        """Everything that the node has performed by now, as one file."""
+        read_query(request.uri)
+        if self._backups is None:
+            raise Problem("not-found", "this node has no disk to make backups from")
+        try:
+            await self._node.read_barrier(self._limits.backup_quorum_s)
+        except NoQuorum:
+            without_quorum = True
+        else:
+            without_quorum = False
+        if not self._node.applied:
+            raise Problem(
+                "not-found", "this node has performed nothing yet, so there is nothing to back up: ask another"
+            )
+        if len(self._backup_streams) >= self._limits.backups_max:
+            raise Problem("overloaded", f"{len(self._backup_streams)} backups are being read already")
+        request.setHeader(b"Content-Type", b"application/octet-stream")
+        request.setHeader(b"Vbcast-Applied", b"%d" % self._node.applied)
+        request.setHeader(b"Vbcast-Quorum", b"false" if without_quorum else b"true")
+        if request.method == b"HEAD":
+            return b""
+        stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_still_s, self._clock)
+        self._backup_streams.add(stream)
+        try:
+            stream.start()
+            await stream.done
+        finally:
+            self._backup_streams.discard(stream)
+        return None
+
+    # --- events ---
+
+    @route("GET", "/v1/events", ANY)
+    async def get_events(self, request: Request) -> bytes | None:
+        """The node's events as a stream; from number ``from``, else after Last-Event-ID, else those to come."""
+        query = read_query(request.uri, "from", "follow")
+        follow = parsing.choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
+        last_id = self._last_id(request, query)
+        if len(self._streams) >= self._limits.event_streams_max:
+            raise Problem("overloaded", f"{len(self._streams)} clients follow the events already")
+        if request.method == b"HEAD":
+            request.setHeader(b"Content-Type", KIND)
+            return b""
+        stream = EventStream(request, self._node.events, last_id, self._limits, self._clock)
+        let_go = self.access.hold(visitor_of(request), None, EVERYTHING, lambda error: stream.close())
+        self._streams.add(stream)
+        try:
+            stream.start(follow)
+            await stream.done
+        finally:
+            let_go()
+            self._streams.discard(stream)
+        return None
+
+    def _last_id(self, request: Request, query: dict[str, str]) -> int:
+        """The event after which the client wants to hear."""
+        first = parsing.number(query, "from", 0, U64_MAX)
+        if first == 0:
+            return max(self._node.events.oldest_id - 1, 0)
+        if first is not None:
+            return first - 1
+        last = last_event_id(request)
+        return self._node.events.newest_id if last is None else last
+
+    # --- users and roles ---
+
+    @route("GET", "/v1/users", ADMIN)
+    async def get_users(self, request: Request) -> bytes:
+        """All users, and what they have."""
+        return await self._users.list_users(request)
+
+    @route("POST", "/v1/users", ADMIN)
+    async def post_user(self, request: Request) -> bytes:
+        """Add a user."""
+        return await self._users.add_user(request)
+
+    @route("GET", "/v1/users/<anything:name>", ADMIN)
+    async def get_user(self, request: Request, name: str) -> bytes:
+        """What a user has."""
+        return await self._users.look_up_user(request, name)
+
+    @route("PUT", "/v1/users/<anything:name>", OWN_PASSWORD)
+    async def put_user(self, request: Request, name: str) -> bytes:
+        """Give a user roles, take some from him, or set his password."""
+        return await self._users.change_user(request, name)
+
+    @route("DELETE", "/v1/users/<anything:name>", ADMIN)
+    async def delete_user(self, request: Request, name: str) -> bytes:
+        """Remove a user."""
+        return await self._users.remove_user(request, name)
+
+    @route("POST", "/v1/tokens", ADMIN)
+    async def post_token(self, request: Request) -> bytes:
+        """Make a token for a user."""
+        return await self._users.add_token(request)
+
+    @route("DELETE", "/v1/tokens/<token_id>", ADMIN)
+    async def delete_token(self, request: Request, token_id: str) -> bytes:
+        """Remove a token."""
+        return await self._users.remove_token(request, token_id)
+
+    @route("GET", "/v1/roles", ADMIN)
+    async def get_roles(self, request: Request) -> bytes:
+        """All roles, and what they allow."""
+        return await self._users.list_roles(request)
+
+    @route("POST", "/v1/roles", ADMIN)
+    async def post_role(self, request: Request) -> bytes:
+        """Add a role."""
+        return await self._users.add_role(request)
+
+    @route("GET", "/v1/roles/<anything:name>", ADMIN)
+    async def get_role(self, request: Request, name: str) -> bytes:
+        """What a role allows."""
+        return await self._users.look_up_role(request, name)
+
+    @route("PUT", "/v1/roles/<anything:name>", ADMIN)
+    async def put_role(self, request: Request, name: str) -> bytes:
+        """Have a role allow more, or less."""
+        return await self._users.change_role(request, name)
+
+    @route("DELETE", "/v1/roles/<anything:name>", ADMIN)
+    async def delete_role(self, request: Request, name: str) -> bytes:
+        """Remove a role."""
+        return await self._users.remove_role(request, name)
+
+    # --- what goes wrong ---
+
+    @app.handle_errors(Forbidden)
+    def on_forbidden(self, request: Any, failure: Failure) -> bytes:
+        """Whoever asks may not do that, or has not said who he is."""
+        if visitor_of(request).user:
+            return problem_body(request, Problem("forbidden", failure.getErrorMessage()))
+        body = problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
+        return self._page.file(request, "locked.html") if request.path == b"/" else body
+
+    @app.handle_errors(Problem)
+    def on_problem(self, request: Any, failure: Failure) -> bytes:
+        """Answer the problem that a handler found."""
+        problem = failure.value
+        assert isinstance(problem, Problem)
+        return problem_body(request, problem)
+
+    @app.handle_errors(SubmissionError)
+    def on_submission_error(self, request: Any, failure: Failure) -> bytes:
+        """The cluster could not do it."""
+        error = failure.value
+        assert isinstance(error, SubmissionError)
+        return problem_body(request, of_submission(error))
+
+    @app.handle_errors(HTTPException)
+    def on_no_route(self, request: Any, failure: Failure) -> bytes:
+        """No handler is for this path, or none for this method."""
+        path = request.path.decode("latin-1")
+        if isinstance(failure.value, MethodNotAllowed):
+            allowed = ", ".join(sorted(failure.value.valid_methods or ()))
+            request.setHeader("Allow", allowed)
+            detail = f"{request.method.decode('latin-1')} is not for {path}; expected one of {allowed}"
+            return problem_body(request, Problem("method-not-allowed", detail))
+        return problem_body(request, Problem("not-found", f"this node serves nothing at {path}", {"field": "path"}))
+
+    @app.handle_errors(Exception)
+    def on_defect(self, request: Any, failure: Failure) -> bytes:
+        """A defect of this node: logged with its traceback, told without."""
+        _log.failure("answering {method} {path} failed", failure, method=request.method, path=request.path)
+        return problem_body(request, Problem("internal-error", "see the log of this node"))
+
+
+def _why_not_ready(status: dict[str, Any]) -> str:
+    if status["witness"]:
+        return WITNESS
+    if status["quorum"]["hindrance"]:
+        return str(status["quorum"]["hindrance"])
+    if status["master"] is None:
+        return "no master is known"
+    if not status["quorum"]["ok"]:
+        return "no majority of the voters can be reached"
+    return _NOT_NORMAL.get(status["state"], "")
+
+
+def _admission(refused: str) -> dict[str, Any]:
+    document = {"change_id": None, "confirmed": False, "dry_run": True, "safe": not refused}
+    return {**document, **({"unsafe": refused} if refused else {})}
+
+
+def _committed(committed: Committed) -> dict[str, Any]:
+    return {"seq": committed.seq, "index": committed.index, **bytes_field("result", committed.result)}
+
+
+def _no_such_change(change_id: int) -> Problem:
+    return Problem("not-found", f"no absence {change_id} of this node is under way", {"change_id": change_id})

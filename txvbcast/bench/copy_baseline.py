@@ -1,0 +1,143 @@
+"""``vbcast bench copy``: large values through the cluster, against a plain copy of the same bytes to files."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import attrs
+import click
+
+from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
+from txvbcast.bench.conditions import ALONE, LARGE_PAYLOAD_BYTES, SOME, on_this_machine
+from txvbcast.bench.options import clients_option, outstanding_option, payload_option, seconds_option
+from txvbcast.bench.report import number, progress, write_report
+from txvbcast.bench.runner import OURS, Measured, Point
+from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.session import json_command
+from txvbcast.cli.tables import console, table
+
+#: Of a plain copy, at least and at most, to each of its files.
+COPY_BYTES_MIN = 16 << 20
+COPY_BYTES_MAX = 512 << 20
+HEADINGS = (
+    ">payload",
+    ">outstanding",
+    ">committed/s",
+    ">cluster MB/s",
+    ">plain copy MB/s",
+    ">ratio",
+    ">failed",
+    ">cores",
+)
+
+
+@attrs.frozen
+class Compared:
+    """A cluster's rate, and that of a plain copy in the same run.
+
+    :ivar plain_bytes_per_s: of the content; as many files as there are nodes were written.
+    """
+
+    measured: Measured
+    plain_bytes_per_s: float
+
+    @property
+    def ratio(self) -> float:
+        """The cluster against the plain copy."""
+        return self.measured.bytes_per_s / self.plain_bytes_per_s
+
+    def document(self) -> dict[str, Any]:
+        """Ready for JSON."""
+        own = {
+            "bytes_per_s": self.measured.bytes_per_s,
+            "plain_bytes_per_s": self.plain_bytes_per_s,
+            "ratio": self.ratio,
+        }
+        return {**self.measured.document(), **own}
+
+
+@click.command(short_help="Measure large values against a plain copy to files.")
+@outstanding_option((ALONE, SOME))
+@payload_option(LARGE_PAYLOAD_BYTES, least_bytes=1)
+@seconds_option(5.0)
+@clients_option
+@json_command
+def copy(outstanding: tuple[int, ...], payload_bytes: int, seconds: float, clients: int, as_json: bool) -> int:
+    """Measure how many bytes a second a cluster of three commits, and how many a plain copy does.
+
+    The plain copy writes as many bytes to three new files on the same disk, all at the same time, and calls fsync
+    on each file whenever it has written as much as the cluster's clients have under way.
+    """
+    conditions = on_this_machine()
+    with local_nodes() as nodes:
+        found = [compare(nodes, count, payload_bytes, seconds, clients) for count in outstanding]
+    write_report(as_json, conditions, {"points": [each.document() for each in found]}, lambda: _show(found))
+    return Exit.DONE if all(each.measured.committed for each in found) else Exit.REFUSED
+
+
+def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: float, clients: int) -> Compared:
+    """Measure the cluster, then the plain copy of as many bytes, within bounds, on the same disk.
+
+    :raises Failed: the cluster cannot be measured, or nothing be copied.
+    """
+    cluster = nodes.cluster
+    point = Point(OURS, "client", len(cluster.nodes), "master", "broadcast", payload_bytes, outstanding)
+    (measured,) = measure_all(nodes, [point], seconds, clients)
+    nodes.wait_for_rest()
+    total_bytes = min(max(measured.total * payload_bytes, COPY_BYTES_MIN), COPY_BYTES_MAX)
+    progress(f"copying {total_bytes >> 20} MiB to {len(cluster.nodes)} files")
+    try:
+        plain = copy_bytes_per_s(cluster.directory, len(cluster.nodes), total_bytes, outstanding * payload_bytes)
+    except OSError as error:  # such as a full disk
+        raise Failed("unreachable", f"the plain copy failed: {error}") from error
+    return Compared(measured, plain)
+
+
+def copy_bytes_per_s(directory: Path, files: int, total_bytes: int, synced_bytes: int) -> float:
+    """How many bytes a second are written to each of some new files, all at once.
+
+    :param total_bytes: to each of them.
+    :param synced_bytes: so often is a file made durable.
+    :raises OSError: a file cannot be written.
+    """
+    block = os.urandom(min(synced_bytes, total_bytes))
+    count = -(-total_bytes // len(block))
+    with tempfile.TemporaryDirectory(dir=directory) as folder, ThreadPoolExecutor(files) as threads:
+        began_s = time.perf_counter()
+        filling = [threads.submit(_fill, Path(folder, str(k)), block, count) for k in range(files)]
+        for each in filling:
+            each.result()
+        return count * len(block) / (time.perf_counter() - began_s)
+
+
+def _fill(path: Path, block: bytes, count: int) -> None:
+    with path.open("wb", buffering=0) as file:
+        for _ in range(count):
+            rest = memoryview(block)
+            while rest:
+                rest = rest[file.write(rest) :]
+            os.fsync(file.fileno())
+
+
+def _show(found: Sequence[Compared]) -> None:
+    console().print(table(HEADINGS, [_row(each) for each in found]))
+
+
+def _row(compared: Compared) -> list[object]:
+    measured = compared.measured
+    return [
+        measured.point.payload_bytes,
+        measured.point.outstanding,
+        number(measured.committed_per_s, 0),
+        number(measured.bytes_per_s / 1e6, 1),
+        number(compared.plain_bytes_per_s / 1e6, 1),
+        number(compared.ratio, 2),
+        measured.failed,
+        number(measured.cores_used, 2),
+    ]

@@ -1,0 +1,219 @@
+"""``vbcast bench rate``: how many transactions a cluster commits, and how long each takes."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import click
+
+from txvbcast.bench import baselines, host_info
+from txvbcast.bench.clusters import VIAS, Nodes, Peer, System, local_nodes, measure_all
+from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, beside_peers
+from txvbcast.bench.options import (
+    PAYLOAD_HELP,
+    clients_option,
+    outstanding_option,
+    seconds_option,
+    several_option,
+)
+from txvbcast.bench.plot import rates_picture
+from txvbcast.bench.report import ratios, show_conditions, show_details, show_rates, show_remarks, write_report
+from txvbcast.bench.runner import OURS, Measured, Point
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.failover import apis
+from txvbcast.cli.http_client import DEFAULT_PORT
+from txvbcast.cli.session import json_command
+from txvbcast.cli.submit import MODES
+
+#: What a process of the load, or a node, has open besides the connections between them.
+OTHER_FILES = 128
+OUR_WAYS = ("client", "HTTP")
+
+
+@click.command(short_help="Measure how many transactions a cluster commits.")
+@outstanding_option((ALONE, SOME, MOST))
+@several_option("--mode", "modes", click.Choice(MODES), "MODE", ("broadcast",), f"Any of {', '.join(MODES)}.")
+@several_option("--payload", "payloads_bytes", click.IntRange(0), "BYTES", (PAYLOAD_BYTES,), PAYLOAD_HELP)
+@several_option(
+    "--via",
+    "vias",
+    click.Choice(VIAS),
+    "VIA",
+    ("master",),
+    "Which nodes the clients talk to: the master, one other that is not, or all.",
+)
+@several_option(
+    "--way",
+    "ways",
+    click.Choice(OUR_WAYS),
+    "WAY",
+    OUR_WAYS,
+    "How the clients talk to the nodes: through the client port, or HTTP.",
+)
+@seconds_option(5.0)
+@several_option("--nodes", "counts", click.IntRange(2, 7), "N", None, f"Nodes to start, 2 to 7.  [default: {NODES}]")
+@several_option(
+    "--peers",
+    "peer_names",
+    click.Choice((*baselines.NAMES, "none")),
+    "NAME",
+    None,
+    "Other systems to measure beside: etcd, nats, or none.  [default: those that are installed]",
+)
+@clients_option
+@click.option(
+    "--node",
+    "urls",
+    metavar="URL",
+    multiple=True,
+    help="Measure a running cluster: the HTTP address of one of its nodes, whose client port is one below. May be "
+    "given several times.",
+)
+@click.option(
+    "--svg",
+    type=click.Path(dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="Draw the figures into FILE.",
+)
+@json_command
+@click.pass_context
+def rate(
+    context: click.Context,
+    outstanding: tuple[int, ...],
+    modes: tuple[str, ...],
+    payloads_bytes: tuple[int, ...],
+    vias: tuple[str, ...],
+    ways: tuple[str, ...],
+    seconds: float,
+    counts: tuple[int, ...] | None,
+    peer_names: tuple[str, ...] | None,
+    clients: int,
+    urls: tuple[str, ...],
+    svg: Path | None,
+    as_json: bool,
+) -> int:
+    """Measure how many transactions a cluster commits, and how long each takes.
+
+    Client processes put keys; through HTTP each transaction that they have under way uses a connection of its own.
+    Beside it, in the same run, the same for etcd (its program etcd) and NATS JetStream (nats-server, which syncs every
+    write to the disk before its answer), where they are installed.
+
+    A running cluster that is measured instead keeps the keys; they begin with bench/.
+    """
+    root_node, _ = context.find_object(tuple) or (None, False)
+    urls = urls or ((root_node,) if root_node else ())
+    if urls and (counts or peer_names):
+        raise click.UsageError("--nodes and --peers say what to start; with --node nothing is started")
+    _allow_open_files(max(outstanding))
+    programs = {} if urls else _programs(peer_names)
+    node_counts: tuple[int | None, ...] = (None,) if urls else (counts or (NODES,))
+    found: list[Measured] = []
+    conditions = beside_peers(urls, seconds, clients=clients)
+    for count in node_counts:
+        for entered in _systems(count, urls, programs):
+            with entered as system:
+                if isinstance(system, Peer):
+                    conditions["peers"][system.name] = system.version
+                points = _points(system, count, vias, modes, payloads_bytes, outstanding, ways)
+                found += measure_all(system, points, seconds, clients)
+    if svg is not None:
+        _write_picture(svg, rates_picture(found, conditions))
+    documents = {"points": [measured.document() for measured in found], "ratios": ratios(found)}
+    write_report(as_json, conditions, documents, lambda: _show(conditions, found))
+    return Exit.DONE if all(measured.committed for measured in found) else Exit.REFUSED
+
+
+def _write_picture(path: Path, picture: str) -> None:
+    """Write an SVG.
+
+    :raises click.BadParameter: it cannot be written.
+    """
+    try:
+        path.write_text(picture, encoding="utf-8")
+    except OSError as error:
+        raise click.BadParameter(f"{path}: {error.strerror}", param_hint="--svg") from error
+
+
+def _allow_open_files(connections: int) -> None:
+    try:
+        host_info.allow_open_files(connections + OTHER_FILES)
+    except ValueError as error:
+        raise click.BadParameter(f"{connections}: {error}", param_hint="--outstanding") from error
+
+
+def _programs(names: Sequence[str] | None) -> dict[str, str]:
+    """The peers to measure, and their programs.
+
+    :raises click.BadParameter: one that was asked for is not installed.
+    """
+    wanted = [name for name in names or baselines.NAMES if name != "none"]
+    programs = {} if names is not None and "none" in names else baselines.found(wanted)
+    missing = [name for name in wanted if names is not None and name not in programs]
+    if missing and "none" not in (names or ()):
+        where = ", ".join(f"{name} is in {baselines.WHERE[name]}" for name in missing)
+        raise click.BadParameter(f"not installed: {where}", param_hint="--peers")
+    return programs
+
+
+def _systems(
+    count: int | None, urls: Sequence[str], programs: dict[str, str]
+) -> Iterator[contextlib.AbstractContextManager[System]]:
+    """One after the other, so that none lacks what another takes."""
+    if count is None:
+        yield contextlib.nullcontext(_running_nodes(urls))
+        return
+    yield local_nodes(count)
+    for name, program in programs.items():
+        yield _peer(name, program, count)
+
+
+@contextlib.contextmanager
+def _peer(name: str, program: str, count: int) -> Iterator[Peer]:
+    with baselines.running(name, program, count) as running:
+        yield Peer(running)
+
+
+def _running_nodes(urls: Sequence[str]) -> Nodes:
+    try:
+        found = [api for url in urls for api in apis(url)]
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--node") from error
+    return Nodes(found, [_client_address(api.url) for api in found])
+
+
+def _client_address(url: str) -> str:
+    """Where a node serves clients, as ``vbcast init`` has it."""
+    parts = urlsplit(url)
+    host = parts.hostname or ""
+    return f"{f'[{host}]' if ':' in host else host}:{(parts.port or DEFAULT_PORT) - 1}"
+
+
+def _points(
+    system: System,
+    count: int | None,
+    vias: Sequence[str],
+    modes: Sequence[str],
+    payloads_bytes: Sequence[int],
+    outstanding: Sequence[int],
+    ways: Sequence[str],
+) -> list[Point]:
+    """What is measured of a system: all combinations; a peer has one way and one mode, and no --node."""
+    ways = ways if system.name == OURS else (system.name,)
+    modes = modes if system.name == OURS else modes[:1]
+    return [
+        Point(system.name, way, count, via, mode if system.name == OURS else "", payload_bytes, number)
+        for way, via, mode, payload_bytes, number in itertools.product(ways, vias, modes, payloads_bytes, outstanding)
+    ]
+
+
+def _show(conditions: dict[str, Any], found: Sequence[Measured]) -> None:
+    """Print what was found for people."""
+    show_conditions(conditions)
+    show_rates(found)
+    show_details(found)
+    show_remarks(found)

@@ -1,0 +1,203 @@
+"""What was measured, for people: tables, and the lines around them; or JSON."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import attrs
+import click
+from rich.table import Table
+
+from txvbcast.bench.runner import OURS, Measured
+from txvbcast.cli.session import printable
+from txvbcast.cli.tables import console, table
+
+#: How the columns of rates are headed.
+WAY_TITLES = {"client": "client port", "HTTP": "HTTP", "etcd": "etcd", "nats": "NATS, synced"}
+
+
+@attrs.frozen(order=True)
+class Case:
+    """What systems are compared under.
+
+    :ivar nodes: how many; 0: somebody else's cluster.
+    """
+
+    nodes: int
+    mode: str
+    payload_bytes: int
+    via: str
+    outstanding: int
+
+
+def cases(found: Sequence[Measured]) -> list[Case]:
+    """Every case of ours, in the order in which they were measured."""
+    ours = [measured for measured in found if measured.point.system == OURS]
+    return list(dict.fromkeys(_case(measured, measured.point.mode) for measured in ours))
+
+
+def by_way(found: Sequence[Measured], case: Case) -> dict[str, Measured]:
+    """What was found for a case, by the way of the load; a peer has no modes, so it stands beside each of ours."""
+    return {measured.point.way: measured for measured in found if _case(measured, case.mode) == case}
+
+
+def _case(measured: Measured, peers_mode: str) -> Case:
+    point = measured.point
+    mode = point.mode if point.system == OURS else peers_mode
+    return Case(point.nodes or 0, mode, point.payload_bytes, point.via, point.outstanding)
+
+
+def ratios(found: Sequence[Measured]) -> list[dict[str, Any]]:
+    """For every case, what the client port commits against what each other way does; ready for JSON."""
+    documents = []
+    for case in cases(found):
+        ways = by_way(found, case)
+        ours = ways.pop("client", None)
+        if ours is not None:
+            against = {way: _against(ours, other) for way, other in ways.items()}
+            documents.append({**attrs.asdict(case), "client_port_against": against})
+    return documents
+
+
+def _against(ours: Measured | None, other: Measured | None) -> float | None:
+    """The rate of ours, times that of another."""
+    return None if ours is None or other is None else ratio(ours.committed_per_s, other.committed_per_s)
+
+
+def ratio(one: float | None, other: float | None) -> float | None:
+    """One figure against another; None if it cannot be said."""
+    return None if one is None or not other else one / other
+
+
+def progress(text: str) -> None:
+    """Tell people who wait what is being done."""
+    click.echo(f"{text} ...", err=True)
+
+
+def write_report(
+    as_json: bool, conditions: Mapping[str, Any], documents: Mapping[str, Any], show: Callable[[], None]
+) -> None:
+    """Print what was found: one document of JSON, or what ``show`` prints for people."""
+    if as_json:
+        click.echo(json.dumps({"conditions": conditions, **documents}))
+    else:
+        show()
+
+
+def show_conditions(conditions: Mapping[str, Any]) -> None:
+    """Print what it ran on."""
+    machine = (
+        "Python {python}, Twisted {twisted}, txvbcast {txvbcast}; {kernel}, {cores} cores ({processor}), "
+        "load average {load_average_1m} before".format(**conditions)
+    )
+    where = ", ".join(conditions["node_urls"]) or "all nodes and clients on this machine"
+    lines = [machine, f"{where}; {conditions['seconds']:g} s per point after {conditions['warm_up_s']:g} s of warm-up"]
+    if conditions["peers"]:
+        lines.append(f"beside it: {', '.join(conditions['peers'].values())}")
+    for line in lines:
+        click.echo(printable(line))
+
+
+def show_rates(found: Sequence[Measured]) -> None:
+    """Print committed transactions per second: a row for each case, and a column for each way and its ratio."""
+    ways = list(dict.fromkeys(measured.point.way for measured in found))
+    headings = ["nodes", "mode", ">payload", "via", ">outstanding"]
+    for way in ways:
+        headings.append(f">{WAY_TITLES[way]}")
+        if way != "client" and "client" in ways:
+            headings.append(">ratio")
+    rows = [_rates_row(case, by_way(found, case), ways) for case in cases(found)]
+    _show_below(table(headings, rows))
+
+
+def _rates_row(case: Case, measured: Mapping[str, Measured], ways: Sequence[str]) -> list[object]:
+    row: list[object] = [case.nodes or "", case.mode, case.payload_bytes, case.via, case.outstanding]
+    ours = measured.get("client")
+    for way in ways:
+        other = measured.get(way)
+        row.append(None if other is None else f"{other.committed_per_s:.0f}")
+        if way != "client" and "client" in ways:
+            row.append(number(_against(ours, other), 2))
+    return row
+
+
+DETAIL_HEADINGS = (
+    "way",
+    "nodes",
+    "mode",
+    ">payload",
+    "via",
+    ">outstanding",
+    ">committed/s",
+    ">MB/s",
+    ">p50 ms",
+    ">p99 ms",
+    ">max ms",
+    ">failed",
+    ">per entry",
+    ">fsync/s",
+    ">cores",
+    ">of clients",
+    ">of the busiest node",
+    ">MB of the largest node",
+)
+
+
+def show_details(found: Sequence[Measured]) -> None:
+    """Print everything else: latencies, failures, the disk and the processors."""
+    _show_below(table(DETAIL_HEADINGS, [_detail_row(measured) for measured in found]))
+
+
+def _show_below(made: Table) -> None:
+    click.echo()
+    console().print(made)
+
+
+def _detail_row(measured: Measured) -> list[object]:
+    point = measured.point
+    nodes = [cores for name, cores in measured.cores.items() if cores is not None and not name.startswith("client")]
+    return [
+        WAY_TITLES[point.way] if point.system in (OURS, point.way) else point.system,
+        point.nodes,
+        point.mode,
+        point.payload_bytes,
+        point.via,
+        point.outstanding,
+        f"{measured.committed_per_s:.0f}",
+        number(measured.bytes_per_s / 1e6, 1),
+        *latencies(measured),
+        measured.failed,
+        number(measured.per_entry, 1),
+        number(measured.fsyncs_per_s, 0),
+        number(measured.cores_used, 2),
+        number(measured.cores_of_clients, 2),
+        number(max(nodes, default=None), 2),
+        number(max(measured.node_memory_bytes) / 1e6, 0),
+    ]
+
+
+def show_remarks(found: Sequence[Measured]) -> None:
+    """Print what should not have happened."""
+    for measured in found:
+        title = measured.point.title()
+        show_failures(title, measured.failures)
+        if measured.epochs:
+            click.echo(f"{title}: the master changed meanwhile, {measured.epochs} new epochs")
+
+
+def show_failures(title: str, failures: Mapping[str, Mapping[str, Any]]) -> None:
+    """Print how many transactions failed, by kind, with an example of each."""
+    for kind, failure in failures.items():
+        click.echo(printable(f"{title}: {failure['count']} {kind}; the first: {failure['example']}"))
+
+
+def latencies(measured: Measured) -> list[str]:
+    """Median, 99th percentile and maximum in ms, as cells of a table."""
+    return [number(time_ms, 1) for time_ms in (measured.p50_ms, measured.p99_ms, measured.max_ms)]
+
+
+def number(value: float | None, places: int) -> str:
+    """A figure; nothing if there is none."""
+    return "" if value is None else f"{value:.{places}f}"

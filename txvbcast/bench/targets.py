@@ -1,0 +1,353 @@
+"""``vbcast bench targets``: whether everything holds that was set as a target, all of it in one run."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import attrs
+import click
+
+from txvbcast.bench import baselines
+from txvbcast.bench.absence import Cost, Plan, measure_absence, show_costs
+from txvbcast.bench.clusters import Peer, local_nodes, measure_all
+from txvbcast.bench.conditions import (
+    ALONE,
+    FREEZE_S,
+    LARGE_PAYLOAD_BYTES,
+    MOST,
+    NODES,
+    PAYLOAD_BYTES,
+    RATE_PER_S,
+    SOME,
+    beside_peers,
+)
+from txvbcast.bench.copy_baseline import Compared, compare
+from txvbcast.bench.failover import Kill, measure_kill, show_kills
+from txvbcast.bench.floods import Floods, measure_floods, show_floods
+from txvbcast.bench.options import beside_option, seconds_option, several_option
+from txvbcast.bench.report import (
+    number,
+    progress,
+    show_conditions,
+    show_details,
+    show_remarks,
+    write_report,
+)
+from txvbcast.bench.runner import OURS, Measured, Point
+from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.session import json_command
+from txvbcast.cli.tables import console, table
+
+OUTSTANDING = (ALONE, SOME, MOST)
+#: What the nodes of another version are called among the figures.
+OTHER = "other version"
+#: What a version has to commit, times the one that commit 639538e released, by the transactions under way.
+GAINS = {ALONE: 1.4, SOME: 1.3, MOST: 1.0}
+LOADS: tuple[float | None, ...] = (None, RATE_PER_S)
+ABSENCES = (("announced", "master"), ("announced", "follower"), ("unannounced", "master"))
+#: How often a master is killed, and a follower away, at least. One gap is as long as chance has it: when the processes
+#: get the processors, and the disk syncs.
+KILLS = 10
+FOLLOWER_ABSENCES = 10
+GROUPS = ("rates", "copy", "absence", "kills", "floods")
+HEADINGS = ("figure", ">measured", ">rounds", ">must hold", ">aim", "verdict")
+
+
+@attrs.frozen
+class Target:
+    """A figure, and what it has to be.
+
+    :ivar measured: None: it could not be measured here.
+    :ivar bound: what must hold.
+    :ivar aim: what would be better; None if nothing is said of that.
+    :ivar is_least: the bound is the least that is enough; otherwise the most that may be.
+    :ivar rounds: what single rounds gave, where the figure is their median.
+    """
+
+    figure: str
+    measured: float | None
+    bound: float
+    aim: float | None = None
+    is_least: bool = True
+    unit: str = ""
+    rounds: tuple[float, ...] = ()
+
+    @property
+    def verdict(self) -> str:
+        """``PASS``, ``FAIL``, or why there is none."""
+        if self.measured is None:
+            return "not measured"
+        holds = self.measured >= self.bound if self.is_least else self.measured <= self.bound
+        return "PASS" if holds else "FAIL"
+
+    def document(self) -> dict[str, Any]:
+        """Ready for JSON."""
+        return {**attrs.asdict(self), "verdict": self.verdict}
+
+
+@attrs.define
+class Found:
+    """Everything that was measured."""
+
+    rates: list[Measured] = attrs.field(factory=list)
+    copies: list[Compared] = attrs.field(factory=list)
+    costs: list[Cost] = attrs.field(factory=list)
+    kills: list[Kill] = attrs.field(factory=list)
+    floods: list[Floods] = attrs.field(factory=list)
+
+    def document(self) -> dict[str, Any]:
+        """Ready for JSON."""
+        return {
+            "rates": [measured.document() for measured in self.rates],
+            "copies": [compared.document() for compared in self.copies],
+            "absences": [cost.document() for cost in self.costs],
+            "kills": [attrs.asdict(kill) for kill in self.kills],
+            "floods": [floods.document() for floods in self.floods],
+        }
+
+
+@click.command(short_help="Say which of the targets are met.")
+@several_option("--only", "groups", click.Choice(GROUPS), "GROUP", GROUPS, "Which figures to measure.")
+@click.option(
+    "--rounds",
+    type=click.IntRange(1, 99),
+    metavar="N",
+    default=5,
+    show_default=True,
+    help="How often the rates of all systems, the absences and the floods are measured. The median counts, but of "
+    "the master's gaps, memory and failures the worst. The master is killed ten times in any case, and a follower is "
+    "away at least ten times.",
+)
+@beside_option("Measure the rates of another version too")
+@seconds_option(3.0)
+@json_command
+def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: float, as_json: bool) -> int:
+    """Measure every figure that has a target, and say which are met.
+
+    Three nodes, durable, the key-value store, through the client port. What is a ratio is one of figures of this run;
+    against the other systems the better of talking to their leader and talking to all of their nodes counts.
+
+    The exit code is 1 if a target is not met.
+    """
+    programs = baselines.found(baselines.NAMES)
+    conditions = {**beside_peers((), seconds), "rounds": rounds}
+    found = Found()
+    if "rates" in groups:
+        for each in range(1, rounds + 1):
+            progress(f"rates, round {each} of {rounds}")
+            found.rates += _measure_rates(programs, beside, seconds, conditions["peers"])
+    _measure_others(found, groups, seconds, rounds)
+    wanted = targets_of(found, groups)
+    documents = {"targets": [target.document() for target in wanted], **found.document()}
+    write_report(as_json, conditions, documents, lambda: _show(conditions, found, wanted))
+    return Exit.REFUSED if any(target.verdict == "FAIL" for target in wanted) else Exit.DONE
+
+
+# --- measuring ---------------------------------------------------------------------------
+
+
+def _measure_rates(
+    programs: Mapping[str, str], beside: Path | None, seconds: float, versions: dict[str, str]
+) -> list[Measured]:
+    """One round of all systems, one after the other."""
+    ours = [("master", "broadcast", count) for count in OUTSTANDING]
+    ours += [("other", "broadcast", MOST), ("master", "2pc", MOST), ("master", "3pc", MOST)]
+    points = [Point(OURS, "client", NODES, via, mode, PAYLOAD_BYTES, count) for via, mode, count in ours]
+    with local_nodes() as nodes:
+        found = measure_all(nodes, points, seconds, clients=1)
+    if beside is not None:
+        points = [Point(OTHER, "client", NODES, "master", "broadcast", PAYLOAD_BYTES, n) for n in OUTSTANDING]
+        with local_nodes(program=beside.absolute()) as nodes:
+            found += measure_all(nodes, points, seconds, clients=1)
+    for name, program in programs.items():
+        points = [Point(name, name, NODES, via, "", PAYLOAD_BYTES, n) for via in ("master", "all") for n in OUTSTANDING]
+        with baselines.running(name, program, NODES) as running:
+            versions[name] = running.version
+            found += measure_all(Peer(running), points, seconds, clients=1)
+    return found
+
+
+def _measure_others(found: Found, groups: Sequence[str], seconds: float, rounds: int) -> None:
+    """What is measured of our own nodes alone: each in a cluster of its own."""
+    if "copy" in groups:
+        with local_nodes() as nodes:
+            found.copies.append(compare(nodes, SOME, LARGE_PAYLOAD_BYTES, seconds, clients=1))
+    if "absence" in groups:
+        plans = [Plan(how, who, FREEZE_S, PAYLOAD_BYTES, SOME, load) for load in LOADS for how, who in ABSENCES]
+        times = max(rounds, FOLLOWER_ABSENCES)
+        for each in range(1, times + 1):
+            progress(f"absences, round {each} of {times}")
+            with local_nodes() as nodes:
+                found.costs += [
+                    measure_absence(nodes, plan) for plan in plans if plan.who == "follower" or each <= rounds
+                ]
+    if "kills" in groups:
+        with local_nodes() as nodes:
+            for each in range(1, KILLS + 1):
+                progress(f"kill of the master, {each} of {KILLS}")
+                found.kills.append(measure_kill(nodes, PAYLOAD_BYTES))
+    if "floods" in groups:
+        for each in range(1, rounds + 1):
+            progress(f"floods, round {each} of {rounds}")
+            with local_nodes() as nodes:
+                found.floods.append(measure_floods(nodes, PAYLOAD_BYTES, seconds, clients=1))
+
+
+# --- what has to hold --------------------------------------------------------------------
+
+
+def targets_of(found: Found, groups: Sequence[str]) -> list[Target]:
+    """The targets of these groups."""
+    made: dict[str, Callable[[Found], list[Target]]] = {
+        "rates": _rate_targets,
+        "copy": _copy_targets,
+        "absence": _absence_targets,
+        "kills": _kill_targets,
+        "floods": _flood_targets,
+    }
+    return [target for group in GROUPS if group in groups for target in made[group](found)]
+
+
+def _rate_targets(found: Found) -> list[Target]:
+    def rates(system: str, via: str, mode: str, outstanding: int = MOST) -> list[float]:
+        wanted = (system, via, mode, outstanding)
+        return [each.committed_per_s for each in found.rates if _case(each.point) == wanted]
+
+    def beside(name: str, outstanding: int) -> list[float]:
+        ways = [rates(name, via, "", outstanding) for via in ("master", "all")]
+        return [max(both) for both in zip(*ways, strict=False)]
+
+    ours = {outstanding: rates(OURS, "master", "broadcast", outstanding) for outstanding in OUTSTANDING}
+    two_phase = rates(OURS, "master", "2pc")
+    wanted = [
+        ratio_target("broadcast at 1024 outstanding, times NATS synced", ours[MOST], beside("nats", MOST), 2, 4),
+        ratio_target("broadcast at 1024 outstanding, times etcd", ours[MOST], beside("etcd", MOST), 6, 12),
+        ratio_target("broadcast at 64 outstanding, times NATS synced", ours[SOME], beside("nats", SOME), 1.5, 3),
+        ratio_target("broadcast at 64 outstanding, times etcd", ours[SOME], beside("etcd", SOME), 3, 6),
+        ratio_target("broadcast at 1 outstanding, times etcd", ours[ALONE], beside("etcd", ALONE), 0.7, 1),
+        ratio_target("2pc at 1024, times broadcast", two_phase, ours[MOST], 0.5),
+        ratio_target("3pc at 1024, times 2pc", rates(OURS, "master", "3pc"), two_phase, 0.8),
+        ratio_target(
+            "via another node at 1024, times via the master", rates(OURS, "other", "broadcast"), ours[MOST], 0.7
+        ),
+    ]
+    for outstanding, gain in GAINS.items():
+        theirs = rates(OTHER, "master", "broadcast", outstanding)
+        if theirs:
+            figure = f"broadcast at {outstanding} outstanding, times the {OTHER}"
+            wanted.append(ratio_target(figure, ours[outstanding], theirs, gain))
+    return wanted
+
+
+def _case(point: Point) -> tuple[str, str, str, int]:
+    """What tells one figure of the rates from the others."""
+    return point.system, point.via, point.mode, point.outstanding
+
+
+def ratio_target(
+    figure: str,
+    ours: Sequence[float],
+    theirs: Sequence[float],
+    bound: float,
+    aim: float | None = None,
+    is_least: bool = True,
+) -> Target:
+    """One figure against another, each by round."""
+    ratios = tuple(one / other for one, other in zip(ours, theirs, strict=False) if other)
+    return Target(figure, statistics.median(ratios) if ratios else None, bound, aim, is_least, rounds=ratios)
+
+
+def _copy_targets(found: Found) -> list[Target]:
+    figure = "64 KiB values, bytes/s, times a plain copy to three fsynced files"
+    return [Target(figure, compared.ratio, 0.3) for compared in found.copies]
+
+
+def _absence_targets(found: Found) -> list[Target]:
+    wanted = []
+    rounds_of: dict[Plan, list[Cost]] = {}
+    for cost in found.costs:
+        rounds_of.setdefault(cost.plan, []).append(cost)
+    for plan, costs in rounds_of.items():
+        absence = f"{plan.how} freeze of the {plan.who} at {plan.load}"
+        gap, longest_ms = f"{absence}: longest gap", max(cost.gaps.longest_ms for cost in costs)
+        if plan.how == "unannounced":
+            wanted.append(Target(gap, longest_ms / 1000, 1.0, 0.5, is_least=False, unit=" s"))
+            continue
+        if plan.who == "master":
+            wanted.append(Target(gap, longest_ms, 25, 10, is_least=False, unit=" ms"))
+        else:
+            ratio = _median([cost.gaps.ratio for cost in costs])
+            wanted.append(Target(f"{gap}, times the longest before", ratio, 1.5, is_least=False))
+        failed = sum(cost.failed for cost in costs)
+        wanted.append(Target(f"{absence}: failed operations", failed, 0, is_least=False))
+    for plan, costs in rounds_of.items():
+        if plan.how == "announced" and plan.rate_per_s is None:
+            figure = f"catch-up of the {plan.who} at {plan.load}, times the commit rate that it missed"
+            wanted.append(Target(figure, _median([cost.catch_up_ratio for cost in costs]), 3))
+    return wanted
+
+
+def _median(ratios: Sequence[float | None]) -> float | None:
+    """Of all rounds; None if one has no such ratio."""
+    known = [ratio for ratio in ratios if ratio is not None]
+    return statistics.median(known) if len(known) == len(ratios) else None
+
+
+def _kill_targets(found: Found) -> list[Target]:
+    if not found.kills:
+        return []
+    figure = "from SIGKILL of the master to the next commit on another node"
+    median_ms = statistics.median(kill.next_commit_ms for kill in found.kills)
+    return [Target(figure, median_ms, 50, is_least=False, unit=" ms")]
+
+
+def _flood_targets(found: Found) -> list[Target]:
+    if not found.floods:
+        return []
+    figure = "p99 at twice the sustainable rate, times that at half of it"
+    memory = "memory of the largest node in the second half of a flood, times the first"
+    return [
+        Target(figure, _median([floods.p99_ratio for floods in found.floods]), 4, is_least=False),
+        Target(memory, max(floods.memory_ratio for floods in found.floods), 1.25, is_least=False),
+    ]
+
+
+# --- for people --------------------------------------------------------------------------
+
+
+def _show(conditions: Mapping[str, Any], found: Found, wanted: Sequence[Target]) -> None:
+    show_conditions(conditions)
+    if found.rates:
+        show_details(found.rates)
+    if found.costs:
+        click.echo()
+        show_costs(found.costs)
+    if found.kills:
+        click.echo()
+        show_kills(found.kills)
+    for floods in found.floods:
+        click.echo()
+        show_floods(floods)
+    show_remarks(found.rates)
+    show_targets(wanted)
+
+
+def show_targets(wanted: Sequence[Target]) -> None:
+    """Print which are met."""
+    click.echo()
+    console().print(table(HEADINGS, [_row(target) for target in wanted]))
+
+
+def _row(target: Target) -> list[object]:
+    sign = ">=" if target.is_least else "<="
+    return [
+        target.figure,
+        "" if target.measured is None else number(target.measured, 2) + target.unit,
+        f"{min(target.rounds):.2f} to {max(target.rounds):.2f}" if target.rounds else "",
+        f"{sign} {target.bound:g}{target.unit}",
+        "" if target.aim is None else f"{target.aim:g}{target.unit}",
+        target.verdict,
+    ]

@@ -1,0 +1,231 @@
+"""The master keeps the table in step with what it hears of the members.
+
+Section 5: announcements, silence, returns and catching up become entries of the log, one
+uncommitted at a time (more may follow about the same member).  The roster holds no plan:
+at each look it compares what it hears with what the log says, and orders the next entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import chain
+
+import attrs
+import msgspec
+
+from txvbcast.core.context import ReplicaContext
+from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.disk_identity import Disks
+from txvbcast.core.journal import Journal, members_of
+from txvbcast.core.liveness import Liveness
+from txvbcast.core.master_term import MasterTerm
+from txvbcast.core.membership_table import Member, leave_step, unsafe_now
+from txvbcast.core.standing import OwnLife, Peer
+from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingEntry, Unsafe
+
+
+@attrs.frozen
+class Departure:
+    """This node's own absence, which it wants in the log before it hands mastership over."""
+
+    kind: str
+    expected_ms: int
+    source: str
+
+
+@attrs.define(eq=False)
+class Roster:
+    """What a master knows beside the log; empty at the beginning of each term.
+
+    :ivar resumed: the latest RESUMED of each member, until it led to an entry.
+    :ivar departing: the master's own absence, once it is about to leave.
+    :ivar tail_before: the end of the log a tick ago: who holds that has caught up.
+    """
+
+    context: ReplicaContext
+    journal: Journal
+    liveness: Liveness
+    peers: Mapping[int, Peer]
+    own: OwnLife
+    disks: Disks
+    resumed: dict[int, Resumed] = attrs.field(factory=dict)
+    departing: Departure | None = None
+    tail_before: int = 0
+    tail_now: int = 0
+
+    def reset(self) -> None:
+        """A new term begins, or this one is over."""
+        self.resumed.clear()
+        self.departing = None
+        self.tail_before = self.tail_now = self.journal.tail
+
+    def on_tick(self) -> None:
+        """Time has passed."""
+        self.tail_before, self.tail_now = self.tail_now, self.journal.tail
+
+    def on_resumed(self, message: Resumed) -> None:
+        """A member is back."""
+        known = self.resumed.get(message.member)
+        if known is None or (known.incarnation, known.change_id) <= (message.incarnation, message.change_id):
+            self.resumed[message.member] = message
+        else:
+            self.context.reach(CoverageMark.RESUMED_OF_EARLIER_ABSENCE)
+
+    def reconcile(self, term: MasterTerm) -> None:
+        """Order what the table lacks, as far as the rules allow it now."""
+        if not self.journal.open_standings:
+            all_members = self.journal.table.members
+            changed = chain(map(self.disks.taken_in, all_members), map(self.disks.changed_role, all_members))
+            members = next(filter(None, changed), None) or self.disks.raised_level()
+            if members is not None:
+                term.order_members(members)
+                return  # nothing follows before it is committed
+        for node_id in [member.node_id for member in self.journal.table.members]:
+            member = self.journal.table[node_id]  # as the entries of this very round have left it
+            about = {each for entry in self.journal.open_standings for each in members_of(entry)}
+            wanted = self._wanted(member, term)
+            if wanted is None or about - {wanted.node_id}:
+                if wanted is not None:
+                    self.context.reach(CoverageMark.STANDING_HELD_BACK)
+                continue
+            if about:
+                self.context.reach(CoverageMark.MORE_STANDINGS_OF_ONE_MEMBER)
+            term.order_standing(wanted)
+            if wanted.standing is not Standing.INACTIVE:
+                self.resumed.pop(wanted.node_id, None)
+
+    # --- what the table should say -------------------------------------------------
+
+    def _wanted(self, member: Member, term: MasterTerm) -> StandingEntry | None:
+        if member.node_id == self.context.me:
+            return self._wanted_self(member)
+        absent = self._wanted_absent(member)
+        if absent is not None:
+            return absent
+        if self._is_back(member):
+            return self._entry(member, Standing.CATCHING_UP, "it has resumed", self._back_key(member))
+        caught_up = term.stored.get(member.node_id, -1) >= self.tail_before
+        if member.standing is Standing.CATCHING_UP and caught_up and not self._is_silent(member):
+            if not member.voter and member.role is not Role.LEARNER:
+                self.context.reach(CoverageMark.VOTE_RESTORED)
+            return self._entry(member, Standing.NORMAL, "it has caught up", voter=member.role is not Role.LEARNER)
+        return self._wanted_failed(member)
+
+    def _wanted_self(self, member: Member) -> StandingEntry | None:
+        state = self.own.state
+        key = (self.context.incarnation, self.own.core.announced_number)
+        if self.departing is not None and not self.has_departed:
+            return self._leave(member, key, self.departing)
+        settled = member.standing is Standing.NORMAL and member.absence >= key
+        if state in ("returning", "catching_up") and not settled:
+            # The master has adopted the best log, so it lacks nothing.
+            key = max(key, member.absence)
+            return self._entry(member, Standing.NORMAL, "it is the master", key, voter=True)
+        return None
+
+    @property
+    def has_departed(self) -> bool:
+        """Whether this node's own absence is in the log."""
+        member = self.journal.table[self.context.me]
+        key = (self.context.incarnation, self.own.core.announced_number)
+        return member.standing is Standing.INACTIVE and member.absence >= key
+
+    def _wanted_absent(self, member: Member) -> StandingEntry | None:
+        peer = self.peers[member.node_id].core
+        if peer.standing is not Standing.INACTIVE or peer.deadline_s is None or self.context.now_s >= peer.deadline_s:
+            return None
+        back = self.resumed.get(member.node_id)
+        if back is not None and (back.incarnation, back.change_id) >= peer.absence:
+            self.context.reach(CoverageMark.BACK_WHILE_STILL_ANNOUNCED)
+            return None
+        if member.absence >= peer.absence:
+            return None  # the log has spoken of this absence already
+        return self._leave(member, peer.absence, Departure(peer.kind, peer.expected_ms, peer.source))
+
+    def _leave(self, member: Member, key: tuple[int, int], departure: Departure) -> StandingEntry:
+        step = leave_step(self.journal.table, member.node_id, self.context.config.quorum.planned_floor)
+        if step.node_id != member.node_id:
+            self.context.reach(CoverageMark.VOTE_TAKEN_FROM_LONGER_ABSENT)
+            other = self.journal.table[step.node_id]
+            reason = f"its vote is not needed while it is away, and node {member.node_id} leaves too"
+            return self._entry(other, other.standing, reason, voter=step.voter)
+        if step.unsafe:
+            at_floor = len(self.journal.table.voters) <= self.context.config.quorum.planned_floor
+            self.context.reach(CoverageMark.UNSAFE_AT_PLANNED_FLOOR if at_floor else CoverageMark.UNSAFE_FOR_QUORUM)
+        elif member.voter and not step.voter:
+            self.context.reach(CoverageMark.VOTE_TAKEN)
+        reason = step.unsafe or f"it announced its absence ({departure.kind})"
+        entry = self._entry(member, Standing.INACTIVE, reason, key, voter=step.voter)
+        return msgspec.structs.replace(
+            entry, kind=departure.kind, expected_ms=departure.expected_ms, source=departure.source
+        )
+
+    def _is_back(self, member: Member) -> bool:
+        back = self.resumed.get(member.node_id)
+        # Another node may have passed it on: a member that cannot be heard here would be failed again at once.
+        if back is None or self._is_silent(member):
+            return False
+        key = (back.incarnation, back.change_id)
+        if member.standing is Standing.FAILED:
+            return True
+        if member.standing is Standing.INACTIVE:
+            return key >= member.absence
+        return key > member.absence
+
+    def _back_key(self, member: Member) -> tuple[int, int]:
+        back = self.resumed[member.node_id]
+        return max((back.incarnation, back.change_id), member.absence)
+
+    def _wanted_failed(self, member: Member) -> StandingEntry | None:
+        if member.standing is Standing.FAILED or not self._is_silent(member):
+            return None
+        overdue = member.standing is Standing.INACTIVE and self.peers[member.node_id].core.deadline_s is not None
+        reason = "its announced absence is overdue" if overdue else "it is silent"
+        if overdue:
+            self.context.reach(CoverageMark.ABSENCE_OVERDUE)
+        last_man = self.context.config.quorum.last_man_standing and member.voter
+        if last_man:
+            self.context.reach(CoverageMark.VOTE_TAKEN_FOR_LAST_MAN)
+        return self._entry(member, Standing.FAILED, reason, voter=member.voter and not last_man)
+
+    def _is_silent(self, member: Member) -> bool:
+        peer = self.peers[member.node_id].core
+        if peer.deadline_s is not None and self.context.now_s < peer.deadline_s:
+            return False
+        return self.liveness.is_silent(member.node_id, self.context.now_s)
+
+    def _entry(
+        self,
+        member: Member,
+        standing: Standing,
+        reason: str,
+        key: tuple[int, int] | None = None,
+        voter: bool | None = None,
+    ) -> StandingEntry:
+        incarnation, change_id = key or member.absence
+        return StandingEntry(
+            node_id=member.node_id,
+            standing=standing,
+            voter=member.voter if voter is None else voter,
+            incarnation=incarnation,
+            change_id=change_id,
+            kind=member.kind if standing is member.standing else "",
+            expected_ms=member.expected_ms if standing is member.standing else 0,
+            source="master",
+            reason=reason,
+        )
+
+    # --- the answer to an announcement ---------------------------------------------
+
+    def answer(self, node_id: int, key: tuple[int, int]) -> None:
+        """Tell an absent member whether the rest goes on without it, once that is committed."""
+        table = self.journal.committed_table
+        member = table.get(node_id)
+        if member is None or member.standing is not Standing.INACTIVE or member.absence < key:
+            return
+        unsafe = unsafe_now(table)
+        if not unsafe:
+            self.context.send(node_id, Confirmed(*member.absence))
+            return
+        self.context.reach(CoverageMark.ANSWERED_UNSAFE)
+        self.context.send(node_id, Unsafe(*member.absence, unsafe))

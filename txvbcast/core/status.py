@@ -1,0 +1,119 @@
+"""A replica's state for people and programs: the document behind ``GET /v1/status``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from txvbcast.core import epochs
+from txvbcast.core.membership_table import needed
+from txvbcast.core.replica import Replica
+from txvbcast.wire.messages import MemberLine, Standing
+
+OWN_STANDINGS = {
+    "normal": "normal",
+    "leaving": "normal",
+    "inactive": "inactive",
+    "returning": "catching_up",
+    "catching_up": "catching_up",
+}
+
+
+def status(replica: Replica) -> dict[str, Any]:
+    """Everything that ``status`` shows; times in milliseconds, sizes in bytes.
+
+    ``stored``, ``applied`` and the queue of other members are known to the master only
+    and null elsewhere.
+    """
+    journal, term = replica.journal, replica.term
+    voters = journal.table.voters
+    return {
+        "node_id": replica.context.me,
+        "epoch": journal.log_epoch,
+        "epoch_text": epochs.text(journal.log_epoch),
+        "master": replica.master or None,
+        "standing": OWN_STANDINGS[replica.own.state],
+        "state": replica.own.state,
+        "role": replica.mastership.core.role,
+        "witness": replica.context.config.witness,
+        "incarnation": replica.context.incarnation,
+        "disk_id": replica.context.disk_id,
+        "level": journal.table.level,
+        "log_begin": journal.begin,
+        "log_bytes": journal.bytes_above(journal.begin),
+        "committed": journal.committed,
+        "everywhere": term.everywhere if term is not None else replica.following.everywhere,
+        "applied": journal.applied,
+        "pending": replica.submissions.pending,
+        "heartbeat_interval_ms": round(replica.context.config.heartbeat.interval_s * 1000),
+        "heartbeat_timeout_ms": round(replica.context.config.heartbeat.timeout_s * 1000),
+        "records": list(journal.applied_table.records),
+        "removed": list(journal.applied_table.removed),
+        "diverged": [
+            {"node_id": peer, "reason": conflict.reason}
+            for peer, conflict in sorted(replica.divergence.conflicts.items())
+            if peer not in journal.applied_table.removed
+        ],
+        "members": [_member(replica, member) for member in replica.context.members],
+        "quorum": {
+            "voters": list(voters),
+            "needed": needed(voters),
+            "ok": replica.has_quorum,
+            "hindrance": replica.election.hindrance,
+        },
+    }
+
+
+def absence_of(replica: Replica, member: int) -> str:
+    """Names the latest absence of a member, as ``member.incarnation.number``; empty if there was none."""
+    incarnation, number = replica.peers[member].core.absence
+    if member == replica.context.me:
+        incarnation, number = replica.context.incarnation, replica.changes.last_number
+    return f"{member}.{incarnation}.{number}" if number else ""
+
+
+def _member(replica: Replica, line: MemberLine) -> dict[str, object]:
+    node_id = line.id
+    core = replica.peers[node_id].core
+    member = replica.journal.table[node_id]
+    timeout_s = replica.context.config.heartbeat.timeout_s
+    now_s = replica.context.now_s
+    away = core.standing is Standing.INACTIVE
+    if core.deadline_s is not None:
+        timeout_s = max(timeout_s, core.deadline_s - core.announced_s)
+    remaining_ms = max(0, round(core.expected_ms - (now_s - core.announced_s) * 1000))
+    response = replica.context.config.response_timeout
+    waited = core.standing is Standing.NORMAL and core.deadline_s is None
+    return {
+        "node_id": node_id,
+        "name": line.name,
+        "peer": line.peer,
+        "role": member.role.value,
+        "standing": core.standing.value,
+        "voter": member.voter,
+        "kind": core.kind if away else None,
+        "source": core.source if away else None,
+        "expected_ms": core.expected_ms if away else None,
+        "remaining_ms": remaining_ms if away else None,
+        "heartbeat_timeout_ms": round(timeout_s * 1000),
+        "response_timeout_ms": round((response.normal_s if waited else response.inactive_s) * 1000),
+        "has_joined": member.has_joined,
+        "has_named_disk": replica.journal.tail == 0 or replica.disks.speaks(node_id),
+        "linked": node_id == replica.context.me or node_id in replica.context.links,
+        "vms": list(replica.vms.get(node_id, ())),
+        **_queue(replica, node_id),
+    }
+
+
+def _queue(replica: Replica, node_id: int) -> dict[str, object]:
+    journal, term = replica.journal, replica.term
+    if node_id == replica.context.me:
+        return {"stored": max(0, journal.stored), "applied": journal.applied, "queue_entries": 0, "queue_bytes": 0}
+    if term is None or node_id not in term.stored:
+        return {"stored": None, "applied": None, "queue_entries": None, "queue_bytes": None}
+    stored = term.stored[node_id]
+    return {
+        "stored": stored,
+        "applied": replica.heartbeats.applied.get(node_id),
+        "queue_entries": journal.tail - stored,
+        "queue_bytes": journal.bytes_above(stored),
+    }

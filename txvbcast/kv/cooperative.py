@@ -1,0 +1,23 @@
+"""Does in steps what would take long in one go, while the node does its other work."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from twisted.internet.defer import Deferred, succeed
+from twisted.internet.task import cooperate
+
+from txvbcast.api.interfaces import KeyValues
+
+
+def arranged(store: KeyValues) -> Deferred[Any]:
+    """Fires when the keys of a store are in order, so that they can be listed."""
+    return worked_off(store.arrange())
+
+
+def worked_off(steps: Iterator[None]) -> Deferred[Any]:
+    """Fires when all steps are done: at once if there is none behind which others may go on."""
+    for _ in steps:
+        return cooperate(steps).whenDone()
+    return succeed(None)

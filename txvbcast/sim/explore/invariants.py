@@ -1,0 +1,256 @@
+"""What must hold after every step: the invariants of section 9 of the protocol, over global states.
+
+Some of them speak of the past ("what a client heard", "what was ever committed"), so a global
+state carries a :class:`Past`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import attrs
+
+from txvbcast.core import epochs
+from txvbcast.core.membership_table import Table, initial, is_quorum, is_same_disk, with_members, with_standing
+from txvbcast.sim.checks import Violation
+from txvbcast.sim.explore.nodes import Applied, Durable, Facts, Heard, Installed, Local, Lost, Note
+from txvbcast.sim.explore.scopes import Scope
+from txvbcast.sim.explore.state_codec import Shelf
+from txvbcast.wire.messages import Entry, Mode, Standing
+
+
+@attrs.frozen
+class Past:
+    """What has happened for good.
+
+    :ivar log: every entry that any node has performed, and whether it was dead.
+    :ivar committed_in: for each of them, the epoch of the log of the first node that performed it.
+    :ivar aborted: payloads whose clients heard that they will not happen.
+    :ivar terms: epochs in which a node became master.
+    :ivar lost: disks that are no more, with their nodes: what they had said stays true.
+    """
+
+    log: tuple[tuple[Entry, bool], ...] = ()
+    committed_in: tuple[int, ...] = ()
+    aborted: tuple[bytes, ...] = ()
+    terms: tuple[int, ...] = ()
+    lost: Lost = ()
+
+
+class Judge:
+    """Looks at every step that changed something an invariant speaks of.
+
+    Every method raises :class:`~txvbcast.sim.checks.Violation` when an invariant does not hold.
+    """
+
+    def __init__(self, scope: Scope) -> None:
+        self.scope = scope
+        self._matched: set[tuple[int, int]] = set()
+        self._logs = Shelf()
+
+    def alone(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...]) -> Past:
+        """What can be said of one node's step without looking at the other nodes.
+
+        :returns: the past after it.
+        """
+        assert now.facts is not None
+        self._check_rising(was, now, now.facts)
+        return self._advance(past, was, now, notes)
+
+    def together(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
+        """The rest; ``nodes`` and ``past`` are those after the step."""
+        assert now.facts is not None
+        self._check_committed(was.facts, now.facts, nodes, past.lost)
+        if was.facts is None or was.facts.log != now.facts.log:
+            self._check_matching(now, nodes)
+        self._check_everywhere(past, notes, nodes)
+
+    # --- one node ----------------------------------------------------------------------------
+
+    def _check_rising(self, was: Local, now: Local, facts: Facts) -> None:
+        for name in ("promised_epoch", "log_epoch"):
+            if getattr(now.durable, name) < getattr(was.durable, name):
+                raise Violation(f"invariant 7: the durable {name} of node {now.node_id} falls")
+        if was.facts is None:
+            return
+        for name in ("promised", "log_epoch", "committed", "applied"):
+            if getattr(facts, name) < getattr(was.facts, name):
+                raise Violation(f"invariant 7: {name} of node {now.node_id} falls within a run")
+        if (facts.log_epoch, len(facts.log)) < (was.facts.log_epoch, len(was.facts.log)):
+            # By this logs are compared: its disk would look as if it had forgotten something.
+            raise Violation(f"invariant 7: the log of node {now.node_id} gets shorter without a higher log epoch")
+        new = (entry for entry in facts.log[len(was.facts.log) :] if entry.epoch == facts.term)
+        # What founds a log takes every member's disk, whatever was open before.
+        ordered = [entry for entry in new if not (entry.flight or (entry.members and entry.members.founding))]
+        about = set(facts.open_standings)
+        if ordered and len(about) > 1:
+            raise Violation(
+                f"invariant 14: master {now.node_id} orders entries about {sorted(about)} "
+                "before the first of them is committed"
+            )
+
+    # --- the past ----------------------------------------------------------------------------
+
+    def _advance(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...]) -> Past:
+        applied = 0 if was.facts is None else was.facts.applied
+        for note in notes:
+            if isinstance(note, Applied):
+                applied += 1
+                past = self._on_applied(past, now, note, applied)
+            elif isinstance(note, Installed):
+                self._check_installed(past, now, note.seq, applied)
+                applied = note.seq
+            else:
+                past = self._on_heard(past, now.node_id, note)
+        assert now.facts is not None
+        if now.facts.term and (was.facts is None or was.facts.term != now.facts.term):
+            past = self._on_term(past, now.node_id, now.facts)
+        return past
+
+    def _check_installed(self, past: Past, now: Local, seq: int, applied: int) -> None:
+        if seq < applied:
+            raise Violation(f"invariant 2: node {now.node_id} goes on from a state as of {seq} after {applied}")
+        if now.durable.entries[:seq] != tuple(entry for entry, _ in past.log[:seq]):
+            raise Violation(f"invariant 1: node {now.node_id} goes on from a state of another log, as of {seq}")
+
+    def _on_applied(self, past: Past, now: Local, note: Applied, expected: int) -> Past:
+        node_id, entry = now.node_id, note.entry
+        assert now.facts is not None
+        if entry.seq != expected:
+            raise Violation(f"invariant 2: node {node_id} performs {entry.seq} after {expected - 1}")
+        if entry.seq <= len(past.log):
+            if past.log[entry.seq - 1] != (entry, note.dead):
+                known = past.log[entry.seq - 1]
+                raise Violation(
+                    f"invariant 1: node {node_id} performs {entry} (dead: {note.dead}) where another has performed "
+                    f"{known[0]} (dead: {known[1]})"
+                )
+            return past
+        if entry.flight is not None and not note.dead:
+            self._check_new(past, node_id, entry)
+        committed_in = (*past.committed_in, now.facts.log_epoch)
+        return attrs.evolve(past, log=(*past.log, (entry, note.dead)), committed_in=committed_in)
+
+    def _check_new(self, past: Past, node_id: int, entry: Entry) -> None:
+        payloads = _payloads(entry)
+        for earlier, dead in past.log:
+            if not dead and set(payloads) & set(_payloads(earlier)):
+                raise Violation(f"invariant 5: {payloads} takes effect at {earlier.seq} and at {entry.seq}")
+        for payload in payloads:
+            if payload in past.aborted:
+                raise Violation(f"invariant 4: node {node_id} performs {payload!r}, whose client heard Aborted")
+
+    def _on_heard(self, past: Past, node_id: int, note: Heard) -> Past:
+        effective = {payload: entry.seq for entry, dead in past.log if not dead for payload in _payloads(entry)}
+        for payload in note.payloads:
+            if note.seq is not None and effective.get(payload) != note.seq:
+                raise Violation(
+                    f"invariant 3: a client of node {node_id} hears that {payload!r} is committed at {note.seq}; "
+                    f"it is at {effective.get(payload)}"
+                )
+            if note.seq is None and payload in effective:
+                raise Violation(f"invariant 4: a client of node {node_id} hears Aborted of {payload!r}, which happened")
+        if note.seq is not None:
+            return past
+        return attrs.evolve(past, aborted=tuple(sorted({*past.aborted, *note.payloads})))
+
+    def _on_term(self, past: Past, node_id: int, facts: Facts) -> Past:
+        text = epochs.text(facts.term)
+        if facts.term in past.terms:
+            raise Violation(f"invariant 6: epoch {text} has a master for the second time")
+        for (entry, _), committed_in in zip(past.log, past.committed_in, strict=True):
+            if committed_in < facts.term and entry not in facts.log[entry.seq - 1 : entry.seq]:
+                raise Violation(
+                    f"invariant 3: node {node_id} becomes master of epoch {text} without entry {entry.seq}, "
+                    f"which was committed in epoch {epochs.text(committed_in)}"
+                )
+        return attrs.evolve(past, terms=tuple(sorted((*past.terms, facts.term))))
+
+    # --- several nodes -----------------------------------------------------------------------
+
+    def _check_committed(self, was: Facts | None, now: Facts, nodes: Sequence[Local], lost: Lost) -> None:
+        """What a master counts as committed is durable, in its epoch or a later one, on a majority of the voters."""
+        if not now.term or was is None or was.committed == now.committed:
+            return
+        master = next(each for each in nodes if each.node_id == epochs.master_of(now.term))
+        if not was.term and now.committed == master.durable.begin:
+            return  # as a candidate it has installed a snapshot of entries that were committed in an earlier epoch
+        disks = [*((each.node_id, each.durable) for each in nodes), *lost]
+        holders = [(node_id, disk) for node_id, disk in disks if _has_stored(disk, now.term, now.committed)]
+        # The step that commits may have ordered entries that change the voters, before or after.
+        if not any(_has_quorum(table, holders) for table in self._tables_meanwhile(was, now)):
+            raise Violation(
+                f"invariant 9: entry {now.committed} is committed in epoch {epochs.text(now.term)} while only "
+                f"{sorted({node_id for node_id, _ in holders})} hold it durably in that epoch; "
+                f"the voters are {now.voters}"
+            )
+
+    def _tables_meanwhile(self, was: Facts, now: Facts) -> Iterator[Table]:
+        """The members before a step, and after each entry that it has ordered."""
+        table = initial(self.scope.first_ids)
+        for entry in now.log:
+            if entry.seq > len(was.log):
+                yield table
+            table = _with(table, entry)
+        yield table
+
+    def _check_matching(self, now: Local, nodes: Sequence[Local]) -> None:
+        """Entries of the same seq and epoch are the same entry, on all nodes."""
+        assert now.facts is not None
+        mine = self._logs.number(now.facts.log)
+        for other in nodes:
+            log = other.durable.entries if other.facts is None else other.facts.log
+            theirs = self._logs.number(log)
+            pair = (min(mine, theirs), max(mine, theirs))
+            if pair in self._matched:
+                continue
+            for one, two in zip(now.facts.log, log, strict=False):
+                if one.epoch == two.epoch and one != two:
+                    raise Violation(f"invariant 6: epoch {epochs.text(one.epoch)} has two entries {one.seq}")
+            self._matched.add(pair)
+
+    def _check_everywhere(self, past: Past, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
+        """Invariant 10: when a client hears of a 3pc transaction, every normal member holds it."""
+        for note in notes:
+            if not isinstance(note, Heard) or note.seq is None:
+                continue
+            entry, _ = past.log[note.seq - 1]
+            if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
+                continue
+            normal = _table(self.scope, past).ids_of(Standing.NORMAL)
+            without = [local.node_id for local in nodes if local.node_id in normal and not _holds(local, entry)]
+            if without:
+                raise Violation(f"invariant 10: {note.payloads} is heard of while normal nodes {without} lack it")
+
+
+def _payloads(entry: Entry) -> tuple[bytes, ...]:
+    return () if entry.flight is None else entry.flight.items
+
+
+def _has_stored(durable: Durable, epoch: int, seq: int) -> bool:
+    return durable.log_epoch > epoch or (durable.log_epoch == epoch and len(durable.entries) >= seq)
+
+
+def _holds(local: Local, entry: Entry) -> bool:
+    entries = local.durable.entries
+    return len(entries) >= entry.seq and entries[entry.seq - 1] == entry
+
+
+def _table(scope: Scope, past: Past) -> Table:
+    """The table after everything that was performed."""
+    table = initial(scope.first_ids)
+    for entry, _ in past.log:
+        table = _with(table, entry)
+    return table
+
+
+def _with(table: Table, entry: Entry) -> Table:
+    if entry.members:
+        return with_members(table, entry.seq, entry.members)
+    return table if entry.standing is None else with_standing(table, entry.seq, entry.standing)
+
+
+def _has_quorum(table: Table, holders: Sequence[tuple[int, Durable]]) -> bool:
+    """Whether these disks are those of a majority of the voters."""
+    named = [node_id for node_id, disk in holders if is_same_disk(table[node_id].disk_id, disk.disk_id)]
+    return is_quorum(table.voters, named)

@@ -1,0 +1,151 @@
+"""Set the files of a corrupt store aside, in a folder under ``DATA_DIR/damaged/``, and list those folders.
+
+The files move one by one into a folder with a fixed name, which gets its final name last.  The database moves first
+and the write-ahead log and the segments last, so a directory in between is rejected as one that has lost its database.
+Nothing that was set aside is ever deleted here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import secrets
+import time
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from txvbcast.errors import StoreError
+from txvbcast.store import progress, segments, snapshot_files
+from txvbcast.store.database import CONDEMNED_NAME, DATABASE_NAME, UNFINISHED_NAME, refusals
+from txvbcast.store.directory import DirectoryLock, make_directory, sync_directory, sync_file
+
+DIRECTORY_NAME: Final = "damaged"
+#: The folder that files are being moved into.
+INCOMPLETE_NAME: Final = "incomplete"
+#: In each folder: the error that led to the repair.
+REASON_NAME: Final = "reason"
+#: No further repair begins while this many folders exist: the disk is probably failing.
+FOLDERS_MAX: Final = 16
+
+_REASON_CHARS_MAX: Final = 1000
+#: The store's files, in the order in which they move.  Others, such as those of adapters, stay.
+_STORE_NAMES: Final = (
+    DATABASE_NAME,
+    UNFINISHED_NAME,
+    snapshot_files.DIRECTORY_NAME,
+    progress.FILE_NAME,
+    f"{DATABASE_NAME}-journal",
+    f"{DATABASE_NAME}-shm",
+    f"{DATABASE_NAME}-wal",
+    segments.DIRECTORY_NAME,
+)
+
+
+@attrs.frozen
+class SetAside:
+    """The files that one repair has set aside."""
+
+    path: Path
+    reason: str
+    size_bytes: int
+
+    @classmethod
+    def read(cls, path: Path) -> SetAside:
+        """Describe the folder at ``path``, as far as it can be read."""
+        reason, size = "", 0
+        with contextlib.suppress(OSError), (path / REASON_NAME).open(encoding="utf-8", errors="replace") as file:
+            reason = file.read(_REASON_CHARS_MAX).strip()
+        for folder, _, names in os.walk(path):
+            for name in names:
+                with contextlib.suppress(OSError):
+                    size += os.lstat(os.path.join(folder, name)).st_size
+        return cls(path, reason, size)
+
+    def to_json(self) -> dict[str, object]:
+        """Return its entry in the status document."""
+        return {"path": str(self.path), "reason": self.reason, "size_bytes": self.size_bytes}
+
+
+def was_repaired(data_dir: Path) -> bool:
+    """Return whether a repair has emptied ``data_dir``, which proves that its cluster already exists."""
+    return os.path.lexists(data_dir / DIRECTORY_NAME)
+
+
+def list_set_aside(data_dir: Path, known: tuple[SetAside, ...] = ()) -> tuple[SetAside, ...]:
+    """Return the folders that the operator has not removed yet, oldest first.
+
+    :param known: an earlier result; its folders are not read again.
+    """
+    try:
+        paths = sorted(path for path in (data_dir / DIRECTORY_NAME).iterdir() if path.is_dir())
+    except OSError:
+        return ()
+    by_path = {folder.path: folder for folder in known}
+    return tuple(by_path.get(path) or SetAside.read(path) for path in paths)
+
+
+def check_repairable(data_dir: Path) -> None:
+    """Check that the files in ``data_dir`` may be set aside without an operator.
+
+    :raises StoreError: the directory is quarantined, or has been repaired too often.
+    """
+    if os.path.lexists(data_dir / CONDEMNED_NAME):
+        raise StoreError(f"{data_dir / CONDEMNED_NAME} marks the data as diverged from the cluster's")
+    count = len(list_set_aside(data_dir))
+    if count >= FOLDERS_MAX:
+        raise StoreError(
+            f"{data_dir / DIRECTORY_NAME} already holds the files of {count} repairs; "
+            "check or replace the disk, then remove them"
+        )
+
+
+def set_aside(data_dir: Path, reason: str) -> SetAside:
+    """Durably move the store's files to a new folder.  The caller holds the directory's lock.
+
+    :raises StoreError: they cannot be moved; :func:`finish_interrupted` continues from there.
+    """
+    folder = data_dir / DIRECTORY_NAME / INCOMPLETE_NAME
+    make_directory(folder)
+    with refusals(folder):
+        (folder / REASON_NAME).touch(mode=0o600)
+        (folder / REASON_NAME).write_text(f"{reason}\n", "utf-8", "backslashreplace")
+        sync_file(folder / REASON_NAME)
+        _move(data_dir, folder)
+        return _complete(folder)
+
+
+def finish_interrupted(data_dir: Path) -> SetAside | None:
+    """Complete a :func:`set_aside` that a crash has interrupted.  Return None if no files had been moved.
+
+    :raises StoreError: the directory is in use, or the files cannot be moved.
+    """
+    folder = data_dir / DIRECTORY_NAME / INCOMPLETE_NAME
+    if not os.path.isdir(folder):
+        return None
+    with contextlib.ExitStack() as at_end, refusals(folder):
+        at_end.callback(DirectoryLock.take(data_dir).release)
+        # A database that is still here has not been given up; it may even be a new one, made by an earlier version.
+        if not os.path.lexists(data_dir / DATABASE_NAME):
+            _move(data_dir, folder)
+        elif set(os.listdir(folder)) <= {REASON_NAME}:
+            (folder / REASON_NAME).unlink(missing_ok=True)
+            folder.rmdir()
+            return None
+        return _complete(folder)
+
+
+def _move(data_dir: Path, folder: Path) -> None:
+    for name in _STORE_NAMES:
+        if os.path.lexists(data_dir / name):
+            (data_dir / name).rename(folder / name)
+            sync_directory(folder)
+            sync_directory(data_dir)
+
+
+def _complete(folder: Path) -> SetAside:
+    path = folder.with_name(f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{secrets.token_hex(4)}")
+    folder.rename(path)
+    sync_directory(path.parent)
+    return SetAside.read(path)

@@ -1,0 +1,88 @@
+"""A cluster whose quorum is gone for good: one survivor begins another one, with all that it has."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+import attrs
+
+from txvbcast.config import Config
+from txvbcast.core import epochs
+from txvbcast.core.effects import Persist
+from txvbcast.errors import StoreError
+from txvbcast.store import database, segments
+from txvbcast.store.database import DATABASE_NAME
+from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.mutator import Changer, Step
+from txvbcast.store.verify import check_store
+from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, Standing
+
+
+@attrs.frozen
+class Survivor:
+    """What a node that does not run has.
+
+    :ivar cluster_id: of its data; seq: of the last entry of its log; epoch: whose log that is.
+    """
+
+    cluster_id: str
+    seq: int
+    epoch: int
+
+
+def look(config: Config) -> Survivor:
+    """What there is to go on from.
+
+    :raises StoreError: the node runs, or has nothing.
+    """
+    with _locked(config):
+        meta, seq = database.facts(config.data_dir)
+    return Survivor(meta.cluster_id, seq, meta.log_epoch)
+
+
+def force_quorum(config: Config, reason: str) -> None:
+    """Make the node that ``config`` describes the only member of the cluster that it is configured for.
+
+    Acknowledged writes may be lost, so the new cluster begins with a revision jump.
+
+    :param reason: stays in the log of that cluster for ever.
+    :raises StoreError: the node runs, has nothing, or has the data of another one; nothing is changed then.
+    """
+    path = config.data_dir / DATABASE_NAME
+    own = next(member for member in config.members if member.id == config.node_id)
+    others = tuple(member.id for member in config.members if member is not own)
+    with _locked(config), database.rewriting(path) as connection:
+        meta = database.with_end(database.read_meta(connection, path), path, segments.recover)
+        seq = database.last_seq(connection, meta)
+        if meta.node_id != own.id:
+            raise StoreError(f"{path} belongs to node {meta.node_id}, this node is configured as node {own.id}")
+        if not seq:
+            raise StoreError(f"{path}: the log is empty: there is nothing to go on from; take another node")
+        epoch = epochs.pair(epochs.number_of(max(meta.promised_epoch, meta.log_epoch)) + 1, own.id)
+        known = (own.id, meta.disk_id, True, Standing.NORMAL, meta.incarnation, 0, LEVEL)
+        row = MemberRow(*known, name=own.name, peer=str(own.peer), role=Role.MEMBER)
+        now_us = time.time_ns() // 1000
+        members = MembersEntry(
+            (row,), founding=True, reason=reason, removed=others, record=reason, min_revision=now_us, starts_chain=True
+        )
+        entries = (Entry(seq + 1, epoch, members=members),)
+        database.replace_meta(connection, meta)
+        with contextlib.closing(Changer(connection, path)) as changer:
+            step = Step(values={"cluster_id": config.cluster_id})
+            changer.add(step, Persist(0, entries=entries, promised_epoch=epoch, log_epoch=epoch, level=LEVEL))
+            changer.take(step)
+
+
+@contextlib.contextmanager
+def _locked(config: Config) -> Iterator[None]:
+    path = config.data_dir / DATABASE_NAME
+    if not path.exists():
+        raise StoreError(f"{path} is not there: this node has no data")
+    lock = DirectoryLock.take(config.data_dir)
+    try:
+        check_store(config.data_dir)
+        yield
+    finally:
+        lock.release()

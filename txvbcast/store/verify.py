@@ -1,0 +1,231 @@
+"""Detect corrupt, missing and outdated files in a data directory, without changing any of them.
+
+:func:`check_store` runs before anything writes to a directory.  :func:`verify` runs the same checks, on a running node
+too, and also reads what a node can start without.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import Final
+
+import apsw
+import attrs
+
+from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.node.snapshot_format import FRAMES, Head, Unpacker, check_order
+from txvbcast.store import absence_history, database, segments
+from txvbcast.store.database import DATABASE_NAME, Meta
+from txvbcast.store.directory import START_ANEW
+from txvbcast.store.entries import read_log
+from txvbcast.store.progress import FILE_NAME, Progress, read_progress
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, read_all
+from txvbcast.store.wal_check import check_wal
+from txvbcast.wire.messages import U64_MAX
+
+#: A start reads at most this many of the entries and segments that the snapshot covers, the latest ones.
+COVERED_ENTRIES_MAX: Final = 100_000
+COVERED_SEGMENTS_MAX: Final = 20
+
+_PIECE_BYTES: Final = 1 << 20
+#: In SQLite's header.  A value above 2 makes SQLite treat the file as read-only.
+_WRITE_VERSION_OFFSET: Final = 18
+
+
+@attrs.frozen
+class Verified:
+    """What is in a data directory.
+
+    :ivar state_seq: what its state stands for, 0 without one; seq: the last entry of its log.
+    """
+
+    cluster_id: str
+    node_id: int
+    state_seq: int
+    seq: int
+
+
+def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rolled_back: bool = False) -> None:
+    """Check that a locked data directory is new, or still has every entry and promise that it acknowledged.
+
+    :param owner: the node ID and cluster ID that it must belong to.
+    :param may_be_rolled_back: do not compare it with the progress file, because it is about to get a new disk ID.
+    :raises CorruptStore: a file is corrupt, missing or outdated.
+    :raises StoreError: the directory cannot be used for another reason.
+    """
+    path = data_dir / DATABASE_NAME
+    with database.corruption_errors(path):
+        database.refuse_incomplete(path)
+        if not path.exists():
+            return
+        # Not read-only, because a crash during creation can leave a journal that SQLite must roll back.
+        with contextlib.closing(database.connect(path, "rw")) as connection:
+            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a checkpoint would delete the WAL
+            has_tables = database.has_tables(connection, path)
+            if has_tables and owner is not None:  # first: another node's directory must never be repaired
+                database.refuse_foreign(path, database.read_meta(connection, path), *owner)
+            check_wal(path)
+            if has_tables:
+                _check_files(connection, path, may_be_rolled_back=may_be_rolled_back)
+
+
+def verify(data_dir: Path) -> Verified:
+    """Read all of it.
+
+    :raises StoreError: something was damaged or is missing; the text says what, and where.
+    """
+    path = data_dir / DATABASE_NAME
+    with database.corruption_errors(path):
+        check_wal(path)  # first: without it a young database may look empty
+        connection, _ = database.open_for_reading(data_dir)
+        with contextlib.closing(connection):
+            return _check_files(connection, path, thorough=True)
+
+
+def _check_files(
+    connection: apsw.Connection, path: Path, *, thorough: bool = False, may_be_rolled_back: bool = False
+) -> Verified:
+    """:param thorough: also check what a node can start without."""
+    database.read_meta(connection, path)  # first: a newer format is not corruption
+    _check_database(connection, path)
+    if thorough:
+        _check_absences(connection, path)
+    # A running node only moves forward, so the progress file is read before the files that it is compared with.
+    progress = None if may_be_rolled_back else _read_progress(connection, path)
+    meta, state_seq = _check_state(connection, path, thorough)
+    database.at_one_moment(connection, path, lambda now: _check_log_end(connection, path, now, progress, state_seq))
+    seq = _check_log(connection, path, meta.begin if thorough else _skipped_at_start(meta, state_seq))
+    return Verified(meta.cluster_id, meta.node_id, state_seq, seq)
+
+
+def _check_database(connection: apsw.Connection, path: Path) -> None:
+    _, header = connection.read("main", 0, 0, database.HEADER_BYTES)
+    if header[_WRITE_VERSION_OFFSET] > 2:
+        raise CorruptStore(f"{path}: its header is corrupt; {START_ANEW}")
+    problem = _integrity_problem(connection)
+    # A node can do without the records of absences.  SQLite checks the list of free pages before any table.
+    if (
+        problem
+        and "Freelist" not in problem
+        and _has_absences(connection)
+        and _integrity_problem(connection, "absences")
+    ):
+        problem = _integrity_problem(connection, "meta") or _integrity_problem(connection, "log")
+    if problem:
+        raise CorruptStore(f"{path}: {problem}; {START_ANEW}")
+
+
+def _integrity_problem(connection: apsw.Connection, table: str = "") -> str:
+    """Return the first structural problem in ``table``, or in the whole database; an empty string if there is none."""
+    try:
+        found = str(connection.execute(f"PRAGMA integrity_check({table or 1})").fetchall()[0][0])
+    except apsw.CorruptError as error:
+        return str(error)
+    return "" if found == "ok" else " ".join(found.split())
+
+
+def _has_absences(connection: apsw.Connection) -> bool:
+    return bool(connection.execute("SELECT count(*) FROM sqlite_master WHERE name = 'absences'").get)
+
+
+def _check_absences(connection: apsw.Connection, path: Path) -> None:
+    if _has_absences(connection):
+        problem = _integrity_problem(connection, "absences") or absence_history.read(connection)[1]
+        if problem:
+            raise CorruptStore(f"{path}: the record of a past absence was damaged: {problem}")
+
+
+def _read_progress(connection: apsw.Connection, path: Path) -> Progress | None:
+    is_required = database.read_meta(connection, path).transaction > 0  # it is created before the first one
+    progress = read_progress(path.parent)
+    if progress is None and is_required:
+        raise CorruptStore(f"{path.with_name(FILE_NAME)} is missing or corrupt; {START_ANEW}")
+    return progress
+
+
+def _check_log_end(connection: apsw.Connection, path: Path, meta: Meta, progress: Progress | None, seq: int) -> None:
+    """Check that neither the database nor the open segment went back in time, and that the log reaches ``seq``."""
+    if progress is not None and progress.transaction > meta.transaction:
+        raise CorruptStore(
+            f"{path} ends at transaction {meta.transaction}, but transaction {progress.transaction} was committed: "
+            f"it or {path.name}-wal was truncated, deleted or replaced by an older version; {START_ANEW}"
+        )
+    if meta.transaction and meta.last_row != database.last_row_checksum(connection, meta):
+        raise CorruptStore(f"{path}: the last rows of the log are missing or outdated; {START_ANEW}")
+    file = path
+    for segment in segments.named(meta.segments):
+        file = segment.path(path.parent)
+        size = file.stat().st_size
+        if segment.last is None and size < meta.segment_bytes:
+            raise CorruptStore(f"{file} was truncated to {size} bytes, from {meta.segment_bytes}; {START_ANEW}")
+    end = database.last_seq(connection, database.with_end(meta, path, segments.last_record))
+    if end < seq:
+        raise CorruptStore(f"{path}: the log ends with entry {end}, and the state stands for {seq}; {START_ANEW}")
+    # A later transaction may have truncated the log on purpose.
+    written = progress.seq if progress is not None and progress.transaction == meta.transaction else meta.log_end
+    if end < written:
+        raise CorruptStore(
+            f"{file}: the log ends at entry {end}, but entry {written} was written: "
+            f"the file is corrupt or was replaced by an older version; {START_ANEW}"
+        )
+
+
+def _check_state(connection: apsw.Connection, path: Path, thorough: bool) -> tuple[Meta, int]:
+    """Read the snapshot and return its seq.  A running node may replace its files meanwhile."""
+    while True:
+        meta = database.read_meta(connection, path)
+        try:
+            seq = _read_state(path.parent / DIRECTORY_NAME, meta.state.split())
+        except StoreError as error:
+            if database.read_meta(connection, path).state != meta.state:
+                continue
+            if not meta.begin and not thorough:
+                return meta, 0  # the node replays the whole log instead
+            raise type(error)(f"{error}; {START_ANEW}") from error
+        if meta.begin > seq and (meta.state or thorough):
+            raise CorruptStore(
+                f"{path}: the log begins behind entry {meta.begin}, and the state stands for {seq}; {START_ANEW}"
+            )
+        return meta, seq
+
+
+def _read_state(directory: Path, names: list[str]) -> int:
+    """The seq that the state stands for; 0 if there is none."""
+    seq = 0
+    for name, pieces in read_all(directory, names):
+        unpacker = Unpacker(FRAMES)
+        try:
+            for piece in pieces:
+                for frame in unpacker.feed(piece):
+                    if isinstance(frame, Head):
+                        check_order(frame, seq)
+                        seq = frame.prefix.seq
+            unpacker.finish()
+            if not unpacker.position:
+                unpacker.refuse_end()
+        except StoreError as error:
+            named = str(error).startswith(str(directory))
+            raise error if named else type(error)(f"{directory / name}: {error}") from error
+    return seq
+
+
+def _skipped_at_start(meta: Meta, state_seq: int) -> int:
+    """Return the last seq that a start does not read.  The snapshot covers it."""
+    covered = [segment.first for segment in segments.named(meta.segments) if segment.first <= state_seq]
+    skipped = covered[-COVERED_SEGMENTS_MAX] - 1 if len(covered) > COVERED_SEGMENTS_MAX else 0
+    return max(meta.begin, state_seq - COVERED_ENTRIES_MAX, skipped)
+
+
+def _check_log(connection: apsw.Connection, path: Path, begin: int) -> int:
+    """Read every entry behind ``begin``; the last one's seq.  A node at work may drop the first ones meanwhile."""
+    seq = begin
+    while True:
+        entries = read_log(connection, path, seq + 1, U64_MAX, _PIECE_BYTES)
+        if entries:
+            seq = entries[-1].seq
+            continue
+        begin = database.read_meta(connection, path).begin
+        if begin <= seq:
+            return seq
+        seq = begin
