@@ -25,7 +25,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "check-config": ("txvbcast.cli.check_config", "check_config"),
     "reload": ("txvbcast.cli.reload", "reload"),
     "cert": ("txvbcast.cli.cert", "cert"),
-    "status": ("txvbcast.cli.show_status", "status"),
+    "status": ("txvbcast.cli.status", "status"),
     "kv": ("txvbcast.cli.kv.command", "kv"),
     "submit": ("txvbcast.cli.submit", "submit"),
     "inactive": ("txvbcast.cli.inactive", "inactive"),
