@@ -17,7 +17,7 @@ from typing import ClassVar
 import click
 from twisted.trial import unittest
 
-from tests import ROOT, patience
+from tests import ROOT, child_timeouts
 from tests.blackbox import machine
 
 #: The root file system with a layer of its own above it: what is changed there is gone with the mount.
@@ -67,13 +67,13 @@ class Machine:
 
     def run(self, script: str) -> str:
         """What a script prints there, which has to go well."""
-        done = patience.run(self.command(script), 300, text=True)
+        done = child_timeouts.run(self.command(script), 300, text=True)
         assert done.returncode == 0, f"{script}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
     def holds(self, script: str) -> bool:
         """Whether a script ends well there."""
-        return patience.run(self.command(script), 300).returncode == 0
+        return child_timeouts.run(self.command(script), 300).returncode == 0
 
     def end(self) -> None:
         """All in it ends with it."""

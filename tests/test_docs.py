@@ -27,9 +27,9 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.adapters.recording_sink import surroundings
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ClusterCase
-from tests.virt.recording_sink import surroundings
 from txvbcast.adapters import BUILT_IN
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.http.app import HttpApi

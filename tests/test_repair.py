@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from tests.store.test_damaged import contents
+from tests.store.test_corrupt_files import contents
 from tests.test_service import EmbeddedCase, Listener, Register, reactor
 from txvbcast import Service
 from txvbcast import service as service_module

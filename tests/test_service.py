@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 from twisted.trial import unittest
 from zope.interface import implementer
 
-from tests.control.test_client_port import Client
+from tests.api.native.test_protocol import Client
 from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.local_cluster import claim_base_port

@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import Final
 
 from tests.blackbox import machine, nemesis
+from tests.blackbox.scenarios import STORIES
 from tests.blackbox.session import Plan, Report, Session
-from tests.blackbox.stories import STORIES
 
 REPORT: Final = "report.json"
 #: What the inner of the two processes is called with, besides what the outer was.

@@ -16,7 +16,7 @@ from urllib.parse import quote, urlencode
 
 import attrs
 
-from tests.control.http_connection import Connection
+from tests.api.http.http_connection import Connection
 from txvbcast.cli.exit_codes import TYPE_PREFIX
 from txvbcast.sim.history_check import AFTER_ALL, Answer, Asked, Done, Found, Get, Place, Request, Set
 from txvbcast.sim.linearizability import NEVER

@@ -1,6 +1,6 @@
 """A session: a cluster, its clients, what is done to it, and whether all was well.
 
-What is done is either drawn from a seed (``attack``), or one of the stories of :mod:`tests.blackbox.stories`.
+What is done is either drawn from a seed (``attack``), or one of the stories of :mod:`tests.blackbox.scenarios`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.blackbox.clients import Clients
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.history import defects, gather, judge, outcomes, save
 from tests.blackbox.lab import Lab
-from tests.blackbox.stories import STORIES
+from tests.blackbox.scenarios import STORIES
 
 #: How long a cluster may take to recover from whatever was done to it.
 RECOVERY_S: Final = 90.0
@@ -34,7 +34,7 @@ PAUSE_S: Final = 0.04
 class Plan:
     """What a session does.
 
-    :ivar story: ``attack``, or one of :data:`~tests.blackbox.stories.STORIES`.
+    :ivar story: ``attack``, or one of :data:`~tests.blackbox.scenarios.STORIES`.
     :ivar only: the kinds of disturbance of an attack, by name.
     :ivar episodes, minutes: when an attack is enough, whichever comes first.
     """

@@ -6,9 +6,9 @@ import msgspec
 from twisted.internet import reactor
 from twisted.internet.defer import Deferred, fail, succeed
 
+from tests.api.fake_node import FakeNode
+from tests.api.http.test_backup import FakeBackup
 from tests.cli.test_backup import BackupCase
-from tests.control.fake_node import FakeNode
-from tests.control.test_backup import FakeBackup
 from tests.node.test_backup_format import pieces, title
 from txvbcast.api.http.app import HttpApi
 from txvbcast.cli.init_files import write_cluster

@@ -23,7 +23,7 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.control.fake_node import FakeAbsences, FakeNode
+from tests.api.fake_node import FakeAbsences, FakeNode
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.cli import failover, http_client, subprocesses

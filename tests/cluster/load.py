@@ -16,7 +16,7 @@ from typing import Any
 
 import attrs
 
-from tests.control.http_connection import Connection
+from tests.api.http.http_connection import Connection
 from txvbcast.cli.exit_codes import TYPE_PREFIX
 from txvbcast.wire.kv import put_payload
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.cluster import small_states_node
+from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
@@ -72,7 +72,7 @@ class EarlierVersionTests(BackupsCase):
         unpack_earlier(self.code, WITH_MEMBERS)
         old = self.earlier_cluster(1)
         facts = {name: getattr(old[1], name) for name in ("node_id", "config", "data_dir", "log", "api")}
-        words = (small_states_node.__file__, old[1].config.name, "200000")
+        words = (frequent_snapshots_node.__file__, old[1].config.name, "200000")
         old.nodes[1] = ProgramNode(**facts, words=words, code=self.code)
         old.start()
         old[1].api.send("PUT", "/v1/kv/large", body=b"x" * 210_000)

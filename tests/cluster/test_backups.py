@@ -14,7 +14,7 @@ from typing import Any
 from click.testing import CliRunner
 from twisted.trial import unittest
 
-from tests.cluster import small_states_node
+from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, load_on
 from tests.node.test_backup_format import pieces, title
 from txvbcast.cli.exit_codes import Exit
@@ -46,7 +46,7 @@ class BackupsCase(unittest.TestCase):
         self.addCleanup(cluster.stop)
         for k, node in cluster.nodes.items():
             facts = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
-            words = (small_states_node.__file__, node.config.name, str(state_bytes))
+            words = (frequent_snapshots_node.__file__, node.config.name, str(state_bytes))
             cluster.nodes[k] = ProgramNode(**facts, words=words)
         return cluster
 

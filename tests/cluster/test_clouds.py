@@ -14,7 +14,7 @@ class Google(AdaptersCase):
 
     def begin(self) -> None:
         """Start the service, and the cluster."""
-        words = [sys.executable, "-m", "tests.virt.metadata_child"]
+        words = [sys.executable, "-m", "tests.adapters.metadata_child"]
         self.service = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.addCleanup(self.service.wait)
         self.addCleanup(self.service.communicate)

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase, Place, live_transactions
-from tests.cluster.standing_disk import standing_disk
+from tests.cluster.stalled_disk import standing_disk
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config import HEARTBEAT_PRESETS
 from txvbcast.store.sqlite import dump, inspect

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 from click.testing import CliRunner
 from twisted.trial import unittest
 
-from tests.cluster import small_states_node
+from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, common_master, load_on
 from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.init_files import PORTS_PER_NODE, write_cluster
@@ -163,7 +163,7 @@ class Witnesses(MembersCase):
         """Have the nodes make states often."""
         for k, node in cluster.nodes.items():
             facts = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
-            words = (small_states_node.__file__, node.config.name, str(STATE_BYTES))
+            words = (frequent_snapshots_node.__file__, node.config.name, str(STATE_BYTES))
             cluster.nodes[k] = ProgramNode(**facts, words=words)
 
     def test_last_one_left(self) -> None:

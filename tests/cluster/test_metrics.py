@@ -12,9 +12,9 @@ from typing import Any
 import yaml
 
 from tests import ROOT
+from tests.api.http.test_metrics import BOARD, EXAMPLES, PAGE
 from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
-from tests.control.test_metrics import BOARD, EXAMPLES, PAGE
 from tests.test_docs import blocks
 from txvbcast.api.http.metrics import FIGURES
 

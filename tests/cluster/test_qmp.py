@@ -8,9 +8,9 @@ import yaml
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
+from tests.adapters.qemu import QemuCase, Wanderer, reactor
 from tests.cluster.load import Load
 from tests.cluster.running import ClusterCase
-from tests.virt.qemu import QemuCase, Wanderer, reactor
 
 log = Logger()
 

@@ -8,7 +8,7 @@ import shutil
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
-from tests.cluster.standing_disk import standing_disk
+from tests.cluster.stalled_disk import standing_disk
 from txvbcast.cli.local_cluster import LocalNode
 
 

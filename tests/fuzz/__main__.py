@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from tests.fuzz import CORPUS, TARGETS, check_of, growing, runner, samples
+from tests.fuzz import CORPUS, TARGETS, check_of, corpus_selection, runner, samples
 
 
 @click.command()
@@ -51,7 +51,7 @@ def fuzz(target: str, seconds: int, seed: int, grow: bool) -> None:
     with tempfile.TemporaryDirectory(prefix="fuzz-grown-") as folder:
         outcome = runner.fuzz(target, seconds, seed, told=told, grown=Path(folder))
         if grow:
-            click.echo(f"{growing.keep(target, Path(folder))} new files in {CORPUS / target}")
+            click.echo(f"{corpus_selection.keep(target, Path(folder))} new files in {CORPUS / target}")
     if outcome.found is not None:
         raise click.ClickException(runner.finding(target, outcome))
     if outcome.status != 0:

@@ -47,7 +47,7 @@ def main() -> None:
     with atheris.instrument_imports(include=INSTRUMENTED, exclude=NOT_INSTRUMENTED):
         module = fuzz.target(name)
     if defect:
-        from tests.fuzz.planted import DEFECTS
+        from tests.fuzz.mutants import DEFECTS
 
         DEFECTS[defect].plant()
 

@@ -14,7 +14,7 @@ from twisted.internet.address import IPv4Address
 from twisted.internet.task import Clock
 from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 
-from tests.control.fake_node import FakeNode
+from tests.api.fake_node import FakeNode
 from tests.fuzz import frames
 from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import Transport, check_decoder, check_return, check_words, cut

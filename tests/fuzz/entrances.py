@@ -15,8 +15,8 @@ from twisted.logger import LogEvent, formatEvent, globalLogPublisher
 from twisted.web.resource import Resource
 
 from tests import fuzz
-from tests.control.fake_node import FakeNode
-from tests.etcd.served import Services
+from tests.api.fake_node import FakeNode
+from tests.api.grpc.in_memory_port import Services
 from tests.fuzz import client_frames, frames
 from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_words, cut

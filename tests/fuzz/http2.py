@@ -13,8 +13,8 @@ from typing import Any, Final
 from hyperframe.frame import DataFrame, Frame, GoAwayFrame, HeadersFrame, PingFrame
 
 from tests import fuzz
-from tests.etcd import served
-from tests.etcd.served import Side
+from tests.api.grpc import in_memory_port
+from tests.api.grpc.in_memory_port import Side
 from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_words, cut
 from txvbcast.api.http2.frames import (
@@ -37,7 +37,7 @@ _HEADER_BYTES: Final = 9
 _TYPES: Final = 12
 
 
-def head(path: str = served.PUT, *fields: tuple[str, str], kind: str = "application/grpc") -> bytes:
+def head(path: str = in_memory_port.PUT, *fields: tuple[str, str], kind: str = "application/grpc") -> bytes:
     """The block of a request's header fields."""
     first = [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", kind)]
     return block_of([*first, *fields])

@@ -14,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from tests import ROOT, patience
+from tests import ROOT, child_timeouts
 from tests.fuzz import CORPUS, INPUT_BYTES_MAX
 
 #: Where inputs that broke something are kept.
@@ -92,7 +92,7 @@ def fuzz(
 
     :param seed: of the fuzzer's choices; 0: another one each time.
     :param runs: try no more inputs than this; -1: as many as there is time for.
-    :param defect: a planted defect, by its name in :mod:`tests.fuzz.planted`.
+    :param defect: a planted defect, by its name in :mod:`tests.fuzz.mutants`.
     :param found: the folder for the input that did.
     :param told: hears from time to time how far it is.
     :param grown: a folder for inputs that reach something that the shipped corpus does not.
@@ -131,7 +131,7 @@ def followed(child: subprocess.Popen[str], timeout_s: float, told: Callable[[Pro
     assert child.stdout is not None
     progress, found = Progress(0, 0, 0), None
     said: deque[str] = deque(maxlen=SAID_LINES_MAX)
-    with patience.killed_after(child, timeout_s):
+    with child_timeouts.killed_after(child, timeout_s):
         for line in child.stdout:
             if status := _STATUS.match(line):
                 progress = Progress(*map(int, status.group("runs", "coverage", "corpus")))

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
+from tests.api.grpc import in_memory_port
 from tests.config.test_file import FULL, LEAST, REFUSED
-from tests.etcd import served
 from tests.fuzz import CORPUS, bodies, entrances, frames, http2, logins, strangers
 from tests.wire import samples as wire_samples
 from tests.wire.samples import CLUSTER_ID, enveloped, framed
@@ -260,16 +260,16 @@ def _fields_of(name: str) -> dict[str, Any]:
 
 def _calls() -> dict[str, tuple[bytes, bytes]]:
     """Head and body of each kind of request."""
-    message = with_prefix(served.put().SerializeToString())
+    message = with_prefix(in_memory_port.put().SerializeToString())
     watch = with_prefix(WatchRequest(create_request=WatchCreateRequest(key=b"k")).SerializeToString())
     return {
         "put": (http2.head(), message),
-        "put-late": (http2.head(served.DELETE, ("grpc-timeout", "5S")), message),
-        "put-gzip": (http2.head(served.PUT, ("grpc-encoding", "gzip")), b"\1" + message[1:]),
-        "range": (http2.head(served.RANGE), with_prefix(served.read(100_000).SerializeToString())),
-        "keepalive": (http2.head(served.KEEP_ALIVE), watch * 3),
-        "watch": (http2.head(served.WATCH), watch),
-        "snapshot": (http2.head(served.SNAPSHOT), watch),
+        "put-late": (http2.head(in_memory_port.DELETE, ("grpc-timeout", "5S")), message),
+        "put-gzip": (http2.head(in_memory_port.PUT, ("grpc-encoding", "gzip")), b"\1" + message[1:]),
+        "range": (http2.head(in_memory_port.RANGE), with_prefix(in_memory_port.read(100_000).SerializeToString())),
+        "keepalive": (http2.head(in_memory_port.KEEP_ALIVE), watch * 3),
+        "watch": (http2.head(in_memory_port.WATCH), watch),
+        "snapshot": (http2.head(in_memory_port.SNAPSHOT), watch),
         "unknown": (http2.head("/x/y"), message),
         "json": (http2.head("/v3/kv/put", kind="application/json"), b'{"key":"aw==","lease":"5"}'),
         "json-stream": (http2.head("/v3/lease/keepalive", kind="application/json"), b'{"ID":"5"}{"ID":6}'),

@@ -17,9 +17,9 @@ from unittest import mock
 from packaging.requirements import Requirement
 from twisted.trial import unittest
 
-from tests import fuzz, patience
-from tests.fuzz import CORPUS, TARGETS, client_frames, datagrams, frames, growing, http2, runner, samples
-from tests.fuzz.planted import DEFECTS, Defect
+from tests import child_timeouts, fuzz
+from tests.fuzz import CORPUS, TARGETS, client_frames, corpus_selection, datagrams, frames, http2, runner, samples
+from tests.fuzz.mutants import DEFECTS, Defect
 from tests.thorough import THOROUGH
 from tests.wire.samples import CLUSTER_ID
 from txvbcast.config import schema
@@ -96,7 +96,7 @@ class CorpusTests(unittest.TestCase):
         """Of inputs that were found, the shortest is kept that goes a way of its own; no other that goes the same."""
         check = fuzz.check_of("datagrams")
         good = (CORPUS / "datagrams" / f"{samples.SAMPLE}Heartbeat").read_bytes()
-        self.assertEqual(growing.chosen(check, [good], [good, b"yy", b"x"]), [b"x"])
+        self.assertEqual(corpus_selection.chosen(check, [good], [good, b"yy", b"x"]), [b"x"])
 
     def test_size(self) -> None:
         size_bytes = sum(path.stat().st_size for path in CORPUS.rglob("*") if path.is_file())
@@ -205,7 +205,7 @@ class CommandTests(FuzzCase):
     def run_command(self, *words: str) -> tuple[int, str]:
         """The exit status, and all that was printed."""
         command = [sys.executable, "-m", "tests.fuzz", *words]
-        ran = patience.run(command, 300, cwd=runner.ROOT, text=True)
+        ran = child_timeouts.run(command, 300, cwd=runner.ROOT, text=True)
         return ran.returncode, ran.stdout + ran.stderr
 
     def test_short(self) -> None:

@@ -10,7 +10,7 @@ from unittest import mock
 from twisted.trial import unittest
 from zope.interface import implementer
 
-from tests.node.test_states import Node, StatesCase, Sum, prefix
+from tests.node.test_snapshotter import Node, StatesCase, Sum, prefix
 from txvbcast.core.effects import ReadState
 from txvbcast.core.inputs import SnapshotCorrupt, SnapshotUnreadable, StateKept, StateRead, StateTaken
 from txvbcast.errors import CorruptStore

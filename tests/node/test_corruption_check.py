@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 from twisted.trial import unittest
 
-from tests.node.test_checksums import Managers, random_transaction
+from tests.node.test_row_checksums import Managers, random_transaction
 from txvbcast.core.checksums import GROUPS_MAX
 from txvbcast.errors import Aborted, StateDiffers, SubmissionError
 from txvbcast.kv import history, sorted_keys

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
-from tests.sim.planted import QUIET
+from tests.sim.mutants import QUIET
 from txvbcast.core.effects import Persist
 from txvbcast.errors import Aborted, Committed
 from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes

@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
-from tests import ROOT, patience
+from tests import ROOT, child_timeouts
 from txvbcast.sim import __main__ as command
 from txvbcast.sim import campaign
 from txvbcast.sim.checks import Violation
@@ -90,7 +90,7 @@ class OneRunTests(CommandCase):
             hashes = {campaign.run_seed(seed).trace_hash}
             for hash_seed in ("1", "2"):
                 process = start("--seed", str(seed), env={**os.environ, "PYTHONHASHSEED": hash_seed})
-                stdout, stderr = patience.communicate(process, 300)
+                stdout, stderr = child_timeouts.communicate(process, 300)
                 self.assertEqual((process.returncode, stderr), (0, ""))
                 hashes.add(said(stdout, "trace hash"))
             self.assertEqual(len(hashes), 1, f"seed {seed}")
@@ -239,7 +239,7 @@ class UsageTests(CommandCase):
     def test_watcher_of_the_page(self) -> None:
         """The program in docs/simulation.md runs as it stands there, and finds what it looks for."""
         (program,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
-        ran = patience.run([sys.executable, "-c", program], 300, cwd=ROOT, text=True)
+        ran = child_timeouts.run([sys.executable, "-c", program], 300, cwd=ROOT, text=True)
         lines = ran.stdout.splitlines()
         self.assertEqual([line.split()[0] for line in lines], [str(seed) for seed in range(10)], ran.stderr)
         self.assertRegex(ran.stdout, r"node \d performs \d+ in a hurry")
@@ -355,7 +355,7 @@ class CampaignTests(CommandCase):
         drawn = b""
         while chunk := self.read(ours):
             drawn += chunk
-        stdout, _ = patience.communicate(process, 300)
+        stdout, _ = child_timeouts.communicate(process, 300)
         self.assertEqual(process.returncode, 0)
         self.assertIn(b"2 of 2 seeds, ", drawn)
         self.assertIn(b"per minute and core), 0 violations", drawn)
@@ -378,7 +378,7 @@ class CampaignTests(CommandCase):
         first = process.stderr.readline()
         self.assertRegex(first, r"^\d+ of 100001 seeds, .* per minute and core\), \d+ violations\n$")
         os.killpg(process.pid, signal.SIGINT)
-        stdout, stderr = patience.communicate(process, 300)
+        stdout, stderr = child_timeouts.communicate(process, 300)
         violations = int(said(stdout, "seeds").removesuffix(" with a violation").rpartition(" ")[2])
         self.assertEqual(process.returncode, 1 if violations else 130, stderr)
         self.assertTrue(stdout.endswith("\nInterrupted.\n"))

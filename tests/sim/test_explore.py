@@ -20,7 +20,7 @@ from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import TestCase
 
 from tests.core.samples import config, stored
-from tests.sim.planted import PLANTED, Planted, candidate_keeps_own_log, relist
+from tests.sim.mutants import PLANTED, Planted, candidate_keeps_own_log, relist
 from tests.sim.test_swarm import say, seeds_of_commit
 from tests.thorough import THOROUGH
 from txvbcast.core.replica import Replica

@@ -15,7 +15,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.sim.planted import GROUNDS, QUIET
+from tests.sim.mutants import GROUNDS, QUIET
 from tests.thorough import THOROUGH
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.sim.campaign import CampaignResult, Result, run

@@ -308,7 +308,7 @@ STATE_TABLES: tuple[StateTable, ...] = (
 _HEAD = """\
 # The state machines
 
-<!-- Generated from txvbcast/sim/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.core.test_state_tables -->
+<!-- Generated from txvbcast/sim/state_tables.py: TXVBCAST_REWRITE_DOCS=1 scripts/test tests.sim.test_state_tables -->
 
 What a node does is decided by five small state machines. Each has a table below that says, for every input in every
 state, one of four things:

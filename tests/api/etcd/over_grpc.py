@@ -1,0 +1,94 @@
+"""Requests over gRPC, as etcd's own clients send them."""
+
+from __future__ import annotations
+
+import queue
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+import grpc
+from google.protobuf.json_format import MessageToDict, ParseDict
+
+from tests.api.etcd.over_json import TIMEOUT_S, Answer
+from tests.api.etcd.requests import Document
+from txvbcast.api.etcd.proto.services import STREAMING, UNARY
+
+_UNARY: Final = {method.json_path.removeprefix("/v3/"): method for method in UNARY.values()}
+_KEEP_ALIVE: Final = STREAMING["/etcdserverpb.Lease/LeaseKeepAlive"]
+_WATCH: Final = STREAMING["/etcdserverpb.Watch/Watch"]
+_OPTIONS: Final = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
+
+
+class GrpcConnection:
+    """One client of a server.
+
+    :param address: HOST:PORT.
+    """
+
+    def __init__(self, address: str) -> None:
+        self._channel = grpc.insecure_channel(address, _OPTIONS)
+        self._unary = {path: self._call("unary_unary", method) for path, method in _UNARY.items()}
+        self._keep_alive = self._call("stream_stream", _KEEP_ALIVE)
+        self._watch = self._call("stream_stream", _WATCH)
+
+    def _call(self, kind: str, method: Any) -> Any:
+        serialize, parse = method.request.SerializeToString, method.response.FromString
+        return getattr(self._channel, kind)(method.path, request_serializer=serialize, response_deserializer=parse)
+
+    def send(self, path: str, body: Document) -> None:
+        """Begin a call; :meth:`receive` ends it."""
+        if path == "lease/keepalive":
+            answers = self._keep_alive(iter([_message(_KEEP_ALIVE, body)]), timeout=TIMEOUT_S)
+            self._result = lambda: next(answers)
+        else:
+            self._result = self._unary[path].future(_message(_UNARY[path], body), timeout=TIMEOUT_S).result
+
+    def receive(self) -> Answer:
+        """The answer to what was sent last."""
+        try:
+            return Answer("OK", "", _document(self._result()))
+        except grpc.RpcError as error:
+            return Answer(error.code().name, "", {"message": error.details()})
+
+    def watch(self, bodies: Sequence[Document]) -> GrpcStream:
+        """Open a stream of watches."""
+        return GrpcStream(self._watch, bodies)
+
+    def close(self) -> None:
+        """End it."""
+        self._channel.close()
+
+
+class GrpcStream:
+    """A stream of watches: iterating waits for the next answer, and ends with the stream."""
+
+    def __init__(self, call: Any, bodies: Sequence[Document]) -> None:
+        self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        for body in bodies:
+            self.send(body)
+        self._answers = call(iter(self._requests.get, None))
+
+    def send(self, body: Document) -> None:
+        """One more request."""
+        self._requests.put(_message(_WATCH, body))
+
+    def __iter__(self) -> Iterator[Document]:
+        try:
+            yield from map(_document, self._answers)
+        except grpc.RpcError as error:
+            yield {"error": error.code().name, "message": error.details()}
+
+    def close(self) -> None:
+        """End the stream, also for who waits for the next answer."""
+        self._answers.cancel()
+        self._requests.put(None)
+
+
+def _message(method: Any, body: Document) -> Any:
+    return ParseDict(dict(body), method.request())
+
+
+def _document(message: Any) -> Document:
+    """The JSON that etcd's gateway would make of it."""
+    document: Document = MessageToDict(message, preserving_proto_field_name=True)
+    return document

@@ -1,0 +1,166 @@
+"""The port for programs that speak etcd's protocol, with TLS: etcd's own command line, gRPC's client, and curl."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import grpc
+from twisted.internet import reactor as _reactor
+from twisted.internet.task import Clock
+from twisted.internet.threads import deferToThread
+from twisted.trial import unittest
+
+from tests.api.grpc import in_memory_port
+from tests.api.grpc.in_memory_port import Services, put
+from tests.blackbox.machine import is_reference
+from tests.security.certified import TOKEN, Users, directory, shown
+from tests.security.samples import CLUSTER
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.etcd.proto.services import UNARY
+from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
+from txvbcast.api.listeners.listener_set import Doors
+from txvbcast.security.access import NOBODY, OPEN, Trust, Visitor
+
+reactor: Any = _reactor
+TIMEOUT_S = 30
+
+
+def program(name: str, package: str) -> str:
+    """Where it is.
+
+    :raises SkipTest: it is not installed, and this is no machine where nothing may be missing.
+    """
+    path = shutil.which(name)
+    if path is None:
+        raise (RuntimeError if is_reference() else unittest.SkipTest)(f"{name} is not installed: it is in {package}")
+    return path
+
+
+class TlsCase(unittest.TestCase):
+    """A closed port, whose services write down who calls."""
+
+    timeout = 60
+
+    def setUp(self) -> None:
+        self.there = directory(Path(self.mktemp()).absolute(), CLUSTER)
+        self.services = Services()
+        self.address = self.listen(is_open=False)
+
+    def listen(self, is_open: bool, has_tls: bool = True) -> str:
+        documents = {"/version": lambda: (200, b"{}", "application/json")}
+        by_token = Authenticator(Users(), Clock()).by_token  # all in one moment
+        port = EtcdPort(self.services.methods(), documents, reactor, by_token=by_token)
+        credentials = shown(self.there) if has_tls else None
+        doors = Doors(reactor, credentials, is_open, "127.0.0.1", lambda node_id: True)
+        listening = reactor.listenTCP(0, doors.of_etcd(port), interface="127.0.0.1")
+        self.addCleanup(port.close)
+        self.addCleanup(listening.stopListening)
+        return f"127.0.0.1:{listening.getHost().port}"
+
+    async def run_program(self, *words: str) -> tuple[int, str]:
+        """Exit code, and all that it says."""
+
+        def run() -> tuple[int, str]:
+            environment = {**os.environ, "ETCDCTL_API": "3"}
+            ran = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment)
+            return ran.returncode, ran.stdout + ran.stderr
+
+        return await deferToThread(run)
+
+    @property
+    def files(self) -> tuple[str, str, str]:
+        """Authority, certificate and key of admin."""
+        files = self.there.files("admin")
+        return str(files.ca), str(files.certificate), str(files.key)
+
+
+class EtcdctlTests(TlsCase):
+    """etcd's own command line."""
+
+    def setUp(self) -> None:
+        self.etcdctl = program("etcdctl", "Debian's package etcd-client")
+        super().setUp()
+
+    async def put(self, endpoint: str, *words: str) -> tuple[int, str]:
+        return await self.run_program(self.etcdctl, f"--endpoints={endpoint}", *words, "put", "k", "v")
+
+    async def test_who_calls(self) -> None:
+        ca, certificate, key = self.files
+        tls = (f"--cacert={ca}", f"--cert={certificate}", f"--key={key}")
+        self.assertEqual(await self.put(f"https://{self.address}", *tls), (0, "OK\n"))
+        self.assertEqual(await self.put(f"https://{self.address}", tls[0]), (0, "OK\n"))
+        self.assertEqual([each.visitor for each in self.services.callers], [Visitor(Trust.NAMED, "admin"), NOBODY])
+
+    async def test_plain(self) -> None:
+        """It says what to type instead."""
+        code, said = await self.put(self.address)
+        self.assertNotEqual(code, 0)
+        self.assertIn("this port speaks TLS alone: use https://", said)
+        self.assertEqual(await self.put(self.listen(is_open=True)), (0, "OK\n"))
+        self.assertEqual([each.visitor for each in self.services.callers], [OPEN])
+
+
+class GrpcTests(TlsCase):
+    """gRPC's own client."""
+
+    async def call(self, *metadata: tuple[str, str]) -> grpc.StatusCode:
+        """How a put ends."""
+        credentials = grpc.ssl_channel_credentials(self.there.ca.read_bytes())
+
+        def call() -> grpc.StatusCode:
+            with grpc.secure_channel(self.address, credentials) as channel:
+                method = UNARY[in_memory_port.PUT]
+                stub = channel.unary_unary(
+                    in_memory_port.PUT, method.request.SerializeToString, method.response.FromString
+                )
+                try:
+                    return stub.with_call(put(), metadata=metadata, timeout=TIMEOUT_S)[1].code()
+                except grpc.RpcError as error:
+                    self.said = error.details()  # type: ignore[attr-defined]
+                    return error.code()  # type: ignore[attr-defined]
+
+        return await deferToThread(call)
+
+    async def test_tokens(self) -> None:
+        """Each call may have another one."""
+        for metadata in (("token", TOKEN), ("authorization", TOKEN), ("authorization", f"Bearer {TOKEN}")):
+            self.assertEqual(await self.call(metadata), grpc.StatusCode.OK)
+        self.assertEqual({each.visitor for each in self.services.callers}, {Visitor(Trust.NAMED, "bob")})
+        for _ in range(FAILURES_MAX + 1):
+            self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.UNAUTHENTICATED)
+            self.assertEqual(self.said, "etcdserver: invalid auth token")
+        self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.RESOURCE_EXHAUSTED)
+        self.assertIn("try again in", self.said)
+
+
+class CurlTests(TlsCase):
+    """JSON, by both versions of HTTP."""
+
+    def setUp(self) -> None:
+        self.curl = program("curl", "Debian's package curl")
+        super().setUp()
+
+    async def ask(self, url: str, *words: str) -> tuple[int, str]:
+        return await self.run_program(self.curl, "--silent", "--show-error", *words, url)
+
+    async def test_versions(self) -> None:
+        ca, certificate, key = self.files
+        tls = ("--cacert", ca, "--cert", certificate, "--key", key, "--data", '{"key": "aw=="}')
+        for version in (("--http1.1",), ("--http2",), ("--tls-max", "1.2")):
+            code, said = await self.ask(f"https://{self.address}/v3/kv/put", *version, *tls)
+            self.assertEqual(code, 0, said)
+            self.assertIn("revision", json.loads(said)["header"])
+        self.assertEqual([each.visitor.user for each in self.services.callers], ["admin"] * 3)
+
+    async def test_wrong_way(self) -> None:
+        for path in ("/version", "/v3/kv/put"):
+            _, said = await self.ask(f"http://{self.address}{path}", "--data", "{}")
+            self.assertIn("use https://", json.loads(said)["message"])
+        code, said = await self.ask(f"https://{self.listen(is_open=True, has_tls=False)}/version", "--insecure")
+        self.assertNotEqual(code, 0)
+        self.assertIn("wrong version number", said)

@@ -1,0 +1,374 @@
+"""JSON and plain documents, over HTTP/1.1 and HTTP/2."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from twisted.trial.unittest import TestCase
+
+from tests.api.grpc import in_memory_port
+from tests.api.grpc.in_memory_port import Client, Side, deleted
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.proto.messages import (
+    AlarmMember,
+    AlarmResponse,
+    Compare,
+    KeyValue,
+    RangeRequest,
+    RangeResponse,
+    ResponseHeader,
+    TxnRequest,
+    WatchResponse,
+)
+from txvbcast.api.grpc import json_codec
+from txvbcast.api.grpc.calls import CallError, Code
+from txvbcast.api.listeners.http_channel import REQUEST_S
+
+Answer = tuple[int, str, bytes]
+
+
+def answers(data: bytes) -> list[Answer]:
+    """Status, content type and body of each answer of HTTP/1.1 in ``data``; the last may still go on."""
+    found = []
+    while data:
+        head, _, data = data.partition(b"\r\n\r\n")
+        first, *lines = head.decode().split("\r\n")
+        fields = dict(line.lower().split(": ", 1) for line in lines)
+        if "content-length" in fields:
+            size = int(fields["content-length"])
+            body, data = data[:size], data[size:]
+        else:
+            body, data = unchunked(data)
+        found.append((int(first.split()[1]), fields["content-type"], body))
+    return found
+
+
+def unchunked(data: bytes) -> tuple[bytes, bytes]:
+    """A body in pieces, and what is behind it."""
+    body, size = b"", 1
+    while data and size:
+        line, _, data = data.partition(b"\r\n")
+        size = int(line, 16)
+        body, data = body + data[:size], data[size + 2 :]
+    return body, data
+
+
+def request(path: str, body: bytes = b"", verb: str = "POST", **fields: str) -> bytes:
+    """A request of HTTP/1.1."""
+    head = "".join(f"{name.replace('_', '-')}: {value}\r\n" for name, value in fields.items())
+    return f"{verb} {path} HTTP/1.1\r\nHost: node\r\nContent-Length: {len(body)}\r\n{head}\r\n".encode() + body
+
+
+def refused(words: str, code: int) -> dict[str, Any]:
+    """What is said of a call that has failed."""
+    return {"error": words, "message": words, "code": code}
+
+
+class Http1(TestCase):
+    """Asks over HTTP/1.1."""
+
+    def setUp(self) -> None:
+        self.side = Side(Limits(message_bytes_max=3000))
+
+    def ask(self, path: str, body: bytes = b"", verb: str = "POST", **fields: str) -> Answer:
+        [answer] = answers(self.side.feed(request(path, body, verb, **fields)))
+        return answer
+
+    def begin(self, path: str, **fields: str) -> None:
+        """Ask what is not answered yet."""
+        self.assertEqual(self.side.feed(request(path, b"{}", **fields)), b"")
+
+    def end(self) -> bytes:
+        """The body of the answer to that."""
+        [answer] = answers(self.side.said())
+        return answer[2]
+
+
+class Http2(TestCase):
+    """Asks over HTTP/2."""
+
+    def setUp(self) -> None:
+        self.side = Side(Limits(message_bytes_max=3000))
+        self.client = Client(self.side)
+
+    def ask(self, path: str, body: bytes = b"", verb: str = "POST", **fields: str) -> Answer:
+        more = [(name.replace("_", "-").lower(), value) for name, value in fields.items()]
+        stream = self.client.begin(path, *more, kind="application/x-www-form-urlencoded", verb=verb)
+        if not self.client.has_ended(stream):
+            self.client.send(stream, body)
+        got = self.client.fields(stream)
+        if "content-length" in got:
+            self.assertEqual(int(got["content-length"]), len(self.client.body(stream)))
+        return int(got[":status"]), got["content-type"], self.client.body(stream)
+
+    def begin(self, path: str, **fields: str) -> None:
+        """Ask what is not answered yet."""
+        more = [(name.replace("_", "-").lower(), value) for name, value in fields.items()]
+        self.stream = self.client.begin(path, *more, kind="application/json")
+        self.client.send(self.stream, b"{}")
+        self.assertEqual(self.client.fields(self.stream), {})
+
+    def end(self) -> bytes:
+        """The body of the answer to that."""
+        self.client.pump()
+        return self.client.body(self.stream)
+
+
+class Questions:
+    """What is answered alike."""
+
+    side: Side
+    ask: Any
+    begin: Any
+    end: Any
+    assertEqual: Any
+    assertIn: Any
+    flushLoggedErrors: Any
+
+    def check(self, wanted: tuple[int, Any], *question: Any, **fields: str) -> None:
+        """A question whose answer is JSON."""
+        status, content_type, body = self.ask(*question, **fields)
+        self.assertEqual(((status, json.loads(body)), content_type), (wanted, "application/json"))
+
+    def test_unary(self) -> None:
+        self.check((200, {"header": {"revision": "1"}}), "/v3/kv/put", b'{"key":"Zm9v","lease":"5"}')
+        self.check((200, {"header": {"revision": "2"}}), "/v3beta/kv/put?pretty=1", b"{}")
+        self.check((200, {"header": {"revision": "3"}}), "/v3/kv/put", b"")
+        self.assertEqual((self.side.services.puts[0].key, self.side.services.puts[0].lease), (b"foo", 5))
+
+    def test_metadata(self) -> None:
+        self.ask("/v3/kv/put", b"{}", Grpc_Metadata_HasLeader="true", Authorization="t\xf6ken", User_Agent="x")
+        [caller] = self.side.services.callers
+        self.assertEqual(set(caller.metadata), {"hasleader", "authorization"})
+        self.assertEqual((caller.metadata["hasleader"], caller.peer), ("true", "192.0.2.9:40000"))
+
+    def test_errors(self) -> None:
+        words = "etcdserver: 100 % \u2026 not found"
+        self.check((404, {"error": words, "message": words, "code": 5}), "/v3/kv/txn", b'{"success":[{}]}')
+        status, _, body = self.ask("/v3/kv/txn", b'{"failure":[{}]}')
+        self.assertEqual((status, json.loads(body)["code"]), (500, 13))
+        self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
+
+    def test_bad_requests(self) -> None:
+        for body, words in (
+            (b"x", "the body is not JSON: Expecting value"),
+            (b"\xff", "the body is not JSON: 'utf-8' codec can't decode"),
+            (b'{"key":5}', "key: base64 is expected, not 5"),
+            (b"[]", "PutRequest is a JSON object, not []"),
+        ):
+            status, _, answer = self.ask("/v3/kv/put", body)
+            self.assertEqual((status, json.loads(answer)["code"]), (400, 3))
+            self.assertIn(words, json.loads(answer)["error"])
+
+    def test_what_is_passed_over(self) -> None:
+        """Text behind the document, lines in base64; null is an empty message."""
+        for body, key in ((b'{"key":"YQ=="} x', b"a"), (b'{"key":"Y\\nQ=="}', b"a"), (b"null", b"")):
+            self.check((200, {"header": {"revision": str(len(self.side.services.puts) + 1)}}), "/v3/kv/put", body)
+            self.assertEqual(self.side.services.puts[-1].key, key)
+
+    def test_bad_streams(self) -> None:
+        """Nothing is answered to what is behind a document that cannot be understood, unless it is the first."""
+        answer = b'{"result":{"ID":"1","TTL":"5"}}\n'
+        for bad in (b"x", b'{"ID":"x"}', b"{"):
+            self.assertEqual(self.ask("/v3/lease/keepalive", b'{"ID":1}' + bad)[::2], (200, answer))
+            status, _, body = self.ask("/v3/lease/keepalive", bad)
+            self.assertEqual((status, json.loads(body)["code"]), (500, 2))
+
+    def test_deadlines(self) -> None:
+        self.check((400, refused("invalid grpc-timeout: 1s", 3)), "/v3/kv/put", b"{}", Grpc_Timeout="1s")
+        self.begin("/v3/kv/deleterange", Grpc_Timeout="2S")
+        self.side.clock.advance(2)
+        self.assertEqual(json.loads(self.end()), refused("context deadline exceeded", 4))
+        self.assertEqual(self.side.services.given_up, self.side.services.pending)
+        self.begin("/v3/watch", Grpc_Timeout="2S")
+        self.side.clock.advance(2)
+        self.assertEqual(json.loads(self.end())["error"]["message"], "context deadline exceeded")
+
+    def test_too_large(self) -> None:
+        body = json.dumps({"value": "AAAA" * 1000}).encode()
+        words = "grpc: received message larger than max (3003 vs. 3000)"
+        self.check((429, {"error": words, "message": words, "code": 8}), "/v3/kv/put", body)
+        status, _, answer = self.ask("/v3/kv/put", b" " * 6001)
+        self.assertEqual((status, json.loads(answer)["code"]), (429, 8))
+
+    def test_documents(self) -> None:
+        self.check((200, {"etcdserver": "3.5.13"}), "/version", b"", "GET")
+        for question, status in (
+            (("/version", b"", "POST"), 405),
+            (("/version", b"", "OPTIONS"), 200),
+            (("/v3/kv/nothing", b"", "OPTIONS"), 200),
+            (("/v3/kv/put", b"", "GET"), 405),
+            (("/v3/kv/nothing", b"{}"), 404),
+            (("/", b"", "GET"), 404),
+            (("", b"", "GET"), 404),
+        ):
+            if question[0]:
+                self.assertEqual(self.ask(*question)[:2], (status, "text/plain; charset=utf-8"), question)
+
+    def test_pages_of_other_sites(self) -> None:
+        """A browser sends what their scripts say without a question."""
+        self.assertEqual(self.ask("/v3/kv/put", b"{}", Origin="http://evil.example")[0], 403)
+        self.assertEqual(self.side.services.puts, [])
+        self.assertEqual(self.ask("/v3/kv/put", b"{}", Origin="http://node")[0], 200)
+
+    def test_stream_that_ends(self) -> None:
+        status, _, body = self.ask("/v3/lease/keepalive", b'{"ID":"1"} {"ID":2}\n')
+        self.assertEqual(status, 200)
+        self.assertEqual(body, b'{"result":{"ID":"1","TTL":"5"}}\n{"result":{"ID":"2","TTL":"5"}}\n')
+
+    def test_stream_that_is_refused(self) -> None:
+        error = {
+            "grpc_code": 14,
+            "http_code": 503,
+            "message": "etcdserver: no leader",
+            "http_status": "Service Unavailable",
+        }
+        self.check((503, {"error": error}), "/v3/watch", b"{}", Grpc_Metadata_Refused="1")
+
+    def test_stream_of_many(self) -> None:
+        _, _, body = self.ask("/v3/maintenance/snapshot", b"{}")
+        self.assertEqual(len(body.splitlines()), in_memory_port.Snapshot.PIECES)
+
+
+class Http1Tests(Questions, Http1):
+    """What is particular to HTTP/1.1."""
+
+    def test_pipelining(self) -> None:
+        """Requests wait for their turn, on a connection that is kept."""
+        pending = request("/v3/kv/deleterange", b"{}")
+        self.assertEqual(self.side.feed(pending + request("/v3/kv/put", b"{}") + request("/version", b"", "GET")), b"")
+        self.side.services.pending[0].callback(deleted(1))
+        self.side.clock.advance(0)
+        self.assertEqual([status for status, _, _ in answers(self.side.said())], [200, 200, 200])
+        self.assertEqual(self.ask("/v3/kv/put", b"{}")[0], 200)
+
+    def test_cut_everywhere(self) -> None:
+        data = request("/v3/kv/put", b"{}") + request("/v3/kv/put", b"{}")
+        said = b"".join(self.side.feed(data[at : at + 1]) for at in range(len(data)))
+        self.assertEqual([status for status, _, _ in answers(said)], [200, 200])
+
+    def test_methods_that_begin_like_http_2(self) -> None:
+        for verb in ("PUT", "PATCH", "PR", "P"):
+            self.side.connect()
+            self.assertEqual(self.ask("/v3/kv/put", b"{}", verb)[0], 405, verb)
+
+    def test_watch(self) -> None:
+        """Lines come as they are said, until one side ends."""
+        begun = self.side.feed(request("/v3/watch", b'{"create_request":{"key":"YQ=="}}{"progress_request":{}}'))
+        [watch] = self.side.services.streams
+        self.assertEqual((begun, len(watch.got), watch.got[-1]), (b"", 3, "half closed"))
+        watch.stream.send(WatchResponse(created=True))
+        self.side.clock.advance(0)
+        self.assertEqual(answers(self.side.said()), [(200, "application/json", b'{"result":{"created":true}}\n')])
+        watch.stream.end(CallError(Code.UNAVAILABLE, "etcdserver: no leader"))
+        body, _ = unchunked(self.side.said())
+        self.assertEqual(json.loads(body)["error"]["grpc_code"], 14)
+        self.assertEqual(watch.got[-1], "lost")
+
+    def test_client_that_leaves(self) -> None:
+        self.side.feed(request("/v3/watch", b"{}"))
+        self.side.protocol.connectionLost()
+        self.assertEqual(self.side.services.streams[0].got[-1], "lost")
+        self.side.connect()
+        self.side.feed(request("/v3/kv/deleterange", b"{}"))
+        self.side.protocol.connectionLost()
+        self.assertEqual(self.side.services.given_up, self.side.services.pending)
+        self.side.clock.advance(REQUEST_S)
+        self.assertEqual(self.side.clock.getDelayedCalls(), [])
+
+    def test_slow_reader(self) -> None:
+        """A service keeps to itself what the client does not take yet."""
+        self.side.feed(request("/v3/watch", b"{}"))
+        [watch] = self.side.services.streams
+        watch.stream.send(WatchResponse())
+        self.assertFalse(watch.stream.is_full)
+        self.side.transport.producer.pauseProducing()
+        self.assertTrue(watch.stream.is_full)
+        self.side.transport.producer.resumeProducing()
+        self.assertEqual(watch.got[-1], "ready")
+
+    def test_stop(self) -> None:
+        self.side.feed(request("/v3/kv/deleterange", b"{}"))
+        waiting = self.side
+        closed = waiting.port.close()
+        [(status, _, body)] = answers(waiting.said())
+        self.assertEqual((status, json.loads(body)["error"]), (503, "etcdserver: server stopped"))
+        waiting.protocol.connectionLost()
+        self.successResultOf(closed)
+
+
+class Http2Tests(Questions, Http2):
+    """What is particular to HTTP/2."""
+
+    def test_watch(self) -> None:
+        stream = self.client.begin("/v3/watch", kind="application/json")
+        self.client.send(stream, b"{}")
+        [watch] = self.side.services.streams
+        watch.stream.send(WatchResponse(created=True))
+        self.client.pump()
+        self.assertEqual(self.client.body(stream), b'{"result":{"created":true}}\n')
+        self.client.h2.reset_stream(stream)
+        self.client.pump()
+        self.assertEqual(watch.got[-1], "lost")
+
+    def test_stop(self) -> None:
+        stream = self.client.begin("/v3/watch", kind="application/json")
+        self.client.send(stream, b"{}")
+        half = self.client.begin("/v3/kv/put", kind="application/json")
+        self.side.port.close()
+        self.client.pump()
+        self.assertEqual((self.client.fields(stream)[":status"], self.client.fields(half)), ("503", {}))
+
+
+class MessageTests(TestCase):
+    """Messages to JSON, and back."""
+
+    def read(self, kind: Any, text: str) -> Any:
+        [message] = json_codec.decode_all(kind, text.encode())
+        return message
+
+    def test_written(self) -> None:
+        message = RangeResponse(
+            header=ResponseHeader(), kvs=[KeyValue(key=b"\xff", create_revision=1 << 60)], more=True, count=-1
+        )
+        self.assertEqual(
+            json_codec.encode(message),
+            b'{"header":{},"kvs":[{"key":"/w==","create_revision":"1152921504606846976"}],"more":true,"count":"-1"}',
+        )
+        alarms = AlarmResponse(alarms=[AlarmMember(memberID=1, alarm=1), AlarmMember(alarm=77)])
+        self.assertEqual(json_codec.encode(alarms), b'{"alarms":[{"memberID":"1","alarm":"NOSPACE"},{"alarm":77}]}')
+
+    def test_read_in_many_ways(self) -> None:
+        wanted = RangeRequest(key=b"a", range_end=b"b", limit=5, sort_order=2, keys_only=True)
+        for text in (
+            '{"key":"YQ==","range_end":"Yg==","limit":5,"sort_order":"DESCEND","keys_only":true}',
+            '{"key":"YQ==","rangeEnd":"Yg==","limit":"5","sortOrder":2,"keysOnly":true,"other":[{}],"revision":null}',
+        ):
+            self.assertEqual(self.read(RangeRequest, text), wanted)
+        self.assertEqual(
+            self.read(TxnRequest, '{"compare":[{"mod_revision":"0","result":"EQUAL","target":"MOD"}]}'),
+            TxnRequest(compare=[Compare(mod_revision=0, target=2)]),
+        )
+
+    def test_refused(self) -> None:
+        for text, words in (
+            ('{"limit":1.5}', "limit: an integer is expected, not 1.5"),
+            ('{"limit":true}', "limit: an integer is expected, not true"),
+            ('{"limit":"1_0"}', 'limit: an integer is expected, not "1_0"'),
+            ('{"limit":9223372036854775808}', "RangeRequest: Value out of range: 9223372036854775808"),
+            ('{"key":"YQ"}', 'key: base64 is expected, not "YQ"'),
+            ('{"sort_order":"UP"}', 'RangeRequest: unknown enum label "UP"'),
+            ('{"keys_only":1}', "keys_only: true or false is expected, not 1"),
+            ('{"key":"' + "\\u0000" * 99 + '"}', 'key: base64 is expected, not "' + "\\u0000" * 13 + "\\..."),
+            ('{"a":' * 100_000, "the JSON document is nested too deeply"),
+        ):
+            error = self.assertRaises(CallError, self.read, RangeRequest, text)
+            self.assertEqual((error.code, error.message), (3, words))
+        for text, words in (
+            ('{"compare":{}}', "compare: a JSON array is expected, not {}"),
+            ('{"compare":[5]}', "Compare is a JSON object, not 5"),
+            ('{"success":[{"request_txn":' * 99 + "{}" + "}]}" * 99, "messages are nested more than 100 deep"),
+        ):
+            error = self.assertRaises(CallError, self.read, TxnRequest, text)
+            self.assertEqual((error.code, error.message), (3, words))

@@ -1,0 +1,177 @@
+"""Transactions on several keys over HTTP."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.internet import reactor
+from twisted.internet.defer import ensureDeferred
+from twisted.internet.task import deferLater
+
+from tests.api.fake_node import Revisions
+from tests.api.http.test_app import HttpCase
+from txvbcast.api.http import kv
+from txvbcast.errors import Committed
+from txvbcast.kv import history, txn_results
+
+
+class KeyCase(Revisions, HttpCase):
+    """A node whose store has revisions."""
+
+    def held(self) -> dict[str, bytes]:
+        """All keys and values."""
+        return {key: value for key, value, _ in self.node.kv.items()}
+
+    async def done(self, method: str, path: str, body: Any = None) -> Any:
+        """The document of a request that has to be done."""
+        code, document, _ = await self.ask(method, path, body)
+        self.assertEqual(code, 200, document)
+        return document
+
+
+class Transactions(KeyCase):
+    """``POST /v1/kv``."""
+
+    async def test_then(self) -> None:
+        """All steps are one change, and what they read is as of their place."""
+        self.put("jobs/1", "old")
+        steps = [
+            {"get": "jobs/1"},
+            {"put": "jobs/2", "value_b64": "/w=="},
+            {"list": "jobs/"},
+            {"delete": "jobs/1"},
+            {"get": "jobs/1"},
+            {"delete_prefix": "jobs/"},
+        ]
+        document = await self.done("POST", "/v1/kv", {"if": [{"key": "leader", "version": 0}], "then": steps})
+        first = {"key": "jobs/1", "value": "old", "version": 2, "revision": 2, "create_revision": 2, "writes": 1}
+        second = {"key": "jobs/2", "value_b64": "/w==", "version": 3, "revision": 3, "create_revision": 3, "writes": 1}
+        results = [
+            first,
+            {"key": "jobs/2", "version": 3},
+            {"items": [first, second], "more": False},
+            {"deleted": 1},
+            {"key": "jobs/1", "version": 0},
+            {"deleted": 1},
+        ]
+        self.assertEqual(document, {"succeeded": True, "seq": 3, "revision": 3, "results": results})
+        self.assertEqual(self.held(), {})
+
+    async def test_else(self) -> None:
+        self.put("leader", "n1")
+        for value in ("n2", "n3"):
+            body = {"if": [{"key": "leader", "version": 0}], "then": [{"put": "leader", "value": value}]}
+            document = await self.done("POST", "/v1/kv", {**body, "else": [{"get": "leader"}]})
+            self.assertEqual((document["succeeded"], document["results"][0]["value"]), (False, "n1"))
+
+    async def test_conditions(self) -> None:
+        """Each fact, also of all keys with a prefix."""
+        self.put("a/1", "x")
+        self.put("a/2", "y")
+        self.put("a/2", "y")
+        for condition, expected in (
+            ({"key": "a/2", "version": 4}, True),
+            ({"key": "a/2", "version": 3}, False),
+            ({"key": "a/2", "revision": 4, "relation": "<"}, False),
+            ({"key": "a/2", "create_revision": 3}, True),
+            ({"key": "a/2", "writes": 1, "relation": ">"}, True),
+            ({"key": "a/2", "lease": 0}, True),
+            ({"key": "a/2", "value": "y"}, True),
+            ({"key": "a/2", "value_b64": "eQ==", "relation": "!="}, False),
+            ({"prefix": "a/", "version": 1, "relation": ">"}, True),
+            ({"prefix": "a/", "value": "x"}, False),
+            ({"prefix": "b/", "version": 0}, True),
+            ({"prefix": "", "version": 0}, False),
+        ):
+            document = await self.done("POST", "/v1/kv", {"if": [condition]})
+            self.assertEqual(document["succeeded"], expected, condition)
+
+    async def test_reading_is_no_entry(self) -> None:
+        """It waits until the node has what was committed, and changes nothing."""
+        self.put("a", "1")
+        document = await self.done("POST", "/v1/kv?timeout_ms=700", {"then": [{"get": "a"}]})
+        self.assertEqual((document["seq"], document["results"][0]["value"]), (2, "1"))
+        self.assertEqual((self.node.applied, self.node.asked[-1]), (2, ("barrier", 0.7)))
+
+    async def test_long_lists(self) -> None:
+        """More than one answer should hold is left out, and it is said."""
+        self.patch(txn_results, "KEYS_MAX", 3)
+        for key in "abcd":
+            self.put(key)
+        for prefix, count, more in (("", 3, True), ("a", 1, False)):
+            (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": prefix}]}))["results"]
+            self.assertEqual((len(result["items"]), result["more"]), (count, more))
+        self.patch(txn_results, "VALUES_BYTES_MAX", 5)
+        self.put("a", "longer")
+        (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": ""}]}))["results"]
+        self.assertEqual((len(result["items"]), result["more"]), (1, True))
+
+    async def test_many_lists(self) -> None:
+        """The node does other work between them, and all are as of one moment."""
+        self.patch(kv, "KEYS_AT_ONCE", 1)
+        for key in "abc":
+            self.put(key)
+        asking = ensureDeferred(self.done("POST", "/v1/kv", {"then": [{"list": ""}] * 50}))
+        while not asking.called:
+            self.put("a", "later")
+            await deferLater(reactor, 0)
+        first, *others = (await asking)["results"]
+        self.assertEqual((len(first["items"]), others), (3, [first] * 49))
+
+    async def test_repeat(self) -> None:
+        """It changes nothing again; what was read is told as long as the history goes back so far."""
+        self.put("a", "0")
+        self.patch(history, "CHANGES", 10)
+        self.patch(history, "PART_CHANGES", 5)
+        body = {"then": [{"get": "a"}, {"put": "a", "value": "1"}]}
+        first = await self.done("POST", "/v1/kv?request_id=mine", body)
+        self.put("a", "2")
+        self.assertEqual(await self.done("POST", "/v1/kv?request_id=mine", body), first)
+        for _ in range(30):
+            self.put("a", "3")
+        again = await self.done("POST", "/v1/kv?request_id=mine", body)
+        self.assertEqual(again, {**first, "results": [{"forgotten": True}, {"key": "a", "version": 3}]})
+        self.assertEqual(self.held(), {"a": b"3"})
+
+    async def test_no_such_lease(self) -> None:
+        body = {"then": [{"put": "a", "value": ""}, {"put": "b", "value": "", "lease": 5}]}
+        document = await self.refused(404, "not-found", "POST", "/v1/kv", body)
+        self.assertIn("there is no such lease", document["detail"])
+        self.assertEqual(self.held(), {})
+
+    async def test_bad_input(self) -> None:
+        for body, field, expected in (
+            ({"do": []}, "do", "known fields: if, then, else"),
+            ({"then": [{"set": "a"}]}, "then[0]", "exactly one of put, get, list, delete, delete_prefix, got set"),
+            ({"then": [{"get": "a"}, {}]}, "then[1]", "got nothing"),
+            ({"then": [{"get": "a", "put": "a"}]}, "then[0]", "exactly one of"),
+            ({"else": [{"put": "a"}]}, "else[0].value", "exactly one of value (text) and value_b64"),
+            ({"else": [{"put": "a", "value_b64": "?"}]}, "else[0].value_b64", "not base64"),
+            ({"then": [{"put": "a", "value": 5}]}, "then[0].value", "Expected `str | null`, got `int`"),
+            ({"then": [{"put": "a", "value": "", "ttl": 5}]}, "then[0].ttl", "known fields: put, value"),
+            ({"then": [{"get": ""}]}, "then[0].get", "length >= 1"),
+            ({"then": [{"get": "k" * 513}]}, "then[0].get", "length <= 512"),
+            ({"then": [{"get": "a"}] * 129}, "then", "length <= 128"),
+            ({"if": [{"version": 1}]}, "if[0]", "exactly one of key and prefix"),
+            ({"if": [{"key": "a"}]}, "if[0]", "exactly one of version, revision"),
+            ({"if": [{"key": "a", "version": 1, "lease": 1}]}, "if[0]", "got version, lease"),
+            ({"if": [{"key": "a", "version": -1}]}, "if[0].version", ">= 0"),
+            ({"if": [{"key": "a", "version": 1, "relation": "=="}]}, "if[0].relation", "Invalid enum value"),
+        ):
+            document = await self.refused(400, "bad-request", "POST", "/v1/kv", body)
+            self.assertEqual(document.get("field"), field, document)
+            self.assertIn(expected, document["detail"])
+        await self.refused(400, "bad-request", "POST", "/v1/kv?prefix=a", {})
+        self.node.outcomes["other"] = Committed(1, 0, b"no result of a command")
+        document = await self.refused(
+            400, "bad-request", "POST", "/v1/kv?request_id=other", {"then": [{"delete": "a"}]}
+        )
+        self.assertEqual(document["field"], "request_id")
+
+
+class Early(HttpCase):
+    """While a member may run an earlier program."""
+
+    async def test_refused(self) -> None:
+        document = await self.refused(409, "aborted", "POST", "/v1/kv", {"then": [{"get": "a"}]})
+        self.assertIn("start every node with the version that this one has", document["detail"])

@@ -1,0 +1,265 @@
+"""Changes, spans and leases on the client port of a node that has no cluster."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from tests.api.fake_node import FakeNode
+from tests.api.native.test_protocol import Client, ClientCase
+from tests.kv.snapshots import install_snapshot
+from txvbcast.api.native import kv
+from txvbcast.api.native.kv import stores
+from txvbcast.client import ChangesLost
+from txvbcast.client.kv_results import Watching
+from txvbcast.errors import NoQuorum
+from txvbcast.kv import change_feed, history, waiters
+from txvbcast.wire import client_messages as m
+from txvbcast.wire.client_messages import FailureKind
+from txvbcast.wire.kv import put_payload
+from txvbcast.wire.kv_operations import (
+    Choose,
+    Command,
+    Compact,
+    Grant,
+    ReadKeys,
+    RemoveKeys,
+    SetKey,
+    Transaction,
+    decode_outcome,
+    encode_command,
+)
+
+
+class KeyCase(ClientCase):
+    """A node whose store has revisions."""
+
+    def setUp(self) -> None:
+        super().setUp()
+        self.later: list[Any] = []
+        self.connections.key_values = stores([self.node.kv], self.node.leases, self.later.append)
+        self.node.begin_revisions()
+
+    def put(self, *keys: str) -> None:
+        """Set keys, in an entry each."""
+        for key in keys:
+            self.node.submit("kv", put_payload(key, b"v"))
+        self.turn()
+
+    def turn(self) -> None:
+        """The turn of the event loop ends."""
+        later, self.later[:] = self.later[:], []
+        for call in later:
+            call()
+
+    def ask_changes(self, query: int, prefix: str = "a", first: int | None = 0) -> m.AskChanges:
+        return m.AskChanges(query, "kv", prefix, first)
+
+    async def waits(self, client: Client, *queries: m.AskChanges) -> None:
+        """These are asked, and there is nothing to tell."""
+        client.say(*queries, m.Ping(9))
+        self.assertEqual(await self.answers(client), [m.Pong(9)])
+
+
+class Changes(KeyCase):
+    """Questions for them."""
+
+    async def test_what_there_is(self) -> None:
+        client = await self.welcomed()
+        self.put("a", "b", "a/1")
+        answer = await self.ask(client, self.ask_changes(1))
+        self.assertEqual((answer.next, [entry.seq for entry in answer.entries], answer.lost), (5, [2, 4], False))
+        self.assertEqual(answer.entries[0].keys, (m.KeyState(b"a", b"v", 2, 2, 2, 1),))
+        self.assertEqual(await self.ask(client, self.ask_changes(2, first=None)), m.Changes(2, 5))
+
+    async def test_what_comes(self) -> None:
+        """Whoever waits is told of an entry once it is complete, and of no other keys."""
+        client = await self.welcomed()
+        await self.waits(client, self.ask_changes(1), self.ask_changes(2, "b"))
+        self.put("c")
+        for key in ("a/1", "a/2"):
+            self.node.applied = 4  # which makes both parts of entry 5
+            self.node.submit("kv", put_payload(key, b""))
+        await self.waits(client)
+        self.turn()
+        (answer,) = await self.answers(client)
+        self.assertEqual((answer.query, answer.next, [len(entry.keys) for entry in answer.entries]), (1, 6, [2]))
+        client.say(m.Unfollow(2))
+        await self.until(lambda: not self.node.kv._listeners)
+
+    async def test_in_parts(self) -> None:
+        """A client that is far behind is told as much as one answer holds."""
+        self.patch(kv, "CHANGES_AT_ONCE", 10)
+        self.put(*("ab"[number % 2] for number in range(40)))
+        client = await self.welcomed()
+        seen, answer = [], m.Changes(1, 1)
+        for query in range(1, 5):
+            answer = await self.ask(client, self.ask_changes(query, first=answer.next))
+            seen += [entry.seq for entry in answer.entries]
+        self.assertEqual((seen, answer.next), (list(range(2, 42, 2)), 42))
+
+    async def test_large_entry(self) -> None:
+        """An entry with more keys than one answer holds comes in parts, and is one for whoever watches."""
+        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
+        self.put("a", *(f"a{number:02}" for number in range(25)), "a")
+        self.node.submit("kv", encode_command(RemoveKeys(b"a", None)))
+        client, watching, told = await self.welcomed(), Watching("kv", "a", 28), []
+        for query in range(1, 5):
+            question = msgspec.structs.replace(watching.question, query=query)
+            answer = await self.ask(client, question)
+            watching.add(answer)
+            told.append((answer.next, answer.told))
+            if answer.next > 29:
+                break
+        self.assertEqual(told, [(29, 10), (29, 20), (30, 0)])
+        first, second = watching.take(), watching.take()
+        assert first is not None and second is not None
+        self.assertEqual((first.seq, second.seq, len({key.key for key in second.keys})), (28, 29, 26))
+
+    async def test_few_keys_of_a_large_entry(self) -> None:
+        """The parts without them tell nothing, and the entry is told all the same; or not, if there are none."""
+        self.patch(change_feed, "CHANGES_AT_ONCE", 10)
+        self.put(*(f"{number:02}" for number in range(35)))
+        self.node.submit("kv", encode_command(RemoveKeys(b"0", None)))
+        client, query = await self.welcomed(), 0
+        for prefix, expected in (("0", 10), ("15", 1), ("34", 1), ("x", 0)):
+            watching = Watching("kv", prefix, 37)
+            while watching.question.first == 37:
+                query += 1
+                watching.add(await self.ask(client, msgspec.structs.replace(watching.question, query=query)))
+            entry = watching.take()
+            self.assertEqual(len(entry.keys) if entry else 0, expected, prefix)
+
+    async def test_quiet(self) -> None:
+        """Whoever waits long is told how far the node is, before the history forgets where it was."""
+        self.patch(waiters, "QUIET_CHANGES", 10)
+        client = await self.welcomed()
+        await self.waits(client, self.ask_changes(1))
+        self.put(*"b" * 9)
+        await self.waits(client)
+        self.put("b")
+        self.assertEqual(await self.answers(client), [m.Changes(1, 12)])
+
+    async def test_lost(self) -> None:
+        self.patch(history, "CHANGES", 10)
+        self.patch(history, "PART_CHANGES", 5)
+        self.put(*"a" * 40)
+        client = await self.welcomed()
+        answer = await self.ask(client, self.ask_changes(1, first=5))
+        self.assertEqual((answer.lost, answer.next), (True, self.node.kv.store.watched_after + 1))
+
+    async def test_start_beyond_the_log_reports_lost_changes(self) -> None:
+        self.put("a")
+        client, watching = await self.welcomed(), Watching("kv", "a", 4)
+        error = self.assertRaises(ChangesLost, watching.add, await self.ask(client, watching.question))
+        self.assertEqual((error.asked, error.oldest), (4, 1))
+        self.assertIn("seq 4 is beyond the end of the log", str(error))
+
+    async def test_start_right_after_the_log_needs_no_quorum(self) -> None:
+        await self.waits(await self.welcomed(), self.ask_changes(1, first=2))
+        self.assertEqual(self.node.asked, [])
+
+    async def test_lagging_node_catches_up_instead_of_reporting_lost_changes(self) -> None:
+        client, self.node.holding = await self.welcomed(), []
+        await self.waits(client, self.ask_changes(1, first=4))
+        [barrier], self.node.holding = self.node.holding, None
+        self.put("a", "a")
+        barrier.callback(3)
+        await self.waits(client)
+        self.put("a")
+        (answer,) = await self.answers(client)
+        self.assertEqual((answer.lost, [entry.seq for entry in answer.entries]), (False, [4]))
+
+    async def test_without_a_quorum_the_client_is_told_to_ask_again_from_the_same_position(self) -> None:
+        client, self.node.failure = await self.welcomed(), NoQuorum("no master")
+        self.assertEqual(await self.ask(client, m.AskChanges(1, "kv", "a", 9, 20)), m.Changes(1, 9, told=20))
+
+    async def install(self, *commands: Command) -> m.Changes:
+        """Wait for changes while a snapshot replaces these commands. Return the response."""
+        client, master = await self.welcomed(), FakeNode()
+        await self.waits(client, self.ask_changes(1, first=2))
+        master.begin_revisions()
+        for command in commands:
+            master.submit("kv", encode_command(command))
+        install_snapshot(master.kv, self.node.kv)
+        self.turn()
+        (answer,) = await self.answers(client)
+        return answer
+
+    async def test_snapshot_delivers_the_missed_changes(self) -> None:
+        answer = await self.install(SetKey(b"a", b""), RemoveKeys(b"a", None))
+        self.assertEqual(([entry.seq for entry in answer.entries], answer.next), ([2, 3], 4))
+
+    async def test_compacted_snapshot_reports_lost_changes(self) -> None:
+        answer = await self.install(SetKey(b"a", b""), RemoveKeys(b"a", None), Compact(3))
+        self.assertEqual(answer, m.Changes(1, 3, lost=True))
+
+    async def test_bounded(self) -> None:
+        self.patch(kv, "WATCHES_MAX", 2)
+        client = await self.welcomed()
+        await self.waits(client, self.ask_changes(1), self.ask_changes(2))
+        self.assertIs((await self.ask(client, self.ask_changes(3))).kind, FailureKind.OVERLOADED)
+        await self.leave(client)
+        self.assertEqual(self.node.kv._listeners, [])
+
+
+class Others(KeyCase):
+    """Spans and leases."""
+
+    async def test_spans(self) -> None:
+        """As they are, and as they were."""
+        self.put("a", "b")
+        self.node.submit("kv", encode_command(RemoveKeys(b"a", b"b")))
+        client = await self.welcomed()
+        spans = (m.KeySpan(b"a", None, 1), m.KeySpan(b"a", None), m.KeySpan(b"x", None))
+        answer = await self.ask(client, m.ReadSpans(1, "kv", spans, 500))
+        self.assertEqual([[key.key for key in span.keys] for span in answer.spans], [[b"a"], [b"b"], []])
+        self.assertEqual(self.node.asked[-1], ("barrier", 0.5))
+        self.patch(kv, "SPANS_BYTES_MAX", 2)
+        answer = await self.ask(client, m.ReadSpans(2, "kv", spans, 500))
+        self.assertEqual(len(answer.spans), 2, "the rest has to be asked for")
+        answer = await self.ask(client, m.ReadSpans(3, "kv", spans * 50, 500))
+        self.assertIn("names 150 spans of keys, it must be at most 128", answer.reason)
+
+    async def test_transactions(self) -> None:
+        """Those that change nothing, whatever bytes a client takes for one."""
+        self.put("a")
+        client = await self.welcomed()
+        look = Transaction((Choose((), 1), ReadKeys(b"a", b"b")))
+        answer = await self.ask(client, m.ReadSpans(1, "kv", (), 500, encode_command(look)))
+        self.assertEqual((answer.applied, decode_outcome(answer.result)), (2, self.node.kv.look(look)))
+        put = Transaction((SetKey(b"a", b""),))
+        for query, wrong in enumerate((encode_command(put), put_payload("a", b""), b"?"), start=2):
+            answer = await self.ask(client, m.ReadSpans(query, "kv", (), 500, wrong))
+            self.assertIn("only a transaction that changes nothing", answer.reason)
+        self.assertEqual(self.node.applied, 2)
+
+    async def test_leases(self) -> None:
+        self.node.submit("kv", encode_command(Grant(7, 20)))
+        client = await self.welcomed()
+        for query, lease, full_s in ((1, 7, 20), (2, 8, 0)):
+            answer = await self.ask(client, m.AskLease(query, "kv", lease, True, 500))
+            self.assertEqual(answer, m.LeaseLeft(query, full_s, full_s * 1000))
+        self.assertEqual(self.node.leases.kept, [7, 8])
+        self.connections.key_values["kv"].leases = None
+        answer = await self.ask(client, m.AskLease(3, "kv", 7, True, 500))
+        self.assertIn("nobody counts the time of leases", answer.reason)
+
+    async def test_lease_that_cannot_be(self) -> None:
+        """The master would not understand the question either: it ends this connection, and not one between nodes."""
+        client = await self.welcomed()
+        client.say(m.AskLease(1, "kv", 1 << 63, True, 500))
+        await self.until(lambda: bool(client.of(m.Refused)))
+        self.assertEqual(self.node.leases.kept, [])
+
+
+class Early(ClientCase):
+    """While a member may run an earlier program."""
+
+    async def test_refused(self) -> None:
+        client = await self.welcomed()
+        for question in (m.AskChanges(1, "kv", ""), m.ReadSpans(2, "kv", (), 500)):
+            answer = await self.ask(client, question)
+            self.assertIs(answer.kind, FailureKind.ABORTED)
+            self.assertIn("start every node with the version that this one has", answer.reason)

@@ -1,0 +1,172 @@
+"""The revision jump after a recovery: in the store, in snapshots, and as watches and reads see it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.api.etcd import test_services
+from tests.api.fake_node import FakeNode, Revisions
+from tests.api.grpc import in_memory_port
+from tests.api.http import test_kv_watch
+from tests.api.http.test_app import HttpCase, until
+from tests.api.native import test_kv
+from tests.kv.test_store import EPOCH, Case
+from txvbcast.api.etcd.proto.messages import WatchRequest
+from txvbcast.api.grpc.framing import with_prefix
+from txvbcast.interfaces import Tx
+from txvbcast.kv import history
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.kv.store import REVISION_JUMP
+from txvbcast.node.resource_managers import Applications
+from txvbcast.wire import client_messages as m
+from txvbcast.wire.kv import put_payload
+from txvbcast.wire.kv_operations import SetKey
+from txvbcast.wire.messages import MEMBERS_LEVEL, Entry, MembersEntry, Mode
+
+#: A time in microseconds, as a restore uses for ``min_revision``.
+NOW_US = 1_800_000_000_000_000
+
+
+def jump(kv: KeyValueManager, seq: int, min_revision: int = NOW_US) -> None:
+    """Apply a log entry that makes the revision jump."""
+    Applications([kv]).apply(Entry(seq, EPOCH, members=MembersEntry((), min_revision=min_revision)), False)
+
+
+def jump_on(node: FakeNode) -> int:
+    """Apply such an entry as the next one of ``node``, and return its seq."""
+    node.applied += 1
+    jump(node.kv, node.applied)
+    return node.applied
+
+
+class StoreTests(Case):
+    def jump(self, min_revision: int = NOW_US) -> None:
+        self.seq += 1
+        jump(self.kv, self.seq, min_revision)
+
+    def limits(self, kv: KeyValueManager) -> tuple[int, ...]:
+        store = kv.store
+        return store.revision, store.compacted, store.watched_from, store.watched_after, store.history.end
+
+    def test_revision_rises_by_a_billion_or_to_the_minimum(self) -> None:
+        self.jump(0)
+        self.assertEqual(self.kv.store.revision, 1 + REVISION_JUMP)
+        self.jump()
+        self.assertEqual(self.kv.store.revision, NOW_US)
+        self.jump()
+        self.assertEqual(self.kv.store.revision, NOW_US + REVISION_JUMP)
+
+    def test_entry_without_a_minimum_changes_nothing(self) -> None:
+        Applications([self.kv]).apply(Entry(2, EPOCH, members=MembersEntry(())), False)
+        self.assertEqual(self.kv.store.revision, 1)
+
+    def test_old_keys_keep_their_revisions_and_new_keys_lie_above(self) -> None:
+        self.perform(put_payload("old", b""))
+        self.jump()
+        self.perform(put_payload("new", b""))
+        self.do(SetKey(b"lock", b"", 0))
+        created = {name: value.created for name, value in self.kv.store.values.items()}
+        self.assertEqual(created, {"old": 2, "new": NOW_US + 1, "lock": NOW_US + 2})
+
+    def test_history_is_complete_from_the_jump_on(self) -> None:
+        self.perform(put_payload("a", b"1"))
+        self.jump()
+        self.assertEqual(self.limits(self.kv)[:4], (NOW_US, NOW_US, NOW_US, 3))
+        self.perform(put_payload("a", b"2"))
+        self.assertEqual(self.limits(self.kv)[:4], (NOW_US + 1, NOW_US, NOW_US, 3))
+        self.assertEqual(self.held(self.kv.store.history.place_behind(NOW_US)), {b"a": b"1"})
+
+    def test_history_after_the_jump_is_trimmed_as_usual(self) -> None:
+        self.patch(history, "CHANGES", 10)
+        self.patch(history, "PART_CHANGES", 5)
+        self.jump()
+        for _ in range(40):
+            self.perform(put_payload("a", b""))
+        self.assertEqual(self.kv.store.watched_from, NOW_US + 31)
+
+    def test_snapshot_keeps_the_jump(self) -> None:
+        for writes in (0, 1):
+            self.setUp()
+            self.perform(put_payload("a", b"1"))
+            self.jump()
+            self.perform(*[put_payload("a", b"2")] * writes)
+            restored = self.again()
+            self.assertEqual(self.limits(restored), self.limits(self.kv))
+            self.assertEqual(restored.store.history.parts, self.kv.store.history.parts)
+
+    def test_store_without_revisions_begins_them(self) -> None:
+        """The entry that jumps may also be the one that raises the level."""
+        self.kv = KeyValueManager()
+        self.perform(put_payload("a", b"1"))
+        self.jump()
+        self.kv.on_level(MEMBERS_LEVEL, self.seq)
+        self.assertEqual(self.limits(self.kv)[:4], (NOW_US, NOW_US, NOW_US, 3))
+
+
+class EtcdTests(test_services.ServicesCase):
+    def watch(self, **request: Any) -> int:
+        stream = self.client.begin(in_memory_port.WATCH)
+        self.client.send(stream, with_prefix(WatchRequest(create_request=request).SerializeToString()), ends=False)
+        return stream
+
+    def assert_compacted(self, stream: int) -> None:
+        last = self.client.heard(in_memory_port.WATCH, stream)[-1]
+        self.assertEqual((last.canceled, last.compact_revision), (True, NOW_US))
+
+    def test_open_watch_is_cancelled_as_compacted(self) -> None:
+        stream = self.watch(key=b"a")
+        jump_on(self.driver)
+        self.assert_compacted(stream)
+
+    def test_watch_resumes_only_from_the_jump(self) -> None:
+        jump_on(self.driver)
+        self.ask(in_memory_port.PUT, key=b"a")
+        self.assert_compacted(self.watch(key=b"a", start_revision=55))
+        _, answer = self.client.heard(in_memory_port.WATCH, self.watch(key=b"a", start_revision=NOW_US))
+        self.assertEqual([event.kv.mod_revision for event in answer.events], [NOW_US + 1])
+
+    def test_read_before_the_jump_is_compacted(self) -> None:
+        self.ask(in_memory_port.PUT, key=b"a")
+        jump_on(self.driver)
+        for revision in (2, 55, NOW_US - 1):
+            self.assertEqual(self.ask(in_memory_port.RANGE, key=b"a", revision=revision)[0], 11)
+        self.assertEqual(self.ask(in_memory_port.RANGE, key=b"a", revision=NOW_US).kvs[0].mod_revision, 2)
+
+    def test_response_is_not_built_from_discarded_history(self) -> None:
+        """A forwarded write may be answered after the jump, when its previous value is no longer known."""
+        commit = self.driver.kv.commit
+
+        def commit_then_jump(tx: Tx) -> Any:
+            result = commit(tx)
+            commit(Tx("kv", put_payload("a", b"later"), Mode.BROADCAST, "", 0, jump_on(self.driver) + 1))
+            return result
+
+        self.driver.kv.commit = commit_then_jump
+        self.assertEqual(self.ask(in_memory_port.PUT, key=b"a", prev_kv=True), (14, "etcdserver: request timed out"))
+
+
+class NativeWatchTests(test_kv.KeyCase):
+    async def test_watch_from_before_the_jump_is_told_of_the_gap(self) -> None:
+        client = await self.welcomed()
+        self.put("a")
+        await self.waits(client, self.ask_changes(1, first=3))
+        seq = jump_on(self.node)
+        self.turn()
+        self.assertEqual(await self.answers(client), [m.Changes(1, seq + 1, lost=True)])
+        self.put("a")
+        self.assertTrue((await self.ask(client, self.ask_changes(2, first=seq))).lost)
+        answer = await self.ask(client, self.ask_changes(3, first=seq + 1))
+        self.assertEqual([key.revision for entry in answer.entries for key in entry.keys], [NOW_US + 1])
+
+
+class HttpWatchTests(Revisions, HttpCase):
+    async def test_open_watch_is_told_of_the_gap_and_continues(self) -> None:
+        self.put("a")
+        client = await self.raw(b"GET /v1/kv?watch=1 HTTP/1.1\r\nHost: x\r\n\r\n")
+        await until(lambda: b"\nid: " in client.got)
+        seq = jump_on(self.node)
+        self.put("a")
+        await until(lambda: test_kv_watch.seqs(client.got))
+        gap, change = test_kv_watch.documents(client.got)
+        self.assertEqual(gap, {"kind": "gap", "asked": seq, "oldest": seq + 1})
+        self.assertEqual(change["changes"][0]["revision"], NOW_US + 1)

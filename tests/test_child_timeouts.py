@@ -1,0 +1,42 @@
+"""The bounds for child processes."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from twisted.trial import unittest
+
+from tests import child_timeouts
+
+#: Keeps one processor busy until it has had so many seconds of it.
+BUSY = """\
+import os, sys, time
+os.sched_setaffinity(0, [int(sys.argv[1])])
+print("busy", flush=True)
+while time.process_time() < float(sys.argv[2]):
+    pass
+"""
+
+
+def busy(seconds: float) -> list[str]:
+    return [sys.executable, "-S", "-c", BUSY, str(min(os.sched_getaffinity(0))), str(seconds)]
+
+
+class PatienceTests(unittest.TestCase):
+    def test_endless(self) -> None:
+        """Whether it sleeps or computes; and what it has started ends, too, or its output would not."""
+        for command in (["sleep", "1000"], busy(1000)):
+            with self.assertRaises(subprocess.TimeoutExpired):
+                child_timeouts.run(["sh", "-c", '"$@"; echo done', "sh", *command], 0.3)
+
+    def test_to_wait_for_a_processor_does_not_count(self) -> None:
+        """It gets a tenth of one, and so needs twice its bound."""
+        with subprocess.Popen(busy(100), stdout=subprocess.PIPE) as other:
+            try:
+                other.stdout.readline()
+                ran = child_timeouts.run(["sh", "-c", 'nice -n 10 "$@"; echo done', "sh", *busy(0.2)], 1.0)
+            finally:
+                other.kill()
+        self.assertEqual((ran.returncode, ran.stdout), (0, b"busy\ndone\n"))
