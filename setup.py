@@ -1,4 +1,4 @@
-"""What the build needs beside pyproject.toml: the packages, by hand.
+"""The parts of the build that pyproject.toml cannot express.
 
 ``twisted.plugins`` is not a package of ours (it has no ``__init__.py``, and must not get one): naming it
 here makes the plugin file land in Twisted's own plugins folder.  ``package_dir`` makes an editable
@@ -8,7 +8,7 @@ install put this folder on the path, so that Twisted finds the plugin there too.
 import re
 from pathlib import Path
 
-from setuptools import setup
+from setuptools import find_packages, setup
 
 
 def description() -> str:
@@ -21,31 +21,7 @@ def description() -> str:
 setup(
     long_description=description(),
     long_description_content_type="text/markdown",
-    packages=[
-        "txvbcast",
-        "txvbcast.cli",
-        "txvbcast.bench",
-        "txvbcast.cli.demo",
-        "txvbcast.client",
-        "txvbcast.config",
-        "txvbcast.control",
-        "txvbcast.api.dashboard",
-        "txvbcast.core",
-        "txvbcast.daemon",
-        "txvbcast.api.etcd",
-        "txvbcast.managers",
-        "txvbcast.net",
-        "txvbcast.node",
-        "txvbcast.ports",
-        "txvbcast.security",
-        "txvbcast.sim",
-        "txvbcast.sim.checks",
-        "txvbcast.sim.explore",
-        "txvbcast.store",
-        "txvbcast.adapters",
-        "txvbcast.wire",
-        "twisted.plugins",
-    ],
+    packages=[*find_packages(include=["txvbcast", "txvbcast.*"]), "twisted.plugins"],
     package_data={"txvbcast.api.dashboard": ["static/*"]},
     package_dir={"": "."},
 )

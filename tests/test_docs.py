@@ -505,7 +505,7 @@ class LogTests(unittest.SynchronousTestCase):
     def test_parts(self) -> None:
         """Each that can have a level of its own."""
         table = rows((DOCS / "logs.md").read_text(), "vbcast reload`.")
-        self.assertEqual(tuple(row[0] for row in table), LOG_PARTS)
+        self.assertEqual(tuple(row[0] for row in table), tuple(LOG_PARTS))
 
 
 class OperatingTests(unittest.TestCase):

@@ -1,1 +1,1 @@
-"""Tests of the adapters for virtualization platforms."""
+"""Tests of ``txvbcast.adapters``."""

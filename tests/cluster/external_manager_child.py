@@ -1,6 +1,7 @@
 """A program that serves the resource manager ``journal``: writes down each transaction that it performs, once.
 
-``serving_child.py twisted|asyncio|blocking FILE ENDPOINT...``: FILE is its database.  It votes against payloads that
+``external_manager_child.py twisted|asyncio|blocking FILE ENDPOINT...``: FILE is its database.
+It votes against payloads that
 begin with "no", and ends when its standard input does.
 """
 

@@ -1,6 +1,6 @@
 """A node that puts its state on disk often, as its cluster's others do.
 
-small_states_node.py NODE.yaml STATE_BYTES [KEY]
+frequent_snapshots_node.py NODE.yaml STATE_BYTES [KEY]
 
 With KEY it has a defect: what is written to that key it writes wrongly.
 """

@@ -14,7 +14,7 @@ import attrs
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients, live_transactions
 
-CHILD = Path(__file__).parent / "serving_child.py"
+CHILD = Path(__file__).parent / "external_manager_child.py"
 MANAGERS = """
 resource_managers:
   - {name: kv, plugin: kv}

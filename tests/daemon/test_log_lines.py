@@ -9,13 +9,14 @@ import os
 import re
 from typing import Any
 
-from twisted.logger import Logger, LogLevel, formatEventAsClassicLogText, textFileLogObserver
+from twisted.logger import Logger, LogLevel, PredicateResult, formatEventAsClassicLogText, textFileLogObserver
 from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests import ROOT
 from txvbcast.config import LOG_PARTS
 from txvbcast.daemon.log_lines import Format, as_json, as_text, is_journal, with_priority
+from txvbcast.daemon.logs import Level
 from txvbcast.errors import ConfigError
 
 #: What somebody might call his things: a line that looks like one of ours, colours, other line ends.
@@ -148,14 +149,30 @@ class JournalTests(unittest.SynchronousTestCase):
 
 
 class PartsTests(unittest.SynchronousTestCase):
-    """Those that can have a level of their own."""
+    """The keys of ``log.levels``."""
 
-    def test_all(self) -> None:
-        """They are the parts of the package that have a logger."""
-        package = ROOT / "txvbcast"
-        found = {
-            path.relative_to(package).parts[0].removesuffix(".py")
-            for path in package.rglob("*.py")
-            if re.search(r"= Logger\(\)", path.read_text())
-        }
-        self.assertEqual(sorted({*found, "core"}), sorted(LOG_PARTS))
+    def parts_that_silence(self, namespace: str) -> list[str]:
+        event = {"log_namespace": namespace, "log_level": LogLevel.info}
+        return [part for part in LOG_PARTS if Level("info", {part: "error"})(event) is PredicateResult.no]
+
+    def test_every_logger_belongs_to_exactly_one_part(self) -> None:
+        used = {"core"}  # node/flight_trace.py logs under this name
+        for path in (ROOT / "txvbcast").rglob("*.py"):
+            if re.search(r"= Logger\(\)", path.read_text()):
+                parts = self.parts_that_silence(".".join(path.relative_to(ROOT).with_suffix("").parts))
+                self.assertEqual(len(parts), 1, path)
+                used.update(parts)
+        self.assertEqual(used, set(LOG_PARTS))
+
+    def test_released_keys_control_the_modules_that_they_did_at_release(self) -> None:
+        for part, module in (
+            ("control", "api.http.site"),
+            ("control", "api.native.protocol"),
+            ("control", "api.fd_limits"),
+            ("etcd", "api.grpc.dispatch"),
+            ("etcd", "api.http2.connection"),
+            ("node", "kv.lessor"),
+            ("ports", "api.listeners.tls_sniffer"),
+            ("virt", "adapters.pause"),
+        ):
+            self.assertEqual(self.parts_that_silence(f"txvbcast.{module}"), [part])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Any, Protocol
 
 import attrs
@@ -12,7 +12,6 @@ from txvbcast.errors import Committed
 from txvbcast.node.deferrable_changes import Notice
 from txvbcast.node.metrics import Figures
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
-from txvbcast.wire.kv_operations import Result, Transaction
 from txvbcast.wire.messages import ChangeMember, LeaseTime, Mode
 
 #: An event as observers see it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and facts.
@@ -138,64 +137,6 @@ class Node(Protocol):
 
     def status(self) -> dict[str, Any]:
         """What ``GET /v1/status`` shows."""
-
-
-class KvResult(Protocol):
-    """What came of a transaction of the key-value store."""
-
-    @property
-    def ok(self) -> bool:
-        """Whether it did what it was asked to."""
-
-    @property
-    def version(self) -> int:
-        """The key's version afterwards, 0 for none."""
-
-    @property
-    def found_version(self) -> int:
-        """The key's version before, 0 for none."""
-
-    @property
-    def reason(self) -> str:
-        """Why not ``ok``."""
-
-
-class KeyValues(Protocol):
-    """The key-value resource manager, as far as the HTTP interface uses it; see there."""
-
-    @property
-    def name(self) -> str:
-        """The name by which transactions address it."""
-
-    @property
-    def store(self) -> Any:
-        """Its keys and their history; see :class:`txvbcast.kv.store.Store`."""
-
-    def look(self, transaction: Transaction, /) -> Result:
-        """What a transaction that changes nothing would lead to now."""
-
-    def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
-        """Have it called after every entry that was performed, until the answer is called."""
-
-    def put_payload(self, key: str, value: bytes, if_version: int | None = None, /) -> bytes:
-        """A transaction that sets ``key``."""
-
-    def delete_payload(self, key: str, if_version: int | None = None, /) -> bytes:
-        """A transaction that removes ``key``."""
-
-    def decode_result(self, result: bytes, /) -> KvResult:
-        """What came of it."""
-
-    def get(self, key: str, /) -> tuple[bytes, int] | None:
-        """Value and version."""
-
-    def arrange(self) -> Iterator[None]:
-        """Do what the next :meth:`items` needs, a part at each step."""
-
-    def items(
-        self, prefix: str = "", after: str = "", count_max: int | None = None, /
-    ) -> Iterator[tuple[str, bytes, int]]:
-        """Keys, values and versions in order, as they are now."""
 
 
 class ProgramManager(Protocol):

@@ -1,0 +1,1 @@
+"""``vbcast bench``: benchmarks that start real clusters and measure them."""

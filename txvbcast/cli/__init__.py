@@ -1,0 +1,1 @@
+"""The ``vbcast`` command, with one module or package per subcommand."""

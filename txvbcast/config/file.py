@@ -247,7 +247,7 @@ _FILE: Final = section(
             section(
                 {
                     "level": Key(one_of(LOG_LEVELS)),
-                    "levels": Key(mapping_of(one_of(LOG_LEVELS), LOG_PARTS, "part of the program")),
+                    "levels": Key(mapping_of(one_of(LOG_LEVELS), tuple(LOG_PARTS), "part of the program")),
                     "format": Key(one_of(LOG_FORMATS)),
                     "file": Key(_path_of("file")),
                     "to": Key(one_of(LOG_STREAMS)),

@@ -189,10 +189,21 @@ class SecurityConfig:
 
 #: What ``log.level`` may name, the least grave first.
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
-#: The parts of the program that can have a level of their own: the folders of the package that log.
-LOG_PARTS: Final = (
-    "client", "control", "core", "daemon", "etcd", "net", "node", "ports", "security", "service", "store", "virt",
-)  # fmt: skip
+#: The keys of ``log.levels``, each with the logger namespaces below ``txvbcast`` that it controls.
+LOG_PARTS: Final[Mapping[str, tuple[str, ...]]] = {
+    "client": ("client",),
+    "control": ("api.http", "api.native", "api.dashboard", "api.fd_limits"),
+    "core": ("core",),
+    "daemon": ("daemon",),
+    "etcd": ("api.etcd", "api.grpc", "api.http2"),
+    "net": ("net",),
+    "node": ("node", "kv"),
+    "ports": ("api.listeners",),
+    "security": ("security",),
+    "service": ("service",),
+    "store": ("store",),
+    "virt": ("adapters",),
+}
 LOG_FORMATS: Final = ("text", "json")
 LOG_STREAMS: Final = ("stdout", "stderr")
 

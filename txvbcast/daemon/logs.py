@@ -20,6 +20,7 @@ from twisted.logger import (
 )
 from zope.interface import implementer
 
+from txvbcast.config import LOG_PARTS
 from txvbcast.daemon.log_lines import Format, as_text
 
 #: A log that has reached this is continued in a new file, and the old one is renamed to ``NAME.1``.
@@ -136,8 +137,9 @@ class Level:
     def change(self, name: str, parts: Mapping[str, str]) -> None:
         """Have them be others from now on."""
         least = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(name))
-        for part, its in parts.items():
-            least.setLogLevelForNamespace(f"{_PACKAGE}.{part}", LogLevel.levelWithName(its))
+        for part, level in parts.items():
+            for namespace in LOG_PARTS[part]:
+                least.setLogLevelForNamespace(f"{_PACKAGE}.{namespace}", LogLevel.levelWithName(level))
         self._least = least  # in one step: other threads log, too
 
     def __call__(self, event: LogEvent) -> Any:

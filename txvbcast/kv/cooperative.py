@@ -8,10 +8,10 @@ from typing import Any
 from twisted.internet.defer import Deferred, succeed
 from twisted.internet.task import cooperate
 
-from txvbcast.api.interfaces import KeyValues
+from txvbcast.kv.manager import KeyValueManager
 
 
-def arranged(store: KeyValues) -> Deferred[Any]:
+def arranged(store: KeyValueManager) -> Deferred[Any]:
     """Fires when the keys of a store are in order, so that they can be listed."""
     return worked_off(store.arrange())
 

@@ -10,7 +10,7 @@ from weakref import ref
 
 import attrs
 
-from txvbcast.managers.untracked import untrack
+from txvbcast.kv.untracked import untrack
 from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS, KeySet
 from txvbcast.wire.kv_values import Value
 

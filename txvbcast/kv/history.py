@@ -18,7 +18,7 @@ from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
-from txvbcast.managers.untracked import untrack
+from txvbcast.kv.untracked import untrack
 from txvbcast.wire.kv_values import Change, Value
 
 #: Changes that are kept, at least; and bytes of keys and values, at most.

@@ -1,6 +1,6 @@
 """What the built-in key-value store holds: keys in their order, what they held before, and leases.
 
-The resource manager in ``kv.py`` performs transactions on it; ``commands.py`` those that concern several keys.
+The resource manager in ``kv.py`` performs transactions on it; ``executor.py`` those that concern several keys.
 """
 
 from __future__ import annotations

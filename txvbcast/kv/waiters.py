@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.api.interfaces import KeyValues
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.range_index import Index
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import Span
@@ -36,7 +36,7 @@ class KeyWaiters:
     :param later: calls a function at the end of the present turn, when every entry is performed as a whole.
     """
 
-    def __init__(self, kv: KeyValues, later: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, kv: KeyValueManager, later: Callable[[Callable[[], None]], None]) -> None:
         self._kv = kv
         self._later = later
         self._waiters: dict[Waiter, None] = {}  # who came first is first

@@ -1,4 +1,4 @@
-"""Runs a program in a session of its own: ``python own_session.py FOLDER PROGRAM [ARGUMENT...]``.
+"""Runs a program in a session of its own: ``python hook_launcher.py FOLDER PROGRAM [ARGUMENT...]``.
 
 A script of its own, which this process becomes in turn: what it does could otherwise only be done behind a fork, which
 takes the longer the more memory a node has.

@@ -41,7 +41,7 @@ VARIABLE_CHARS_MAX: Final = 4096
 #: What systemd says to the node alone.
 _TO_THE_NODE: Final = (b"NOTIFY_SOCKET", b"WATCHDOG_PID", b"WATCHDOG_USEC")
 
-_LAUNCHER: Final = Path(__file__).with_name("own_session.py")
+_LAUNCHER: Final = Path(__file__).with_name("hook_launcher.py")
 
 
 @attrs.frozen

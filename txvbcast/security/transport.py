@@ -3,8 +3,8 @@
 That gathers what is written until the next turn of the reactor, and leaves it to the one after that to hand it to the
 socket.  A node writes once a turn as it is, and each hop of a transaction would wait for two rounds of the event loop.
 
-Besides, the protocol's transport stays the TCP connection there, and :func:`txvbcast.runtime.sockets.send` would go past TLS.
-Here it is the one that encrypts.
+Besides, the protocol's transport stays the TCP connection there, and :func:`txvbcast.runtime.sockets.send`
+would go past TLS.  Here it is the one that encrypts.
 """
 
 from __future__ import annotations

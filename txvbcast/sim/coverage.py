@@ -81,7 +81,7 @@ class Reached:
 _INTRODUCTION = """\
 # The situations that a campaign of tests must reach
 
-<!-- Generated from txvbcast/sim/coverage.py: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.sim.test_coverage -->
+<!-- Generated from txvbcast/sim/coverage.py: TXVBCAST_REWRITE_DOCS=1 trial tests.sim.test_coverage -->
 
 A random run that never gets into a situation proves nothing about it. So the code says where a defect could hide: each
 mark below stands in one rare branch, and a replica keeps the set of those that it has been in. Nothing depends on that

@@ -281,7 +281,8 @@ STATE_TABLES: tuple[StateTable, ...] = (
         "ParticipantMachine",
         "A flight, at a participant",
         "One machine for each proposal that this node holds and that is not applied yet, its own included "
-        "(`txvbcast/core/flight_machines.py`). The payload of every mode is held; the resource managers are asked only about "
+        "(`txvbcast/core/flight_machines.py`). The payload of every mode is held; the resource managers "
+        "are asked only about "
         "the voted modes, and only while this node is normal or leaving. What they prepared ends in exactly one "
         "commit or abort.",
         ParticipantMachine,

@@ -1,0 +1,1 @@
+"""Messages between nodes and clients, and their encoding. This package does no I/O."""

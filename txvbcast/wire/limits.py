@@ -16,3 +16,9 @@ DATAGRAM_BYTES_MAX: Final = 1400
 
 #: How much of a decoder's own words goes into an error, since they may quote what the peer sent.
 DETAIL_CHARS_MAX: Final = 200
+
+#: The maximum length of a request ID, in characters.
+REQUEST_ID_CHARS_MAX: Final = 128
+
+#: The longest timeout that a client may set on a request.
+TIMEOUT_MS_MAX: Final = 600_000

@@ -1,4 +1,4 @@
-"""``python -m tests.api.etcd.compare A B --seed N --requests N --way json|grpc``: compare two servers at these addresses.
+"""``python -m tests.api.etcd.compare A B --seed N --requests N --way json|grpc``: compare two servers.
 
 What they hold is deleted.  The exit status is 0 if they answer alike, 1 if not.
 """

@@ -21,7 +21,8 @@ from txvbcast.api.etcd.proto.messages import LeaderRequest, LeaseKeepAliveReques
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.etcd.server import methods
 from txvbcast.api.grpc import json_codec
-from txvbcast.api.grpc.calls import Caller, CallError, Method, Spread
+from txvbcast.api.grpc.calls import CallError, Method, Spread
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.node.user_admin import UserChanges
 from txvbcast.security.access import NOBODY, OPEN, Trust, Visitor
 from txvbcast.security.requirements import NOTHING

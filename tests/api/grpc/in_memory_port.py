@@ -38,8 +38,9 @@ from txvbcast.api.etcd.proto.messages import (
     TxnResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Stream
+from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
+from txvbcast.api.listeners.caller import Caller
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"

@@ -1,1 +1,1 @@
-"""Tests of what a node offers to clients and people."""
+"""Tests of ``txvbcast.api.http``."""

@@ -1,1 +1,1 @@
-"""Tests of what the ports for programs have in common."""
+"""Tests of ``txvbcast.api.listeners``."""

@@ -19,7 +19,6 @@ from tests.api.fake_node import FakeNode
 from tests.net.samples import NetCase, hello, members
 from tests.wire.samples import framed
 from txvbcast import errors
-from txvbcast.api.http.parsing import TIMEOUT_MS_MAX
 from txvbcast.api.listeners.receive_budget import ROOM_BYTES, Room
 from txvbcast.api.native import queries as client_queries
 from txvbcast.api.native.protocol import (
@@ -40,6 +39,7 @@ from txvbcast.runtime.sockets import READ_BYTES
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
+from txvbcast.wire.limits import TIMEOUT_MS_MAX
 from txvbcast.wire.messages import Label, Mode
 
 reactor: Any = _reactor

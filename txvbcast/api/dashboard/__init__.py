@@ -1,1 +1,1 @@
-"""The page that every node serves at ``/``: its files, and the stream that keeps it up to date."""
+"""The web dashboard that every node serves at ``/``: its data model and static files."""

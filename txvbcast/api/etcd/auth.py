@@ -29,7 +29,8 @@ from txvbcast.api.etcd.proto.messages import (
     Permission,
 )
 from txvbcast.api.etcd.proto.services import unary
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, invalid
+from txvbcast.api.grpc.calls import CallError, Code, Method, invalid
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.errors import Overloaded, SubmissionError
 from txvbcast.node.user_admin import NotChanged, UserChanges
 from txvbcast.security.access import Trust, Unknown

@@ -65,7 +65,7 @@ class Store(Protocol):
         """Keys and what they hold, in order."""
 
 
-class KeyValues(Protocol):
+class KeyValueManager(Protocol):
     """The resource manager with the keys; see :class:`txvbcast.kv.manager.KeyValueManager`."""
 
     name: str
@@ -128,7 +128,7 @@ class Node:
     """
 
     driver: Driver
-    kv: KeyValues
+    kv: KeyValueManager
     leases: Leases
     cluster_id: int
     node_id: int

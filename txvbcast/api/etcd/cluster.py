@@ -27,7 +27,8 @@ from txvbcast.api.etcd.proto.messages import (
 )
 from txvbcast.api.etcd.proto.services import UNARY, unary
 from txvbcast.api.etcd.ranges import ROWS_AT_ONCE
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, UnaryHandler
+from txvbcast.api.grpc.calls import CallError, Code, Method, UnaryHandler
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.security.access import OPEN
 from txvbcast.wire.messages import Role

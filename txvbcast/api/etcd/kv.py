@@ -28,7 +28,8 @@ from txvbcast.api.etcd.validation import (
     setting,
     transaction,
 )
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Spread
+from txvbcast.api.grpc.calls import CallError, Code, Method, Spread
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.kv_operations import Compact, Done, Failure, RemoveKeys, Result
 

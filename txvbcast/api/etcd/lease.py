@@ -24,7 +24,8 @@ from txvbcast.api.etcd.proto.messages import (
     LeaseTimeToLiveResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Stream
+from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import Visitor
 from txvbcast.security.requirements import check_keeping

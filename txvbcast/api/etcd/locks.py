@@ -24,7 +24,8 @@ from txvbcast.api.etcd.proto.messages import (
     UnlockResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Stream
+from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.errors import Forbidden, SubmissionError
 from txvbcast.security.access import Right
 from txvbcast.wire.key_names import key_of, name_of

@@ -11,7 +11,8 @@ import attrs
 from txvbcast.api.etcd.backend import Node
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.validation import check_delete, check_put, check_range, check_txn
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Stream, StreamHandler, StreamReceiver, invalid
+from txvbcast.api.grpc.calls import CallError, Code, Method, Stream, StreamHandler, StreamReceiver, invalid
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import OPEN, Right, Visitor
 from txvbcast.security.requirements import NOTHING, READ_KEYS, Need, check_lease

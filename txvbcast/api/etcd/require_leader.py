@@ -11,7 +11,8 @@ from typing import Any, Final
 import attrs
 
 from txvbcast.api.etcd.backend import NO_LEADER, Node
-from txvbcast.api.grpc.calls import Caller, Method, Stream, StreamHandler, StreamReceiver, UnaryHandler
+from txvbcast.api.grpc.calls import Method, Stream, StreamHandler, StreamReceiver, UnaryHandler
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.runtime.clock import Clock, Timer
 
 #: How often it is looked whether there is a master; so many looks in vain end a stream, as no election takes so long.

@@ -1,0 +1,1 @@
+"""A gRPC server and its JSON gateway. This package knows nothing about etcd."""

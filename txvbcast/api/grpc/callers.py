@@ -7,8 +7,9 @@ from typing import Final
 
 import attrs
 
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method
+from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.listeners.authentication import Paused
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.security.access import WITHOUT_TLS, Unknown, Visitor
 from txvbcast.security.requirements import NOTHING
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from enum import IntEnum
 from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.security.access import OPEN, Visitor
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.security.requirements import Need
 
 
@@ -46,21 +46,6 @@ class CallError(Exception):
 def invalid(words: str) -> CallError:
     """Something in a request cannot be, as etcd says it."""
     return CallError(Code.INVALID_ARGUMENT, f"etcdserver: {words}")
-
-
-@attrs.frozen
-class Caller:
-    """Who calls.  Calls with the same header fields may share one.
-
-    :ivar metadata: by lower-case name; of a JSON request the header fields ``Grpc-Metadata-*``, without that prefix,
-        and ``authorization``.
-    :ivar peer: the client's address, ``HOST:PORT``.
-    :ivar visitor: who it is.
-    """
-
-    metadata: Mapping[str, str]
-    peer: str
-    visitor: Visitor = OPEN
 
 
 @attrs.frozen

@@ -10,7 +10,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method, Spread
+from txvbcast.api.grpc.calls import CallError, Code, Method, Spread
+from txvbcast.api.listeners.caller import Caller
 
 log = Logger()
 

@@ -12,10 +12,11 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.api.grpc import json_codec
 from txvbcast.api.grpc.callers import TLS_WANTED, ByToken, identified
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method
+from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import LATE, STOPPED, ServedStream, perform
 from txvbcast.api.grpc.framing import too_large
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.api.listeners.http_request import other_site
 from txvbcast.security.access import OPEN, WITHOUT_TLS, Visitor
 

@@ -10,13 +10,14 @@ from google.protobuf.message import DecodeError
 from twisted.internet.defer import Deferred
 
 from txvbcast.api.grpc.callers import ByToken, identified
-from txvbcast.api.grpc.calls import Caller, CallError, Code, Method
+from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import LATE, STOPPED, ServedStream, perform
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
 from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, frame
 from txvbcast.api.http2.headers import Head, block_of
 from txvbcast.api.http2.streams import Receiver, Stream
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.security.requirements import NOTHING
 
 _HEAD_FIELDS: Final = [(":status", "200"), ("content-type", "application/grpc")]

@@ -1,0 +1,1 @@
+"""The REST API, the ``/metrics`` endpoint and the routes of the dashboard."""

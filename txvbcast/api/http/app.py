@@ -33,10 +33,11 @@ from txvbcast.api.http.sse import KIND, last_event_id
 from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.users import UserRequests
-from txvbcast.api.interfaces import Backups, HttpLimits, KeyValues, Leases, Node
+from txvbcast.api.interfaces import Backups, HttpLimits, Leases, Node
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.config.reloading import Reloaded
 from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError, Unsafe
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node.deferrable_changes import Notice
 from txvbcast.node.user_admin import UserChanges
 from txvbcast.security.access import Access, Open
@@ -95,7 +96,7 @@ class HttpApi:
         node: Node,
         node_id: int,
         clock: IReactorTime,
-        kv: KeyValues | None = None,
+        kv: KeyValueManager | None = None,
         limits: HttpLimits | None = None,
         backups: Backups | None = None,
         leases: Leases | None = None,

@@ -19,9 +19,10 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import answer, answer_bytes, body_of, visitor_of
 from txvbcast.api.http.sse import KIND, last_event_id
 from txvbcast.api.http.submit import Submitter
-from txvbcast.api.interfaces import HttpLimits, KeyValues, Node
+from txvbcast.api.interfaces import HttpLimits, Node
 from txvbcast.errors import Committed
 from txvbcast.kv.cooperative import arranged, worked_off
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.txn_results import results
 from txvbcast.security.access import Access, Right
 from txvbcast.security.requirements import check_lease, check_operation
@@ -54,7 +55,7 @@ class KeyRequests:
     def __init__(
         self,
         node: Node,
-        kv: KeyValues | None,
+        kv: KeyValueManager | None,
         submitter: Submitter,
         limits: HttpLimits,
         clock: IReactorTime,
@@ -73,7 +74,7 @@ class KeyRequests:
         for watch in tuple(self._watches):
             watch.close()
 
-    def store(self) -> KeyValues:
+    def store(self) -> KeyValueManager:
         """The store.
 
         :raises Problem: this node has none.
@@ -84,7 +85,7 @@ class KeyRequests:
             raise Problem("not-found", lacks)
         return self._kv
 
-    def revised_store(self, what: str) -> KeyValues:
+    def revised_store(self, what: str) -> KeyValueManager:
         """The store, which has revisions and all that rests on them.
 
         :param what: the client wants.
@@ -234,7 +235,9 @@ class KeyRequests:
             raise _refused(key, mismatch(key, wanted, found or 0), found or 0, committed.seq)
         return self._written(request, key, committed.seq, found, committed, query)
 
-    async def _write(self, request: Request, kv: KeyValues, key: str, payload: bytes, query: dict[str, str]) -> bytes:
+    async def _write(
+        self, request: Request, kv: KeyValueManager, key: str, payload: bytes, query: dict[str, str]
+    ) -> bytes:
         mode, request_id = parsing.mode(query.get("mode", Mode.BROADCAST.value)), parsing.request_id(query)
         timeout_s = parsing.timeout_s(query)
         committed = await self._submitter.submit(kv.name, payload, mode, timeout_s, request_id, "value")
@@ -265,7 +268,7 @@ class KeyRequests:
         return {"Vbcast-Version": version, "Vbcast-Applied": self._node.applied}
 
 
-def check_key(kv: KeyValues, key: str) -> None:
+def check_key(kv: KeyValueManager, key: str) -> None:
     """:raises Problem: ``key`` cannot be one; the rules are the store's own."""
     try:
         kv.delete_payload(key)

@@ -8,8 +8,8 @@ from typing import Final
 from txvbcast.api.http import parsing
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.submit import Submitter
-from txvbcast.api.interfaces import KeyValues
 from txvbcast.errors import Committed
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.kv_operations import Command, Failure, Result, Revoke, decode_outcome, encode_command, why
 from txvbcast.wire.messages import Mode
 
@@ -25,7 +25,7 @@ def no_such_lease(lease: int) -> Problem:
 
 
 async def perform(
-    submitter: Submitter, kv: KeyValues, command: Command, query: Mapping[str, str], field: str
+    submitter: Submitter, kv: KeyValueManager, command: Command, query: Mapping[str, str], field: str
 ) -> tuple[Committed, Result]:
     """The place of the command in the log, and what came of it.
 

@@ -13,9 +13,10 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.kv_json import changed
 from txvbcast.api.http.sse import ServerSentEvents, gap
-from txvbcast.api.interfaces import KeyValues, Node
+from txvbcast.api.interfaces import Node
 from txvbcast.errors import SubmissionError
 from txvbcast.kv.change_feed import CHANGES_AT_ONCE, EntryPart, parts
+from txvbcast.kv.manager import KeyValueManager
 
 #: The pause before a failed read barrier is tried again.
 RETRY_S: Final = 0.25
@@ -47,7 +48,7 @@ class KeyWatch(ServerSentEvents):
         self,
         request: Request,
         node: Node,
-        kv: KeyValues,
+        kv: KeyValueManager,
         prefix: str,
         first: int | None,
         keep_alive_s: float,

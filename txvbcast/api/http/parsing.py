@@ -13,14 +13,12 @@ import msgspec
 
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.config.units import DURATION_S_MAX
+from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX
 from txvbcast.wire.messages import Mode
 
-#: Characters of a client's name for a transaction.
-REQUEST_ID_CHARS_MAX = 128
 #: Characters of a name for whoever tells of an absence.
 SOURCE_CHARS_MAX = 64
-#: The longest that a request may wait, and the wait of one that does not say.
-TIMEOUT_MS_MAX = 600_000
+#: The timeout of a request that does not specify one.
 TIMEOUT_MS_DEFAULT = 5_000
 #: The longest absence that is not taken for a mistake in units.
 EXPECTED_MS_MAX = round(DURATION_S_MAX * 1000)

@@ -11,8 +11,8 @@ from typing import Final, TypeVar
 import attrs
 from hpack import Decoder, Encoder, HPACKError
 
-from txvbcast.api.grpc.calls import Caller
 from txvbcast.api.http2.frames import ConnectionFault, Reason, StreamFault
+from txvbcast.api.listeners.caller import Caller
 from txvbcast.security.access import OPEN, Visitor
 
 #: The most that the fields of a request may have, as HTTP/2 counts it: 32 bytes for each beside name and value.

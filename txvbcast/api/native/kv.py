@@ -8,8 +8,9 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.api.interfaces import KeyValues, Leases
+from txvbcast.api.interfaces import Leases
 from txvbcast.kv.change_feed import BYTES_AT_ONCE, CHANGES_AT_ONCE, parts
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.txn_results import read
 from txvbcast.kv.waiters import KeyWaiters, Waiter
 from txvbcast.wire import client_messages as m
@@ -33,7 +34,7 @@ class Store:
     :ivar leases: the clock of its leases; None: nobody counts their time.
     """
 
-    def __init__(self, kv: KeyValues, leases: Leases | None, later: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, kv: KeyValueManager, leases: Leases | None, later: Callable[[Callable[[], None]], None]) -> None:
         self.kv = kv
         self.leases = leases
         self.waiters = KeyWaiters(kv, later)
@@ -45,7 +46,7 @@ class Store:
 
 
 def stores(
-    key_values: Iterable[KeyValues], leases: Leases | None, later: Callable[[Callable[[], None]], None]
+    key_values: Iterable[KeyValueManager], leases: Leases | None, later: Callable[[Callable[[], None]], None]
 ) -> Mapping[str, Store]:
     """Those of a node by name: the clock is that of the first one."""
     return {kv.name: Store(kv, None if place else leases, later) for place, kv in enumerate(key_values)}

@@ -19,7 +19,6 @@ from twisted.python.failure import Failure
 
 from txvbcast import errors
 from txvbcast.api import interfaces
-from txvbcast.api.http.parsing import TIMEOUT_MS_MAX
 from txvbcast.api.native.external_managers import ProgramQueries, Served
 from txvbcast.api.native.kv import KeyQueries, Store, ask_lease, read_spans
 from txvbcast.api.native.permissions import check_query, lasting
@@ -27,6 +26,7 @@ from txvbcast.kv.cooperative import arranged
 from txvbcast.security.access import Access, Visitor
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
+from txvbcast.wire.limits import TIMEOUT_MS_MAX
 from txvbcast.wire.messages import LeaseTime
 
 #: Queries that may be unanswered on one connection.

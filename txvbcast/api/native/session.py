@@ -14,12 +14,12 @@ from typing import Final, Protocol
 import attrs
 import msgspec
 
-from txvbcast.api.http.parsing import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX
-from txvbcast.api.interfaces import Event, EventLog, KeyValues, Leases, ProgramManager
+from txvbcast.api.interfaces import Event, EventLog, Leases, ProgramManager
 from txvbcast.api.native.external_managers import served
 from txvbcast.api.native.kv import stores
 from txvbcast.api.native.queries import Queries, QueryNode, kind_of
 from txvbcast.errors import Forbidden, SubmissionError
+from txvbcast.kv.manager import KeyValueManager
 from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, Open, Unknown, Visitor
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
 from txvbcast.wire.client_messages import (
@@ -41,7 +41,7 @@ from txvbcast.wire.client_messages import (
     Welcome,
 )
 from txvbcast.wire.labels import label_of_one, neighbours
-from txvbcast.wire.limits import VERSION
+from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX, VERSION
 from txvbcast.wire.messages import Label, Mode
 
 #: Transactions that may be unanswered on one connection, however many the node may keep pending: twice what keeps a
@@ -115,7 +115,7 @@ class ClientConnections:
     def __init__(
         self,
         node: ClientNode,
-        key_values: Iterable[KeyValues],
+        key_values: Iterable[KeyValueManager],
         facts: PortFacts,
         leases: Leases | None = None,
         later: Callable[[Callable[[], None]], None] = lambda call: call(),

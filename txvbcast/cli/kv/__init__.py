@@ -1,0 +1,1 @@
+"""``vbcast kv``: commands for keys, transactions, watches, leases and locks."""

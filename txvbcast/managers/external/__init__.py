@@ -1,0 +1,1 @@
+"""External resource managers: client processes that vote on transactions and apply them."""

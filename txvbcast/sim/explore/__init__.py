@@ -1,0 +1,1 @@
+"""A model checker that exhaustively searches the states of small clusters."""

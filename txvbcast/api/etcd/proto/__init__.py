@@ -1,0 +1,1 @@
+"""The protobuf messages, enums and service definitions of etcd's API."""

@@ -1,7 +1,7 @@
 """The messages of etcd's API as classes of ``protobuf``: ``from txvbcast.api.etcd.proto.messages import RangeRequest``.
 
-They are made from :mod:`txvbcast.api.etcd.proto.schema` when this module is imported, in a pool of their own: a program that has
-etcd's own classes loaded does not collide with them.
+They are made from :mod:`txvbcast.api.etcd.proto.schema` when this module is imported, in a pool of their own:
+a program that has etcd's own classes loaded does not collide with them.
 """
 
 from __future__ import annotations
