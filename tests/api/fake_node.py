@@ -17,8 +17,8 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence_records import past_document
 from txvbcast.node.deferrable_changes import Notice
-from txvbcast.node.driver import Sink
 from txvbcast.node.metrics import Figures
+from txvbcast.node.submissions import Sink
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
 from txvbcast.wire.kv import put_payload

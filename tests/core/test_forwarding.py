@@ -22,7 +22,7 @@ from txvbcast.core.effects import (
 from txvbcast.core.forwarding import Batch, Forwarding
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
-from txvbcast.node.driver import RESULTS_BYTES_MAX, _Forwarded
+from txvbcast.node.submissions import RESULTS_BYTES_MAX, _PeerSink
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import (
     FlightId,
@@ -161,7 +161,7 @@ class SinkTests(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.said: list[Message] = []
-        self.sink = _Forwarded(NAME, self.said.append)
+        self.sink = _PeerSink(NAME, self.said.append)
 
     def test_failures(self) -> None:
         """Each class has its name on the wire."""

@@ -23,8 +23,9 @@ from txvbcast.core.vm_changes import Changes
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node import absence_records, absences
 from txvbcast.node.absence_records import Change
-from txvbcast.node.driver import Driver, _One
+from txvbcast.node.driver import Driver
 from txvbcast.node.resource_managers import Applications
+from txvbcast.node.submissions import _DeferredSink
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing
 
@@ -314,7 +315,7 @@ class Submitting(ScriptedCase):
         with self.assertRaises(ValueError) as caught:
             self.driver.submit(*args, **more)
         self.assertIn(text, str(caught.exception))
-        self.assertEqual((self.heard(), self.driver._submissions), ([], {}), "nobody is left waiting")
+        self.assertEqual((self.heard(), self.driver._submissions._pending), ([], {}), "nobody is left waiting")
 
     def test_unknown_manager(self) -> None:
         """The error names those that there are."""
@@ -337,7 +338,7 @@ class Submitting(ScriptedCase):
     def test_labels_that_do_not_fit(self) -> None:
         """They would give other clients' transactions wrong names."""
         with self.assertRaises(ValueError) as caught:
-            self.driver.submit_many((b"a", b"b"), (Label(1, "ledger"),), Mode.BROADCAST, 5.0, _One())
+            self.driver.submit_many((b"a", b"b"), (Label(1, "ledger"),), Mode.BROADCAST, 5.0, _DeferredSink())
         self.assertEqual(str(caught.exception), "there are labels of 1 transactions for 2 payloads")
 
     def test_committed(self) -> None:
@@ -368,11 +369,11 @@ class Submitting(ScriptedCase):
         self.perform(4, 15, b"a", incarnation=2)
         self.happens(effects.Apply(entry(16, flight_with(1, item(b"a"), origin=2, incarnation=3))))
         self.happens(effects.Apply(entry(17, standing(2, Standing.FAILED))))
-        self.assertEqual(list(self.driver._performed), [mine, forgotten])
+        self.assertEqual(list(self.driver._submissions._results), [mine, forgotten])
         self.happens(effects.ForgetResults(forgotten))
         self.happens(effects.ForgetResults(FlightId(1, 3, 99)))
         self.happens(effects.ReplyCommitted((), (), mine, 12))
-        self.assertEqual(self.driver._performed, {})
+        self.assertEqual(self.driver._submissions._results, {})
 
     def test_other_answers(self) -> None:
         """Each kind with its reason and whom it speaks of."""
@@ -610,7 +611,7 @@ class Changing(ChangesCase):
         self.assertEqual(history["absences"], [absence_records.past_document(record)])
         (prediction,) = history["predictions"]
         self.assertEqual((prediction["ratio"], prediction["within_announced"], prediction["count"]), (1.25, 0.0, 1))
-        (counter,) = self.driver._counters.documents()
+        (counter,) = self.driver.absence_history.counters.documents()
         self.assertEqual((counter["ended"], counter["confirmed"], counter["actual_s_total"]), (1, 1, 2.5))
 
     def test_records_are_bounded(self) -> None:

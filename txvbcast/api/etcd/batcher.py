@@ -15,7 +15,7 @@ from txvbcast.wire.messages import Label, Mode
 
 @attrs.frozen
 class Answers:
-    """Of one submission: a :class:`txvbcast.node.driver.Sink`."""
+    """Of one submission: a :class:`txvbcast.node.submissions.Sink`."""
 
     waiting: Sequence[Deferred[bytes]]
 

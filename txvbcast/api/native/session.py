@@ -239,7 +239,7 @@ class ClientConnections:
 
 
 class Batch:
-    """The answers to one Submit, as the driver gives them: a :class:`txvbcast.node.driver.Sink`.
+    """The answers to one Submit, as the driver gives them: a :class:`txvbcast.node.submissions.Sink`.
 
     :param begin: the place in that Submit of the first of them.
     :ivar left: transactions that are not answered yet.

@@ -1,0 +1,192 @@
+"""Operator requests (handover, membership changes) and status reports."""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
+from typing import Any, Protocol
+
+import attrs
+from twisted.internet.defer import Deferred, fail
+
+from txvbcast import errors
+from txvbcast.config import ProtocolConfig
+from txvbcast.core import effects, inputs
+from txvbcast.core import status as report
+from txvbcast.core.absence_stats import Counters, predictions
+from txvbcast.core.inputs import Input, PastAbsence
+from txvbcast.core.replica import Replica
+from txvbcast.core.restarts import BEGUN
+from txvbcast.node.absence_records import ABSENCES_KEPT, past_document
+from txvbcast.node.metrics import Figures
+from txvbcast.node.snapshotter import States
+from txvbcast.wire.messages import (
+    ChangeMember,
+)
+
+
+class AbsenceHistory:
+    """The most recent completed absences, and counters of those completed since the node started.
+
+    :param stored: the records that the store held at startup.
+    :param persist: writes a record to the store.
+    """
+
+    def __init__(self, stored: Iterable[PastAbsence], persist: Callable[[PastAbsence], None]) -> None:
+        self.completed = deque((record for record in stored if record.outcome != BEGUN), maxlen=ABSENCES_KEPT)
+        self.counters = Counters()
+        self._persist = persist
+
+    def add(self, record: PastAbsence) -> None:
+        """Persist the record of an absence, and add it to the history if the absence has ended."""
+        if record.outcome != BEGUN:
+            self.completed.append(record)
+            self.counters.count(record)
+        self._persist(record)
+
+
+class AdminHost(Protocol):
+    """The parts of the driver that :class:`Admin` uses."""
+
+    config: ProtocolConfig
+    replica: Replica
+    figures: Figures
+    states: States
+    absence_history: AbsenceHistory
+    halted: bool
+
+
+class Admin:
+    """The operator's interface to one node.
+
+    :param step: passes an input to the replica.
+    :param wall_s: returns the wall-clock time in seconds.
+    :param node_facts: returns details about this node (name, VMs) for :meth:`status`.
+    :param tickets: the source of tickets, shared with the node's other requests.
+    """
+
+    def __init__(
+        self,
+        host: AdminHost,
+        step: Callable[[Input], None],
+        wall_s: Callable[[], float],
+        node_facts: Callable[[], Mapping[str, object]],
+        tickets: Iterator[int],
+    ) -> None:
+        self._host = host
+        self._step = step
+        self._wall_s = wall_s
+        self._node_facts = node_facts
+        self._tickets = tickets
+        self._pending: dict[int, Deferred[None]] = {}
+
+    def halt(self) -> None:
+        """Fail all pending requests with OutcomeUnknown."""
+        pending, self._pending = self._pending, {}
+        for deferred in pending.values():
+            deferred.errback(errors.OutcomeUnknown(errors.NODE_STOPPED))
+
+    # --- requests ------------------------------------------------------------------------
+
+    def move_master(self, to: int) -> Deferred[None]:
+        """Hand mastership over to node ``to``.
+
+        :returns: a Deferred that fails with :class:`~txvbcast.errors.Unsafe` if a handover is not possible now, or
+            with :class:`~txvbcast.errors.NoQuorum` if there is no master.
+        :raises ValueError: there is no such member.
+        """
+        return self._request_about(to, inputs.MasterMoveRequested)
+
+    def replace_member(self, member: int) -> Deferred[None]:
+        """Declare a member's disk lost, so that the others can continue without the entries that only it held.
+
+        :returns: a Deferred that fires when a master is elected, or after a timeout; :meth:`status` then shows which
+            members are still needed.  It fails with :class:`~txvbcast.errors.Unsafe` if no election needs that disk.
+        :raises ValueError: there is no such member.
+        """
+        return self._request_about(member, partial(inputs.ReplaceRequested, unix_s=self._wall_s()))
+
+    def change_member(self, change: ChangeMember) -> Deferred[None]:
+        """Add or remove a member, promote a learner, or change a member's address.
+
+        :returns: a Deferred that fires when the change is in this node's log.  It fails with
+            :class:`~txvbcast.errors.Unsafe` if the change is rejected, or with :class:`~txvbcast.errors.NoQuorum` if
+            there is no response in time.
+        """
+        return self._request(lambda ticket: inputs.MemberChangeRequested(ticket, change))
+
+    def _request_about(self, member: int, make_input: Callable[[int, int], Input]) -> Deferred[None]:
+        ids = [each.id for each in self._host.replica.context.members]
+        if member not in ids:
+            raise ValueError(f"node {member} is not a member; the members are: {', '.join(map(str, ids))}")
+        return self._request(lambda ticket: make_input(ticket, member))
+
+    def _request(self, make_input: Callable[[int], Input]) -> Deferred[None]:
+        if self._host.halted:
+            return fail(errors.NoQuorum(errors.NODE_STOPPED))
+        ticket = next(self._tickets)
+        deferred: Deferred[None] = Deferred()
+        self._pending[ticket] = deferred
+        self._step(make_input(ticket))
+        return deferred
+
+    def on_answered(self, effect: effects.MoveAnswered) -> None:
+        """Fire the Deferred of the request that the core has answered."""
+        deferred = self._pending.pop(effect.ticket)
+        if effect.no_quorum:
+            deferred.errback(errors.NoQuorum(effect.refused))
+        elif effect.refused:
+            deferred.errback(errors.Unsafe(effect.refused))
+        else:
+            deferred.callback(None)
+
+    # --- status --------------------------------------------------------------------------
+
+    def status(self) -> dict[str, Any]:
+        """Return the JSON object for ``GET /v1/status``."""
+        facts = self._node_facts()
+        checked = self._host.replica.sums.checks.last
+        known = {
+            "corruption_check": None if checked is None else checked.to_json(),
+            "state_on_disk": self._host.states.document(),
+            "absences": self._host.absence_history.counters.documents(),
+            "performed": self._host.figures.performed,
+        }
+        document = {**facts, **report.status(self._host.replica), **known}
+        for member in document["members"]:
+            if member["node_id"] == self._host.config.node_id:
+                member["vms"] = facts.get("vms", [])
+        return document
+
+    def behind(self, level: int) -> str:
+        """Return why the cluster has not reached a feature level, or an empty string if it has."""
+        if self._host.replica.journal.applied_table.level >= level:
+            return ""
+        context = self._host.replica.context
+        older = [peer for peer, identity in sorted(context.links.items()) if identity.level < level]
+        missing = [peer for peer in sorted(context.others) if peer not in context.links]
+        if older:
+            return f"node {older[0]} runs an older version; start it with the version that this node has"
+        if missing:
+            return f"node {missing[0]} is not there, and may have an older version; start it with the one of this node"
+        return "every node has to be there at once for a moment, with a master; try again"
+
+    def history(self) -> dict[str, Any]:
+        """Return the JSON object for ``GET /v1/inactive/history``.
+
+        It lists the completed absences that this node knows of, oldest first, and the accuracy of their estimates.
+        Durations are in milliseconds; ``began`` is in Unix seconds.
+        """
+        completed, margin = self._host.absence_history.completed, self._host.config.inactivity.margin
+        return {
+            "absences": [past_document(record) for record in completed],
+            "predictions": [attrs.asdict(prediction) for prediction in predictions(completed, margin)],
+            "margin": float(margin),
+        }
+
+    def latest_absences(self, count: int) -> list[dict[str, object]]:
+        """Return the last ``count`` completed absences, newest first."""
+        completed = self._host.absence_history.completed
+        return [past_document(record) for record in itertools.islice(reversed(completed), count)]

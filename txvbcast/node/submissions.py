@@ -1,0 +1,385 @@
+"""Client transactions and read barriers, from submission to reply.
+
+Each request gets a ticket, by which the core's effects refer to it.  The results of a submission go to its
+:class:`Sink`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, Protocol
+
+import msgspec
+from twisted.internet.defer import Deferred, fail
+
+from txvbcast import errors
+from txvbcast.config import ProtocolConfig
+from txvbcast.core import effects, inputs
+from txvbcast.core.effects import Share
+from txvbcast.core.inputs import Input
+from txvbcast.core.replica import Replica
+from txvbcast.node.metrics import Figures
+from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.runtime.clock import Clock
+from txvbcast.wire import arguments
+from txvbcast.wire.labels import label_of_one
+from txvbcast.wire.messages import (
+    FlightId,
+    ForwardCommitted,
+    ForwardFailed,
+    ForwardFailure,
+    Label,
+    Message,
+    Mode,
+)
+
+#: Maximum total size of the results in one message to a peer.
+RESULTS_BYTES_MAX: Final = 16 * 1024 * 1024
+
+
+class Sink(Protocol):
+    """The receiver of a submission's outcomes.
+
+    Each transaction is reported exactly once, in any number of calls.  Neither method may raise.
+    """
+
+    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        """Report that the transactions from offset ``place`` were committed in entry ``seq``, from ``index`` on."""
+
+    def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
+        """Report that the transactions at offsets ``places`` failed, or that their outcome is unknown."""
+
+
+class _Submission(msgspec.Struct):
+    """A submission with at least one unreported transaction.
+
+    :ivar begun_s: the time of submission.
+    :ivar unanswered: the number of unreported transactions.
+    :ivar answered: the offsets of the reported ones.
+    """
+
+    sink: Sink
+    mode: Mode
+    begun_s: float
+    count: int
+    unanswered: int
+    answered: list[range] = []
+
+    def open_places(self) -> list[int]:
+        """Return the offsets of the unreported transactions."""
+        return sorted(set(range(self.count)).difference(*self.answered))
+
+
+class _DeferredSink:
+    """A sink that fires a Deferred with the outcome of a single transaction.
+
+    :ivar abandoned: called when the Deferred is cancelled.
+    """
+
+    def __init__(self) -> None:
+        self.deferred: Deferred[errors.Committed] = Deferred(lambda _: self.abandoned())
+        self.abandoned: Callable[[], None] = lambda: None
+
+    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        """Fire the Deferred with the committed transaction's result."""
+        self.deferred.callback(errors.Committed(seq, index, results[0]))
+
+    def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
+        """Fail the Deferred with ``error``."""
+        self.deferred.errback(error)
+
+
+_FAILURES: dict[type[errors.SubmissionError], ForwardFailure] = {
+    errors.Aborted: ForwardFailure.ABORTED,
+    errors.NoQuorum: ForwardFailure.NO_QUORUM,
+    errors.Overloaded: ForwardFailure.OVERLOADED,
+    errors.OutcomeUnknown: ForwardFailure.OUTCOME_UNKNOWN,
+}
+
+
+class _PeerSink:
+    """A sink that reports outcomes to the peer that forwarded the transactions.
+
+    :param send: sends a message to that peer.
+    """
+
+    def __init__(self, name: FlightId, send: Callable[[Message], None]) -> None:
+        self._name = name
+        self._send = send
+
+    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        """Send the results to the peer, in several messages if they are too large for one."""
+        size = sum(map(len, results))
+        if size <= RESULTS_BYTES_MAX:
+            self._send(ForwardCommitted(self._name, place, seq, index, tuple(results)))
+        elif len(results) > 1:
+            half = len(results) // 2
+            self.committed(place, seq, index, results[:half])
+            self.committed(place + half, seq, index + half, results[half:])
+        else:
+            reason = (
+                f"it is committed at seq {seq}, index {index}, but its result of {size} bytes is too long to pass on"
+            )
+            self.failed((place,), errors.OutcomeUnknown(reason))
+
+    def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
+        """Report to the peer that these transactions failed, or that their outcome is unknown."""
+        self._send(ForwardFailed(self._name, tuple(places), _FAILURES[type(error)], error.reason, error.who))
+
+
+def _as_unknown(error: errors.SubmissionError) -> errors.OutcomeUnknown:
+    """Convert ``error`` for a transaction that another node may already have submitted."""
+    if isinstance(error, errors.OutcomeUnknown):
+        return error
+    reason = f"another node had it before and may have submitted it, and now it has failed: {error.reason}"
+    return errors.OutcomeUnknown(reason, error.who)
+
+
+def _report_committed(sink: Sink, share: Share, seq: int, index: int, performed: Performed) -> None:
+    """Report ``share``, which starts at ``index`` of the entry.  Duplicates are reported separately."""
+    end = index + share.count
+    start = index
+    for repeat in sorted(performed.repeats.keys() & range(index, end)) if performed.repeats else ():
+        if start < repeat:
+            sink.committed(share.place + start - index, seq, start, performed.results[start:repeat])
+        place, answer = share.place + repeat - index, performed.repeats[repeat]
+        if isinstance(answer, errors.Committed):
+            sink.committed(place, answer.seq, answer.index, (answer.result,))
+        else:
+            sink.failed((place,), answer)
+        start = repeat + 1
+    if start < end:
+        sink.committed(share.place + start - index, seq, start, performed.results[start:end])
+
+
+class SubmissionHost(Protocol):
+    """The parts of the driver that :class:`Submissions` uses."""
+
+    config: ProtocolConfig
+    replica: Replica
+    applications: Applications
+    figures: Figures
+    halted: bool
+
+
+class Submissions:
+    """The transactions and read barriers that clients of one node are waiting for.
+
+    :param step: passes an input to the replica.
+    :param send: sends a message to a peer.
+    :param tickets: the source of tickets, shared with the node's other requests.
+    """
+
+    def __init__(
+        self,
+        host: SubmissionHost,
+        clock: Clock,
+        step: Callable[[Input], None],
+        send: Callable[[int, Message], None],
+        tickets: Iterator[int],
+    ) -> None:
+        self._host = host
+        self._clock = clock
+        self._step = step
+        self._send = send
+        self._tickets = tickets
+        self._pending: dict[int, _Submission] = {}
+        self._readers: dict[int, Deferred[int]] = {}
+        self._results: dict[FlightId, Performed] = {}
+
+    def effect_handlers(self) -> dict[type, Callable[[Any], None]]:
+        """Return the handlers of the effects that concern submissions and reads, by effect type."""
+        return {
+            effects.ReplyCommitted: self._reply_committed,
+            effects.ReplyForwarded: self._reply_forwarded,
+            effects.ReplyAborted: self._reply_aborted,
+            effects.ReplyUnknown: lambda e: self._fail(e.shares, errors.OutcomeUnknown(e.reason, e.who)),
+            effects.ReplyOverloaded: lambda e: self._fail(e.shares, errors.Overloaded(e.reason)),
+            effects.SubmitForwarded: self._submit_forwarded,
+            effects.ForgetResults: self._forget_results,
+            effects.ReadReady: self._read_ready,
+            effects.ReadFailed: self._read_failed,
+        }
+
+    def halt(self) -> None:
+        """Fail pending transactions with OutcomeUnknown, and pending reads with NoQuorum."""
+        submissions, self._pending = self._pending, {}
+        for submission in submissions.values():
+            submission.sink.failed(submission.open_places(), errors.OutcomeUnknown(errors.NODE_STOPPED))
+        for ticket in tuple(self._readers):
+            self._read_failed(effects.ReadFailed(ticket, errors.NODE_STOPPED))
+
+    # --- transactions ------------------------------------------------------------------
+
+    def submit(
+        self,
+        rm: str,
+        payload: bytes,
+        mode: Mode = Mode.BROADCAST,
+        timeout_s: float = 5.0,
+        request_id: str | None = None,
+    ) -> Deferred[errors.Committed]:
+        """Submit a transaction.  Either every member applies it or none does.
+
+        :param timeout_s: after this time the Deferred fails with Aborted, NoQuorum or OutcomeUnknown.
+        :raises TypeError: an argument has the wrong type.
+        :raises ValueError: the resource manager is unknown, the payload exceeds ``limits.payload``, the timeout
+            is not positive, or the request ID is not valid Unicode.
+        """
+        named = None if request_id is None else arguments.text("request_id", request_id)
+        label = label_of_one(arguments.text("rm", rm), named)
+        one = _DeferredSink()
+        ticket = self.submit_many((arguments.data("payload", payload),), (label,), mode, timeout_s, one)
+        one.abandoned = lambda: self.forget(ticket)
+        return one.deferred
+
+    def submit_many(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
+    ) -> int:
+        """Submit several transactions, each of which commits or fails independently.
+
+        :param labels: the resource managers and request IDs of all payloads, in order.
+        :param timeout_s: every transaction is reported within this time.
+        :param sink: receives the outcomes, possibly before this call returns.
+        :returns: a ticket for :meth:`forget`.
+        :raises TypeError, ValueError: as for :meth:`submit`, or the labels do not match the number of payloads.
+        """
+        payloads, labels = arguments.many_data("payloads", payloads), arguments.labels(labels)
+        return self.hand_in(payloads, labels, arguments.mode(mode), arguments.seconds("the timeout", timeout_s), sink)
+
+    def hand_in(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
+    ) -> int:
+        """Like :meth:`submit_many`, for arguments whose types are already validated, such as decoded messages.
+
+        :raises ValueError: a resource manager is unknown, a payload exceeds ``limits.payload``, or the labels do not
+            match the number of payloads.
+        """
+        self._host.applications.check(labels, len(payloads))
+        limit, largest = self._host.config.limits.payload, max(map(len, payloads))
+        if largest > limit:
+            raise ValueError(f"a payload of {largest} bytes is above limits.payload, {limit} bytes")
+        ticket = next(self._tickets)
+        if self._host.halted:
+            self._report_failed(sink, range(len(payloads)), errors.NoQuorum(errors.NODE_STOPPED))
+            return ticket
+        overload = self._host.applications.overload(labels)
+        if overload:
+            self._report_failed(sink, range(len(payloads)), errors.Overloaded(overload))
+            return ticket
+        self._pending[ticket] = _Submission(sink, mode, self._clock.seconds(), len(payloads), len(payloads))
+        self._step(inputs.Submitted(ticket, mode, payloads, timeout_s, labels))
+        return ticket
+
+    def forget(self, ticket: int) -> None:
+        """Stop reporting the outcomes of a submission.  Its transactions are not cancelled."""
+        self._pending.pop(ticket, None)
+
+    def outcome(self, request_id: str) -> errors.Committed | None:
+        """Return the result of the transaction with this request ID, or None if this node has no record of it."""
+        return self._host.applications.outcome(request_id)
+
+    # --- replies -------------------------------------------------------------------------
+
+    def keep_results(self, flight: FlightId, performed: Performed) -> None:
+        """Keep the results of one of this node's flights until the core replies to its clients or drops them."""
+        self._results[flight] = performed
+
+    def _reply_committed(self, effect: effects.ReplyCommitted) -> None:
+        performed = self._results.pop(effect.flight)
+        first = self._pending.get(effect.shares[0].ticket) if effect.shares else None
+        if first is not None:
+            latency_s = self._clock.seconds() - first.begun_s
+            self._host.figures.committed[first.mode].observe(latency_s, len(performed.results))
+        for share, index in zip(effect.shares, effect.indices, strict=True):
+            sink = self._claim_sink(share)
+            if sink is not None:
+                _report_committed(sink, share, effect.seq, index, performed)
+
+    def _reply_forwarded(self, effect: effects.ReplyForwarded) -> None:
+        """Reply once this node has applied the entry too, or after one heartbeat interval at most."""
+        if effect.seq <= self._host.replica.journal.applied:
+            self._report_forwarded(effect)
+        else:
+            barrier = self.read_barrier(self._host.config.heartbeat.interval_s)
+            barrier.addBoth(lambda _: self._report_forwarded(effect))
+
+    def _report_forwarded(self, effect: effects.ReplyForwarded) -> None:
+        sink = self._claim_sink(effect.share)
+        if sink is not None:
+            sink.committed(effect.share.place, effect.seq, effect.index, effect.results)
+
+    def _submit_forwarded(self, effect: effects.SubmitForwarded) -> None:
+        forward = effect.forward
+        start = self._host.replica.disks.start_of(effect.peer)
+        sink = _PeerSink(forward.id, partial(self._send_reply, effect.peer, start))
+        try:
+            self.submit_many(forward.items, forward.labels, forward.mode, forward.timeout_ms / 1000, sink)
+        except ValueError as error:  # this node's configuration differs from the peer's
+            sink.failed(range(len(forward.items)), errors.Aborted(str(error), (self._host.config.node_id,)))
+
+    def _send_reply(self, peer: int, start: int, message: Message) -> None:
+        """Reply unless the peer has restarted: a process with an older disk may reuse the same flight IDs."""
+        if self._host.replica.disks.start_of(peer) == start:
+            self._send(peer, message)
+
+    def _reply_aborted(self, effect: effects.ReplyAborted) -> None:
+        kind = errors.NoQuorum if effect.no_quorum else errors.Aborted
+        self._fail(effect.shares, kind(effect.reason, effect.who))
+
+    def _forget_results(self, effect: effects.ForgetResults) -> None:
+        self._results.pop(effect.flight, None)
+
+    def _claim_sink(self, share: Share) -> Sink | None:
+        """Mark ``share`` as reported and return its sink, or None if the submission was forgotten."""
+        submission = self._pending.get(share.ticket)
+        if submission is None:
+            return None
+        submission.unanswered -= share.count
+        submission.answered.append(range(share.place, share.place + share.count))
+        if not submission.unanswered:
+            del self._pending[share.ticket]
+        return submission.sink
+
+    def _fail(self, shares: tuple[Share, ...], error: errors.SubmissionError) -> None:
+        for share in shares:
+            sink = self._claim_sink(share)
+            if sink is not None:
+                reported = _as_unknown(error) if share.in_doubt else error
+                self._report_failed(sink, range(share.place, share.place + share.count), reported)
+
+    def _report_failed(self, sink: Sink, places: Sequence[int], error: errors.SubmissionError) -> None:
+        if not isinstance(sink, _PeerSink):  # the forwarding node counts its own clients' failures
+            self._host.figures.fail(error, len(places))
+        sink.failed(places, error)
+
+    # --- reads ---------------------------------------------------------------------------
+
+    def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
+        """Wait until this node has applied everything that was committed at the time of the call.
+
+        :returns: a Deferred that fires with the applied seq, or fails with :class:`~txvbcast.errors.NoQuorum`.
+        :raises ValueError: the timeout is not positive.
+        """
+        arguments.seconds("the timeout", timeout_s)
+        if self._host.halted:
+            return fail(errors.NoQuorum(errors.NODE_STOPPED))
+        ticket = next(self._tickets)
+        deferred: Deferred[int] = Deferred(lambda _: self._forget_reader(ticket))
+        self._readers[ticket] = deferred
+        self._step(inputs.ReadRequested(ticket, timeout_s))
+        return deferred
+
+    def _forget_reader(self, ticket: int) -> None:
+        self._readers.pop(ticket, None)
+
+    def _read_ready(self, effect: effects.ReadReady) -> None:
+        reader = self._readers.pop(effect.ticket, None)
+        if reader is not None:
+            reader.callback(effect.seq)
+
+    def _read_failed(self, effect: effects.ReadFailed) -> None:
+        reader = self._readers.pop(effect.ticket, None)
+        if reader is not None:
+            reader.errback(errors.NoQuorum(effect.reason))
