@@ -16,7 +16,6 @@ from twisted.python import usage
 
 from txvbcast.config import LogConfig
 from txvbcast.config.file import load
-from txvbcast.daemon.event_loop import spare_log_contexts
 from txvbcast.daemon.log_lines import FORMATS, Format, is_journal, with_priority
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.errors import ConfigError, StoreError
@@ -96,7 +95,6 @@ def makeService(options: Options) -> service.IService:
     from txvbcast.daemon.process import Launch, NodeProcess, heed_signals
 
     use_monotonic_time(reactor)
-    spare_log_contexts()
     twistd: Any = options.parent
     pid_file = Path(twistd["pidfile"]) if twistd.get("pidfile") else None
     try:
