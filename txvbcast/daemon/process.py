@@ -21,7 +21,6 @@ from zope.interface import implementer
 
 from txvbcast.config import Config
 from txvbcast.core.vm_changes import silence_timeout_s
-from txvbcast.daemon.large_pages import LargePages
 from txvbcast.daemon.logs import Level, LogFile
 from txvbcast.daemon.recent_lines import RecentLines
 from txvbcast.daemon.systemd import Supervisor
@@ -198,7 +197,6 @@ class NodeProcess(service.MultiService):
         self._level = level
         self._recent = RecentLines()
         self._recent_lines = level.only(self._recent)
-        self._large_pages = LargePages()
         self._has_served = False
         self._closed: Deferred[None] = succeed(None)  # fires once a node that is being replaced has stopped
         self._node = self._make()
@@ -252,7 +250,6 @@ class NodeProcess(service.MultiService):
         self._supervisor.feed()
         self._node.observe(self)
         self._reactor.callWhenRunning(set_aside)
-        self._large_pages.start()
 
     def observe(self, event: Mapping[str, object]) -> None:
         """Ask the supervisor to wait while this node is away as announced."""
@@ -267,7 +264,6 @@ class NodeProcess(service.MultiService):
     def stopService(self) -> Deferred[None]:
         """Stop the node."""
         self._supervisor.tell("STOPPING=1")
-        self._large_pages.stop()
         stopped: Deferred[None] = super().stopService()  # type: ignore[no-untyped-call]
         stopped.addCallback(lambda _: self._closed)
         return stopped.addBoth(self._forget)
