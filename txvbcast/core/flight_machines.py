@@ -6,7 +6,6 @@ Sections 3 and 7 of the protocol.  One machine per flight, never one per transac
 from __future__ import annotations
 
 from bisect import bisect_left
-from functools import cache
 from typing import Any, Protocol
 
 import attrs
@@ -19,13 +18,6 @@ from txvbcast.core.effects import ForgetResults, Prepare, Release, ReplyAborted,
 from txvbcast.core.journal import flight_bytes
 from txvbcast.core.slices import Unanswered
 from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, Vote, Withdraw
-
-
-def _remember_transitions(machine: TypeMachine[Any, Any]) -> None:
-    """Automat searches all of a machine's transitions at each input, and every flight has some."""
-    automaton: Any = machine.__automat_automaton__
-    automaton.outputForInput = cache(automaton.outputForInput)
-
 
 # --- coordinator -------------------------------------------------------------------------
 
@@ -267,7 +259,6 @@ def _tell_refused(core: CoordinatorCore) -> None:
 
 
 CoordinatorMachine, _DECIDED = _coordinator_machine()
-_remember_transitions(CoordinatorMachine)
 
 
 @attrs.define(eq=False)
@@ -368,7 +359,6 @@ def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
 
 
 ParticipantMachine = _participant_machine()
-_remember_transitions(ParticipantMachine)
 
 
 @attrs.define(eq=False)
