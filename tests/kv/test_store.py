@@ -165,13 +165,15 @@ class Changes(Case):
             self.assertTrue(20 <= len(kept) < 30, kept)
             self.assertEqual(kv.store.compacted, kept[0] - 1)
 
-    def test_no_collection_goes_through_it(self) -> None:
-        """That would hold the node up for as long as the history is; the same after a start."""
+    def test_garbage_collector_skips_finished_parts(self) -> None:
+        """Otherwise each full collection would stall the node for milliseconds. This also holds after a restart."""
         self.patch(history, "PART_CHANGES", 5)
         self.perform(*[put_payload(f"{number}", b"v") for number in range(20)])
         for kv in (self.kv, self.again()):
-            columns = [column for part in kv.store.history.parts for column in (part.names, part.after, part.before)]
-            self.assertEqual([gc.is_tracked(each) for each in (*columns, kv.store.changes.period.names)], [False] * 16)
+            gc.collect()  # a tuple is untracked by the first collection that sees it
+            finished = kv.store.history.parts[:-1]
+            columns = [column for part in finished for column in (part.names, part.after, part.before)]
+            self.assertEqual([gc.is_tracked(column) for column in columns], [False] * 12)
 
     def test_same_parts_after_a_start(self) -> None:
         """Nodes compare what they have on disk, so one that was restarted has to begin new parts where others do."""

@@ -10,7 +10,6 @@ from weakref import ref
 
 import attrs
 
-from txvbcast.kv.untracked import untrack
 from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS, KeySet
 from txvbcast.wire.kv_values import Value
 
@@ -34,9 +33,6 @@ class Period:
     since: int
     names: list[str] = attrs.field(factory=list)
     hidden: set[str] = attrs.field(factory=set)
-
-    def __attrs_post_init__(self) -> None:
-        untrack(self.names)
 
     def among(self, rows: _Rows) -> _Rows:
         """Those of these rows that it has led to."""

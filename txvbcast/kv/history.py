@@ -7,7 +7,7 @@ the same on every node.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby, islice, pairwise
 from operator import attrgetter
 from typing import Any, Final
@@ -18,7 +18,6 @@ from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
-from txvbcast.kv.untracked import untrack
 from txvbcast.wire.kv_values import Change, Value
 
 #: Changes that are kept, at least; and bytes of keys and values, at most.
@@ -32,20 +31,20 @@ CHANGE_BYTES: Final = 64
 
 
 class Part(msgspec.Struct, array_like=True):
-    """Changes that follow one another, in three columns.
+    """Consecutive changes, in three columns.
+
+    The columns of a finished part are tuples, because the garbage collector stops tracking a tuple that holds only
+    untracked objects. With lists, every full collection would spend about 7 ms on a full history.
 
     :ivar first: how many changes had ever been before them.
     :ivar size_bytes: what they count.
     """
 
     first: int
-    names: list[str] = msgspec.field(default_factory=list)
-    after: list[Value] = msgspec.field(default_factory=list)
-    before: list[Value | None] = msgspec.field(default_factory=list)
+    names: Sequence[str]
+    after: Sequence[Value]
+    before: Sequence[Value | None]
     size_bytes: int = 0
-
-    def __post_init__(self) -> None:
-        untrack(self.names, self.after, self.before)
 
     @property
     def end(self) -> int:
@@ -58,7 +57,7 @@ class Part(msgspec.Struct, array_like=True):
         return len(self.names) >= PART_CHANGES or bool(self.names) and self.size_bytes >= PART_BYTES
 
     def copy(self) -> Part:
-        """Return a copy that does not grow with this part."""
+        """Return a finished copy, which does not grow with this part."""
         return self._some(0, len(self.names), self.size_bytes)
 
     def divided(self) -> list[Part]:
@@ -66,13 +65,13 @@ class Part(msgspec.Struct, array_like=True):
         size = len(self.names)
         count = min(size, max(size // PART_CHANGES, self.size_bytes // PART_BYTES))
         if count <= 1:
-            return [self]
+            return [self.copy()]
         places = [size * number // count for number in range(count + 1)]
         return [self._some(begin, end, self.size_bytes // count) for begin, end in pairwise(places)]
 
     def _some(self, begin: int, end: int, size_bytes: int) -> Part:
         names, after, before = self.names[begin:end], self.after[begin:end], self.before[begin:end]
-        return Part(self.first + begin, names, after, before, size_bytes)
+        return Part(self.first + begin, tuple(names), tuple(after), tuple(before), size_bytes)
 
     def since(self, place: int) -> Iterator[Change]:
         """Those from ``place`` on."""
@@ -80,13 +79,21 @@ class Part(msgspec.Struct, array_like=True):
         return map(Change, self.names[begin:], self.after[begin:], self.before[begin:])
 
 
+class OpenPart(Part):
+    """The latest part, to which the store appends changes."""
+
+    names: list[str] = msgspec.field(default_factory=list)
+    after: list[Value] = msgspec.field(default_factory=list)
+    before: list[Value | None] = msgspec.field(default_factory=list)
+
+
 class _OnDisk(msgspec.Struct, array_like=True):
     """A part in a state.  None in ``after``: what the key held before its next change, or holds now."""
 
     first: int
-    names: list[str]
+    names: Sequence[str]
     after: list[Value | None]
-    before: list[Value | None]
+    before: Sequence[Value | None]
     size_bytes: int
 
 
@@ -119,16 +126,18 @@ class History:
     """
 
     row_type = msgspec.Raw  # most parts on disk were dropped in a later state, and are not read
-    parts: list[Part] = attrs.field(factory=lambda: [Part(0)])
+    parts: list[Part] = attrs.field(factory=lambda: [OpenPart(0)])
     is_brief: bool = False
     origin: int = 0
     _changed: dict[str, Part | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
 
     @property
-    def latest(self) -> Part:
+    def latest(self) -> OpenPart:
         """The part that grows."""
-        return self.parts[-1]
+        part = self.parts[-1]
+        assert isinstance(part, OpenPart)
+        return part
 
     @property
     def end(self) -> int:
@@ -140,7 +149,7 @@ class History:
         latest = self.latest
         parts = latest.divided()
         self._changed.update({str(part.first): part for part in parts})
-        self.parts[-1:] = [*parts, Part(latest.end)]
+        self.parts[-1:] = [*parts, OpenPart(latest.end)]
         self._size_bytes += sum([part.size_bytes for part in parts])
         self._drop()
 
@@ -160,8 +169,8 @@ class History:
         """Discard all changes and skip one position, so that even a reader who was up to date sees a gap."""
         self.origin = self.end + 1
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
-        self._changed[str(self.origin)] = Part(self.origin)  # snapshots must keep the position even without changes
-        self.parts, self._size_bytes = [Part(self.origin)], 0
+        self._changed[str(self.origin)] = Part(self.origin, (), (), ())  # snapshots must keep the position
+        self.parts, self._size_bytes = [OpenPart(self.origin)], 0
 
     # --- looking back ---------------------------------------------------------------------
 
@@ -239,10 +248,10 @@ class History:
 
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
         """Go on with these parts, once :meth:`complete` was called."""
-        parts = [Part(*astuple(_decode(row))) for row in rows.values()]
-        self.parts = sorted(parts, key=_first) or [Part(0)]
+        parts = [OpenPart(*astuple(_decode(row))) for row in rows.values()]
+        self.parts = sorted(parts, key=_first) or [OpenPart(0)]
         if self.latest.is_full:  # an empty part is not on disk
-            self.parts.append(Part(self.end))
+            self.parts.append(OpenPart(self.end))
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])
 
     def complete(self, values: Mapping[str, Value]) -> None:
@@ -252,7 +261,9 @@ class History:
         """
         later: dict[str, Value | None] = {}
         for part in reversed(self.parts):
+            assert isinstance(part, OpenPart)  # as restore_rows() left it
             after = part.after
             for place, name in reversed(list(enumerate(part.names))):
                 after[place] = after[place] or later.get(name) or values[name]
                 later[name] = part.before[place]
+        self.parts[:-1] = [part.copy() for part in self.parts[:-1]]
