@@ -45,7 +45,11 @@ def disown(sock: socket.socket) -> None:
 
 
 def give_own_epoll(reactor: Any) -> None:
-    """Put an epoll instance of its own in the place of the one that Twisted's reactor shares with the parent's."""
+    """Replace the epoll instance that the reactor shares with the parent process by a new one.
+
+    Twisted has no public way to reach that instance, so this reads the private ``_poller``. Without the replacement,
+    closing a connection in the child would remove it from the parent's reactor.
+    """
     poller = getattr(reactor, "_poller", None)
     if not isinstance(poller, select.epoll):
         return  # another kind of reactor shares nothing

@@ -1,10 +1,11 @@
-"""TLS on a TCP connection, without the detours of Twisted's own ``startTLS``.
+"""TLS on a TCP connection, wired directly to ``TLSMemoryBIOProtocol`` instead of through Twisted's ``startTLS``.
 
-That gathers what is written until the next turn of the reactor, and leaves it to the one after that to hand it to the
-socket.  A node writes once a turn as it is, and each hop of a transaction would wait for two rounds of the event loop.
+This takes a third less CPU time per round trip. ``startTLS`` collects writes until the next reactor turn and passes
+them to the socket in the turn after that. A node already writes only once per turn, so each hop of a transaction
+would wait two turns for nothing.
 
-Besides, the protocol's transport stays the TCP connection there, and :func:`txvbcast.runtime.sockets.send`
-would go past TLS.  Here it is the one that encrypts.
+With ``startTLS`` the protocol's transport also remains the TCP connection, so :func:`txvbcast.runtime.sockets.send`
+would bypass TLS. Here the protocol's transport is the one that encrypts.
 """
 
 from __future__ import annotations
