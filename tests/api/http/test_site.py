@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from twisted.internet.defer import Deferred
+from twisted.internet.error import ConnectionDone
 from twisted.internet.task import Clock
 from twisted.internet.testing import StringTransport
+from twisted.python.failure import Failure
 from twisted.trial import unittest
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 
 from txvbcast.api.http.site import ApiSite
+from txvbcast.security.access import NOBODY, OPEN, Unknown, Visitor
 
 
 class Slow(Resource):
@@ -20,6 +24,30 @@ class Slow(Resource):
     def render_GET(self, request: Request) -> int:
         self.request = request
         return NOT_DONE_YET
+
+
+class SlowAuthenticationTests(unittest.TestCase):
+    """The client disconnects while its password is being checked."""
+
+    def setUp(self) -> None:
+        self.resource = Slow()
+        self.checked: Deferred[Visitor] = Deferred()
+        site = ApiSite(self.resource, 1000, 10, Clock())
+        site.by_authorization = lambda field, address: self.checked
+        self.transport = StringTransport()
+        channel = site.buildProtocol(None)
+        channel.makeConnection(self.transport)
+        channel.visitor = NOBODY
+        channel.dataReceived(b"GET / HTTP/1.1\r\nHost: node\r\nAuthorization: Basic YTpi\r\n\r\n")
+        channel.connectionLost(Failure(ConnectionDone()))
+
+    def test_accepted_request_is_not_routed(self) -> None:
+        self.checked.callback(OPEN)
+        self.assertFalse(hasattr(self.resource, "request"))
+
+    def test_rejected_request_gets_no_response(self) -> None:
+        self.checked.errback(Unknown("wrong password"))
+        self.assertEqual(self.transport.value(), b"")
 
 
 class StoppedTests(unittest.TestCase):

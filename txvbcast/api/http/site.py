@@ -52,6 +52,7 @@ class ApiRequest(BoundedRequest):
     """
 
     visitor: Visitor = OPEN
+    _client_has_left = False
 
     def too_large(self) -> tuple[bytes, bytes]:
         """What a client is told whose body is too large: content type and body."""
@@ -81,7 +82,11 @@ class ApiRequest(BoundedRequest):
         if said is None:
             super().process()  # type: ignore[no-untyped-call]
         else:
+            self.notifyFinish().addErrback(self._on_client_left)
             Deferred.fromCoroutine(self._identify(said, channel.site)).addErrback(self._failed)
+
+    def _on_client_left(self, failure: Failure) -> None:
+        self._client_has_left = True
 
     def _is_browser(self) -> bool:
         """Whether somebody has typed the node's address, and is to see the page."""
@@ -93,15 +98,15 @@ class ApiRequest(BoundedRequest):
         try:
             self.visitor = await site.by_authorization(said, str(client.host))
         except (Unknown, Overloaded) as error:
-            if not self._disconnected:
+            if not self._client_has_left:
                 self._refuse(_unknown(error))
             return
-        if not self._disconnected:
+        if not self._client_has_left:
             super().process()  # type: ignore[no-untyped-call]
 
     def _failed(self, failure: Failure) -> None:
         _log.failure("finding out who asks failed", failure)
-        if not self._disconnected:
+        if not self._client_has_left:
             self._refuse(Problem("internal-error", "it could not be found out who asks"))
 
     def _refuse(self, problem: Problem) -> None:
