@@ -8,6 +8,7 @@ from twisted.protocols.basic import LineReceiver
 from zope.interface import implementer
 
 from txvbcast import IResourceManager, Refused, Service, Tx
+from txvbcast.monotonic import use_monotonic_time
 
 
 def amount(tx: Tx) -> int:
@@ -53,6 +54,7 @@ class Console(LineReceiver):
         answer.addCallback(self.sendLine)
 
 
+use_monotonic_time(reactor)
 service = Service.from_config(sys.argv[1], managers=[CounterManager(int(sys.argv[2]))])
 service.startService()
 service.listening.addCallback(lambda _: stdio.StandardIO(Console()))

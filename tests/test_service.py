@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import datetime
+import json
 import os
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -14,9 +16,11 @@ from twisted.internet.defer import Deferred, gatherResults
 from twisted.internet.endpoints import TCP4ClientEndpoint
 from twisted.internet.protocol import Factory
 from twisted.internet.task import deferLater
+from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial import unittest
 from zope.interface import implementer
 
+from tests import ROOT
 from tests.api.native.test_protocol import Client
 from txvbcast import Aborted, IObserver, IResourceManager, Refused, Service, Tx, Unsafe
 from txvbcast.cli.init_files import write_cluster
@@ -136,6 +140,55 @@ class ManagerOrderTests(EmbeddedCase):
     def test_permissions_are_restored_before_any_data(self) -> None:
         service = Service(self.configs[0], [self.registers[0]], on_halt=self.fail)
         self.assertIs(service._managers[0], service._accounts)
+
+
+class SharedReactorTests(EmbeddedCase):
+    """An embedded node shares the reactor with its application.  Each test runs one in a new process."""
+
+    PROGRAM = """
+import json, sys
+from twisted.internet.task import react
+from twisted.logger import LogLevel, formatEvent, globalLogPublisher
+from txvbcast import Service
+from txvbcast.monotonic import use_monotonic_time
+
+async def main(reactor):
+    if sys.argv[2] == "monotonic":
+        use_monotonic_time(reactor)
+    events = []
+    globalLogPublisher.addObserver(events.append)
+    before = dict(vars(reactor))
+    service = Service.from_config(sys.argv[1])
+    service.startService()
+    await service.listening
+    during = dict(vars(reactor))
+    await service.stopService()
+    touched = [
+        name
+        for after in (during, vars(reactor))
+        for name, value in after.items()
+        if (name not in before and not hasattr(type(reactor), name)) or (callable(value) and value != before.get(name))
+    ]
+    warnings = [formatEvent(event) for event in events if event["log_level"] is LogLevel.warn]
+    print(json.dumps({"touched": touched, "warned": sum("use_monotonic_time" in text for text in warnings)}))
+
+react(main)
+"""
+
+    async def run_node(self, clock: str) -> Any:
+        """Start and stop a node; return the reactor's new or replaced attributes, and the number of clock warnings."""
+        arguments = ["-c", self.PROGRAM, str(self.configs[0].file), clock]
+        stdout, stderr, status = await getProcessOutputAndValue(
+            sys.executable, arguments, {**os.environ, "PYTHONPATH": str(ROOT)}
+        )
+        self.assertEqual(status, 0, stderr.decode())
+        return json.loads(stdout)
+
+    async def test_node_leaves_the_reactor_untouched_and_warns_about_the_wall_clock(self) -> None:
+        self.assertEqual(await self.run_node("wall"), {"touched": [], "warned": 1})
+
+    async def test_node_does_not_warn_if_the_application_uses_monotonic_time(self) -> None:
+        self.assertEqual(await self.run_node("monotonic"), {"touched": [], "warned": 0})
 
 
 class Secured(EmbeddedCase):

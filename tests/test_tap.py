@@ -8,6 +8,7 @@ import shutil
 import sys
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from twisted.internet import reactor
@@ -19,6 +20,7 @@ from twisted.python import usage
 from twisted.trial import unittest
 
 from tests import ROOT
+from txvbcast import monotonic
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.monotonic import use_monotonic_time
@@ -151,21 +153,27 @@ class OptionsTests(unittest.TestCase):
 class MonotonicTests(unittest.TestCase):
     """The clock of the reactor."""
 
-    def test_used(self) -> None:
+    def test_time_starts_near_the_epoch_time(self) -> None:
         clock = Clock()
         use_monotonic_time(clock)
-        self.assertIs(clock.seconds, time.monotonic)
-        before = time.monotonic()
-        call = clock.callLater(5.0, Deferred)
-        self.assertGreaterEqual(call.getTime(), before + 5.0)
-        self.assertLessEqual(call.getTime(), time.monotonic() + 5.0)
+        self.assertApproximates(clock.seconds(), time.time(), 60)
 
-    def test_twice(self) -> None:
+    def test_timers_follow_the_monotonic_clock_and_ignore_steps_of_the_wall_clock(self) -> None:
+        now = SimpleNamespace(wall_s=1_800_000_000.0, monotonic_s=50.0)
+        self.patch(monotonic, "time", SimpleNamespace(time=lambda: now.wall_s, monotonic=lambda: now.monotonic_s))
         clock = Clock()
         use_monotonic_time(clock)
+        now.wall_s -= 3600
+        now.monotonic_s += 2
+        self.assertEqual(clock.callLater(5.0, Deferred).getTime(), 1_800_000_007.0)
+
+    def test_second_call_does_nothing(self) -> None:
+        clock = Clock()
+        use_monotonic_time(clock)
+        seconds = clock.seconds
         clock.callLater(5.0, Deferred)
         use_monotonic_time(clock)
-        self.assertIs(clock.seconds, time.monotonic)
+        self.assertIs(clock.seconds, seconds)
 
     def test_too_late(self) -> None:
         clock = Clock()

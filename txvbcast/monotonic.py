@@ -8,20 +8,38 @@ from typing import Any
 from twisted.internet.interfaces import IReactorTime
 
 
+class _MonotonicSeconds:
+    """A replacement for ``reactor.seconds`` that starts at the wall-clock time and advances with CLOCK_MONOTONIC."""
+
+    def __init__(self) -> None:
+        self._offset_s = time.time() - time.monotonic()
+
+    def __call__(self) -> float:
+        return time.monotonic() + self._offset_s
+
+
+def uses_monotonic_time(reactor: IReactorTime) -> bool:
+    """Return whether :func:`use_monotonic_time` has been called for ``reactor``."""
+    return isinstance(reactor.seconds, _MonotonicSeconds)
+
+
 def use_monotonic_time(reactor: IReactorTime) -> None:
-    """Let ``reactor`` measure its delays by CLOCK_MONOTONIC instead of the wall clock.
+    """Make ``reactor`` measure its delays with CLOCK_MONOTONIC instead of the wall clock.
 
-    Twisted's reactors run on the wall clock, so a step of that clock (an operator, NTP, a resumed
-    virtual machine) would fire every timer at once, or none for hours, and members would accuse each
-    other of a silence that never was.  Call this before the first timer is set: one set earlier would
-    carry a time of the other clock.  A second call does nothing.
+    Twisted's reactors use the wall clock.  When an operator, NTP or a resumed virtual machine steps that clock, every
+    timer fires at once or none fires for hours, and the other members may consider this node failed.
 
-    :raises RuntimeError: when timers are waiting already.
+    This replaces ``reactor.seconds`` for the whole application.  It still returns seconds since the epoch, but differs
+    from :func:`time.time` by any later step of the wall clock and by any time that the machine spends suspended.
+
+    Call this before the first timer is set.  A second call does nothing.
+
+    :raises RuntimeError: if a timer is already pending.
     """
-    if reactor.seconds is time.monotonic:
+    if uses_monotonic_time(reactor):
         return
     if reactor.getDelayedCalls():
         raise RuntimeError("use_monotonic_time must be called before the first timer is set")
-    # Every reactor of Twisted asks its own ``seconds`` for the time, so an attribute of the instance is enough.
+    # Every Twisted reactor reads the time through its own ``seconds``, so an instance attribute is enough.
     clock: Any = reactor
-    clock.seconds = time.monotonic
+    clock.seconds = _MonotonicSeconds()

@@ -16,7 +16,7 @@ import msgspec
 from twisted.application import service
 from twisted.internet.defer import Deferred, DeferredLock, maybeDeferred
 from twisted.internet.error import CannotListenError
-from twisted.internet.interfaces import IDelayedCall, IListeningPort, IProtocolFactory
+from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -49,7 +49,7 @@ from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.managers import loader
 from txvbcast.managers.external.manager import ProgramManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.monotonic import use_monotonic_time
+from txvbcast.monotonic import uses_monotonic_time
 from txvbcast.net.listening import cannot_listen, listen_when_there
 from txvbcast.net.network import Network
 from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe
@@ -62,7 +62,7 @@ from txvbcast.node.resource_managers import Applications
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.node.user_admin import UserChanges
 from txvbcast.node.witness import Witness
-from txvbcast.runtime.clock import Turn, check_thread
+from txvbcast.runtime.clock import MonotonicClock, Turn, check_thread
 from txvbcast.security import credentials, identity
 from txvbcast.security.expiry import Validity, now
 from txvbcast.security.requirements import check_manager
@@ -99,21 +99,6 @@ def _credentials(config: Config) -> credentials.Credentials | None:
 def _http_addresses(network: Network) -> list[dict[str, object]]:
     """Where the other members serve HTTP, as far as they have told."""
     return [{"node_id": peer, "address": address} for peer, (address, _) in network.pages().items() if address]
-
-
-class MonotonicClock:
-    """The reactor's timers with the monotonic clock's time."""
-
-    def __init__(self, reactor: Any) -> None:
-        self._reactor = reactor
-
-    #: CLOCK_MONOTONIC.
-    seconds = staticmethod(time.monotonic)
-
-    def callLater(self, delay: float, function: Callable[..., Any], *args: Any) -> IDelayedCall:
-        """Call ``function`` after ``delay`` seconds."""
-        call: IDelayedCall = self._reactor.callLater(delay, function, *args)
-        return call
 
 
 class Service(service.Service):
@@ -162,7 +147,7 @@ class Service(service.Service):
         surroundings = AdapterContext(reactor, config.node_id, config.node_name, self._members, config.data_dir)
         self._adapters = Adapters(config.adapters, surroundings)
         self._hooks = Hooks(config, self._members, reactor)
-        self._turn = Turn.of(reactor)
+        self._turn = Turn(reactor)
         self._driver: Driver | None = None
         self._store: SqliteStore | None = None
         self._disk_watch: DiskWatch | None = None
@@ -204,8 +189,6 @@ class Service(service.Service):
     def startService(self) -> None:
         """Open the store and begin to listen; :attr:`listening` fires when that is done.
 
-        Timers are measured by the monotonic clock from now on, if none is waiting yet.
-
         If the data directory is corrupt, the node first tries to repair itself (``docs/repair.md``) and behaves like a
         stopped one meanwhile.  If it cannot, ``on_halt`` is called with :class:`~txvbcast.errors.CorruptStore`.
 
@@ -215,7 +198,7 @@ class Service(service.Service):
         """
         if self._driver is not None:
             raise RuntimeError("a service starts only once: make a new one, with new resource managers")
-        self._use_monotonic_time()
+        self._check_clock()
         self._process_id = os.getpid()
         is_witness = self.config.protocol.witness
         applications = Witness([self._accounts]) if is_witness else Applications(self._managers)
@@ -480,13 +463,11 @@ class Service(service.Service):
         validity = {"valid_until": None, "valid_ms": None} if self._validity is None else self._validity.document()
         return {"mode": mode, "plain_members": plain, **validity}
 
-    def _use_monotonic_time(self) -> None:
-        try:
-            use_monotonic_time(self._reactor)
-        except RuntimeError:
+    def _check_clock(self) -> None:
+        if not uses_monotonic_time(self._reactor):
             log.warn(
-                "timers were set before this node was started, so all timers follow steps of the wall clock; "
-                "call txvbcast.monotonic.use_monotonic_time(reactor) first"
+                "the reactor's timers follow steps of the wall clock, which can interrupt this node; "
+                "call txvbcast.monotonic.use_monotonic_time(reactor) before the first timer is set"
             )
 
     async def _listen(self) -> None:
@@ -499,7 +480,7 @@ class Service(service.Service):
         shares = share(limits.clients, len(self.config.members), http_ports=1 if listen.etcd is None else 2)
         port_facts = self._port_facts(network, shares.clients)
         doors = self._doors = self._make_doors(network, driver)
-        authenticator = Authenticator(self._users, self._reactor)
+        authenticator = Authenticator(self._users, MonotonicClock(self._reactor))
         self._connections = ClientConnections(
             driver,
             stores,

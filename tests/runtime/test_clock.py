@@ -45,33 +45,3 @@ class TurnTest(unittest.TestCase):
             self.clock.advance(0)
         self.clock.advance(0)
         self.assertEqual((self.called, self.clock.getDelayedCalls()), (["b"], []))
-
-    def test_end_with(self) -> None:
-        """What the call leads to, and what waits from before, is done behind it, without a timer."""
-        self.ask("before")
-        self.turn.end_with(self.ask, "led to")
-        self.assertEqual(self.called, ["before", "led to"])
-        self.clock.advance(0)
-        self.turn.end_with(self.ask, "another")
-        self.assertEqual((self.called[2:], self.clock.getDelayedCalls()), (["another"], []))
-
-    def test_of_a_reactor(self) -> None:
-        """All who use it share the turns, and one ends right behind the sockets, without a timer."""
-
-        def read_sockets(delay_s: float) -> None:
-            self.ask("one")
-            self.ask("more")
-            self.called.append(f"read within {delay_s} s")
-
-        self.clock.doIteration = read_sockets
-        self.turn = Turn.of(self.clock)
-        self.assertIs(Turn.of(self.clock), self.turn)
-        self.clock.doIteration(2)
-        self.assertEqual((self.called, self.clock.getDelayedCalls()), (["read within 2 s", "one", "more"], []))
-
-    def test_end_with_failing(self) -> None:
-        """The turn ends all the same, and the loop is told."""
-        self.ask("a")
-        with self.assertRaises(IndexError):
-            self.turn.end_with([].pop)
-        self.assertEqual(self.called, ["a"])

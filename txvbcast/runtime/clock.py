@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable
-from functools import partial
 from threading import get_ident
-from typing import Any, Protocol
+from typing import Protocol
 
 from twisted.python import threadable
-
-#: The attribute by which a reactor has its turns.
-_TURN = "_txvbcast_turn"
 
 
 class Timer(Protocol):
@@ -34,6 +31,23 @@ class Clock(Protocol):
         """Call ``call`` after ``delay_s`` seconds, in the thread of the event loop."""
 
 
+class MonotonicClock:
+    """A reactor's timers combined with the time of CLOCK_MONOTONIC, whichever clock the reactor itself uses.
+
+    If the reactor uses the wall clock, a timer may fire early or late.  Code that must not act early compares
+    :meth:`seconds` with its deadline.
+    """
+
+    seconds = staticmethod(time.monotonic)
+
+    def __init__(self, reactor: Clock) -> None:
+        self._reactor = reactor
+
+    def callLater(self, delay_s: float, call: Callable[..., object], /, *args: object) -> Timer:
+        """Call ``call`` after ``delay_s`` seconds."""
+        return self._reactor.callLater(delay_s, call, *args)
+
+
 class Turn:
     """Calls back at the end of the present turn of ``clock``'s event loop, in the order asked for.
 
@@ -50,17 +64,6 @@ class Turn:
         self._calls: deque[Callable[[], None]] = deque()
         self._is_armed = False
 
-    @classmethod
-    def of(cls, reactor: Any) -> Turn:
-        """Those of a Twisted reactor.  A turn in which it has read sockets ends right behind them, without a timer."""
-        turn = getattr(reactor, _TURN, None)
-        if turn is None:
-            turn = cls(reactor)
-            setattr(reactor, _TURN, turn)
-            if hasattr(reactor, "doIteration"):
-                reactor.doIteration = partial(turn.end_with, reactor.doIteration)
-        return turn
-
     def at_end(self, call: Callable[[], None]) -> None:
         """Have ``call`` called once."""
         self._calls.append(call)
@@ -70,14 +73,6 @@ class Turn:
         """Have ``call`` called once, before all that :meth:`at_end` was asked for and is not called yet."""
         self._urgent.append(call)
         self._arm()
-
-    def end_with(self, call: Callable[..., object], /, *args: object) -> None:
-        """Call ``call``, and let the turn end right behind it."""
-        self._is_armed = True
-        try:
-            call(*args)
-        finally:
-            self._end()
 
     def _arm(self) -> None:
         if not self._is_armed:
