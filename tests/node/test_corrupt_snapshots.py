@@ -16,7 +16,7 @@ from txvbcast.core.inputs import SnapshotCorrupt, SnapshotUnreadable, StateKept,
 from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node import snapshotter
+from txvbcast.node import snapshot_merge, snapshot_transfer
 from txvbcast.node.block_checksums import BLOCK_BYTES, BlockChecksums
 from txvbcast.node.resource_managers import Applications
 from txvbcast.security.users import Users
@@ -80,14 +80,14 @@ class CorruptSnapshotTests(StatesCase):
         self.file, self.intact = node.names, node.files[node.names]
 
     def corrupt(self) -> None:
-        self.node.files[self.file] = flipped(self.intact, 2 * snapshotter.PIECE_BYTES + 5)
+        self.node.files[self.file] = flipped(self.intact, 2 * snapshot_transfer.PIECE_BYTES + 5)
 
     def send(self) -> list[StateRead]:
         """Request one chunk after the other, until the end or a rejection."""
         chunks: list[StateRead] = []
         while not chunks or chunks[-1].offset + len(chunks[-1].data) < chunks[-1].size:
             name, offset = (chunks[-1].name, chunks[-1].offset + len(chunks[-1].data)) if chunks else ("", 0)
-            self.node.states.read(ReadState(7, name, offset))
+            self.node.states.sender.read(ReadState(7, name, offset))
             self.node.settle()
             if not isinstance(self.node.told[-1], StateRead):
                 break
@@ -119,7 +119,9 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_corrupt_chunk_is_not_sent(self) -> None:
         self.corrupt()
-        self.assertTrue(b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshotter.PIECE_BYTES])
+        self.assertTrue(
+            b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshot_transfer.PIECE_BYTES]
+        )
         self.assertEqual(self.node.told, [SnapshotCorrupt(), SnapshotUnreadable(7)])
         self.assertEqual(self.send(), [])
         self.assert_replaced(42)
@@ -138,7 +140,7 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_merge_that_finds_corruption_is_abandoned(self) -> None:
         self.corrupt()
-        with mock.patch.object(snapshotter, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+        with mock.patch.object(snapshot_merge, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
             self.node.states.cut(prefix(42))
             self.node.settle()
         self.assert_replaced(42)
@@ -146,8 +148,8 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_full_snapshot_overtakes_a_merge(self) -> None:
         node = self.node
-        self.patch(snapshotter, "READ_BYTES", 500)  # which makes the merge slow
-        with mock.patch.object(snapshotter, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+        self.patch(snapshot_merge, "READ_BYTES", 500)  # which makes the merge slow
+        with mock.patch.object(snapshot_merge, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
             node.states.cut(prefix(42))
             while not node.told:
                 self.clock.advance(0.001)
@@ -159,7 +161,7 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_corruption_found_while_a_delta_is_written_is_replaced_afterwards(self) -> None:
         self.node.files[self.file] = b""
-        self.node.states.read(ReadState(7, "", 0))
+        self.node.states.sender.read(ReadState(7, "", 0))
         self.node.states.cut(prefix(42))
         self.node.settle()
         told = [type(each) for each in self.node.told if not isinstance(each, SnapshotUnreadable)]
@@ -197,7 +199,7 @@ class CorruptSnapshotTests(StatesCase):
         self.assertIn("resource manager sum cannot list its rows", reason)
 
     def receive(self, receiver: Node, name: str, data: bytes) -> StateTaken:
-        receiver.states.take(StatePiece(1, 1, name, 40, 1, len(self.intact), 0, data))
+        receiver.states.receiver.take(StatePiece(1, 1, name, 40, 1, len(self.intact), 0, data))
         receiver.settle()
         return receiver.told.pop()
 
@@ -212,7 +214,7 @@ class CorruptSnapshotTests(StatesCase):
         receiver, names = Node(self.clock, {}), set()
         restarted = Node(self.clock, receiver.files)
         for node in (receiver, receiver, restarted):
-            node.states._wall_s = lambda: 1000.0
+            node.states._storage._wall_s = lambda: 1000.0
             names.add(self.receive(node, "same", self.intact).state.files)
             node.states.install()
         self.assertEqual(len(names), 3)

@@ -24,7 +24,7 @@ from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node import snapshotter
+from txvbcast.node import pacer, snapshot_merge, snapshot_transfer
 from txvbcast.node.resource_managers import Applications
 from txvbcast.node.snapshot_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
 from txvbcast.node.snapshotter import States
@@ -145,7 +145,7 @@ class Making(StatesCase):
         self.assertEqual(node.failures, [])
         sizes = [len(node.files[name]) for name in node.names.split()]
         for place, size in enumerate(sizes):  # so there are few, however often a state is made
-            self.assertLess(sum(sizes[place + 1 :]), snapshotter.MERGE_TIMES * size)
+            self.assertLess(sum(sizes[place + 1 :]), snapshot_merge.MERGE_TIMES * size)
         self.assertEqual(set(node.files), set(node.names.split()))
         again = node.again()
         self.assertEqual((again.kv.applied_seq, tuple(again.kv.items()), again.sum.value), kept)
@@ -260,23 +260,23 @@ class Making(StatesCase):
         unpacker = Unpacker(PACKED_FRAMES)
         rows = [len(frame.rows) for frame in unpacker.feed(self.node.files[self.node.names]) if hasattr(frame, "rows")]
         self.assertLessEqual(max(rows), 500)
-        self.assertGreater(self.clock.seconds(), snapshotter.PAUSE_S * 8)
+        self.assertGreater(self.clock.seconds(), pacer.PAUSE_S * 8)
 
     def test_short_steps_where_all_is_known(self) -> None:
         """Rows that a later run has, too, are passed over frame by frame."""
         looks = [0]  # in each step
-        without, wait = KeySet.without, States._wait
+        without, wait = KeySet.without, pacer.Pacer.wait
 
         def counted(known: KeySet, keys: Any) -> tuple[str, ...]:
             looks[-1] += 1
             return without(known, keys)
 
-        def waited(made: States, what: Any) -> Any:
+        def waited(made: pacer.Pacer, what: Any) -> Any:
             looks.append(0)
             return wait(made, what)
 
         self.patch(KeySet, "without", counted)
-        self.patch(States, "_wait", waited)
+        self.patch(pacer.Pacer, "wait", waited)
         for cut in range(1, 4):
             for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):  # one key stays as it is, so runs have to be merged
                 self.node.apply(seq, put_payload(f"key{seq % 2000 or seq}", b"x" * 50))
@@ -382,7 +382,7 @@ class Loading(StatesCase):
 class Sending(StatesCase):
     def setUp(self) -> None:
         super().setUp()
-        self.patch(snapshotter, "PIECE_BYTES", 1000)
+        self.patch(snapshot_transfer, "PIECE_BYTES", 1000)
         for seq in range(1, 300):
             self.node.apply(seq, put_payload(f"key{seq}", b"value" * 10))
             if not seq % 99:
@@ -393,7 +393,7 @@ class Sending(StatesCase):
 
     def piece(self, name: str, offset: int) -> StatePiece:
         """What the first node gives."""
-        self.node.states.read(ReadState(1, name, offset))
+        self.node.states.sender.read(ReadState(1, name, offset))
         self.node.settle()
         read = self.node.told.pop()
         assert isinstance(read, StateRead)
@@ -402,7 +402,7 @@ class Sending(StatesCase):
     def take(self, name: str = "", offset: int = 0, pieces_max: int = 1000) -> StateTaken:
         """Let the other one take pieces, until it has all, or so many."""
         for _ in range(pieces_max):
-            self.other.states.take(self.piece(name, offset))
+            self.other.states.receiver.take(self.piece(name, offset))
             self.other.settle()
             taken = self.other.told.pop()
             assert isinstance(taken, StateTaken)
@@ -458,7 +458,7 @@ class Sending(StatesCase):
             node.states.cut(prefix(seq))
             node.settle_or_crash()
 
-        with mock.patch.object(snapshotter, "_to_merge", return_value=()):
+        with mock.patch.object(snapshot_merge, "_to_merge", return_value=()):
             for seq in range(10, 10 * chance.randint(2, 6), 10):
                 make_state(self.node, seq)
         taken = self.take()
@@ -477,7 +477,7 @@ class Sending(StatesCase):
         self.node, seq = Node(self.clock, {}), 1
         self.node.kv.on_level(LEVEL, seq)
         runs = [("stays", 500_000), ("a", 50_000)], [("a", 1)], [("a", 1)] * 8
-        with mock.patch.object(snapshotter, "_to_merge", return_value=()):
+        with mock.patch.object(snapshot_merge, "_to_merge", return_value=()):
             for puts in runs:
                 for key, size in puts:
                     seq += 1
@@ -494,14 +494,14 @@ class Sending(StatesCase):
     def test_goes_on(self) -> None:
         """Over another link it goes on from where it was."""
         taken = self.take(pieces_max=3)
-        self.other.states.take(self.piece("", 0))
+        self.other.states.receiver.take(self.piece("", 0))
         self.assertEqual(self.other.told.pop(), taken)
 
     def test_piece_that_comes_twice(self) -> None:
         """Over two links, while it is being taken: it is asked for the next one, once."""
         piece = self.piece("", 0)
-        self.other.states.take(piece)
-        self.other.states.take(piece)
+        self.other.states.receiver.take(piece)
+        self.other.states.receiver.take(piece)
         self.other.settle()
         self.assertEqual([told.offset for told in self.other.told if isinstance(told, StateTaken)], [len(piece.data)])
 
@@ -519,7 +519,7 @@ class Sending(StatesCase):
                 self.node.states.cut(prefix(seq))
                 self.node.settle()
         self.assertEqual(self.piece(taken.name, taken.offset).offset, taken.offset)
-        self.clock.advance(snapshotter.SERVED_S + 1)
+        self.clock.advance(snapshot_transfer.SERVED_S + 1)
         self.node.states.cut(prefix(500))
         self.node.settle()
         piece = self.piece(taken.name, taken.offset)
@@ -528,6 +528,6 @@ class Sending(StatesCase):
     def test_chunk_corrupted_on_its_way_is_rejected(self) -> None:
         first = self.piece("", 0)
         with capturedLogs() as events:
-            self.other.states.take(replace(first, data=bytes(len(first.data))))
+            self.other.states.receiver.take(replace(first, data=bytes(len(first.data))))
             self.other.settle()
         self.assertEqual((self.other.told, len(events)), ([StateTaken(first.name, 0, is_corrupt=True)], 1))

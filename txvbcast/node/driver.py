@@ -27,7 +27,8 @@ from txvbcast.node.event_log import EventLog
 from txvbcast.node.metrics import Figures
 from txvbcast.node.resource_managers import Applications
 from txvbcast.node.snapshot_format import Loaded
-from txvbcast.node.snapshotter import StateFiles, States
+from txvbcast.node.snapshot_storage import StateFiles
+from txvbcast.node.snapshotter import States
 from txvbcast.node.submissions import Submissions
 from txvbcast.runtime.clock import Clock, Timer, Turn
 from txvbcast.wire.messages import (
@@ -190,8 +191,8 @@ class Driver:
             effects.MembersKnown: lambda e: self._network.know(e.members),
             effects.ReadLog: self._read_log,
             effects.Cut: lambda e: self.states.cut(e.prefix),
-            effects.ReadState: self.states.read,
-            effects.TakeState: lambda e: self.states.take(e.piece),
+            effects.ReadState: self.states.sender.read,
+            effects.TakeState: lambda e: self.states.receiver.take(e.piece),
             effects.KeepState: lambda e: self.states.keep_taken(),
             effects.Install: self._install,
             effects.Prepare: self._prepare,

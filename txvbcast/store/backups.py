@@ -20,7 +20,7 @@ from txvbcast.config import Config
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import Title, pack
 from txvbcast.node.driver import Driver
-from txvbcast.node.snapshotter import Stored
+from txvbcast.node.snapshot_storage import Stored
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import database
 from txvbcast.store.entries import read_lent

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.snapshotter import Stored
+from txvbcast.node.snapshot_storage import Stored
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import direct_io
 from txvbcast.store.base import Answer

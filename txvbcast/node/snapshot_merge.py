@@ -1,0 +1,158 @@
+"""Merge snapshot deltas in the background.
+
+Deltas are merged as they accumulate.  That keeps their number small, and keeps the data that is rewritten proportional
+to the data that changed.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import AsyncIterator, Collection, Sequence
+from itertools import chain
+from typing import Final
+
+import msgspec
+from twisted.internet.defer import Deferred
+
+from txvbcast.errors import CorruptStore
+from txvbcast.node.pacer import Pacer
+from txvbcast.node.snapshot_format import (
+    PACKED_FRAMES,
+    PackedRows,
+    Run,
+    Unpacker,
+)
+from txvbcast.node.snapshot_storage import WRITE_BYTES, SnapshotStorage
+from txvbcast.runtime.sharded_set import KeySet
+
+#: Bytes read per step.
+READ_BYTES: Final = 256 << 10
+#: A delta is merged with its successors once they are this many times its size.  A higher value rewrites less data,
+#: but leaves more to read at startup.
+MERGE_TIMES: Final = 2
+#: Earlier deltas are rewritten once this fraction of them belongs to parts that the latest delta holds in full.
+OUTDATED_SHARE: Final = 0.75
+
+
+class DeltaMerger:
+    """The background task that merges the deltas of the latest snapshot."""
+
+    def __init__(self, storage: SnapshotStorage, pacer: Pacer) -> None:
+        self._storage = storage
+        self._pacer = pacer
+        self._merging: Deferred[None] | None = None
+
+    def start(self) -> None:
+        """Start merging, unless a merge is in progress or none is due."""
+        if self._merging is None and self._runs_to_merge():
+            self._merging = self._pacer.start(self._merge_all())
+
+    def stop(self) -> None:
+        """Cancel the merge that is in progress."""
+        if self._merging is not None:
+            self._merging.cancel()
+        self._merging = None
+
+    def _runs_to_merge(self) -> Sequence[Run]:
+        latest = self._storage.latest
+        return _to_merge(latest.runs) if latest.runs and latest.corruption is None else ()
+
+    async def _merge_all(self) -> None:
+        while runs := self._runs_to_merge():
+            seen: defaultdict[str, KeySet] = defaultdict(KeySet)
+            if (merged := await self._merge(runs, seen)) is not None:
+                await self._storage.keep(runs, merged)
+            for known in seen.values():
+                while known.sets:
+                    known.forget_some()
+                    await self._pacer.pause()
+        self._merging = None
+
+    async def _merge(self, runs: Sequence[Run], seen: defaultdict[str, KeySet]) -> Run | None:
+        """Merge deltas into one with the newest version of each row.  Return None if one of their files is corrupt.
+
+        :param seen: collects the keys of each part.  Freeing them is slow, so the caller does it in steps.
+        """
+        whole = tuple(dict.fromkeys(part for run in runs for part in run.head.whole))
+        head = msgspec.structs.replace(runs[-1].head, since=runs[0].head.since, whole=whole)
+        latest = self._storage.latest.runs[-1]
+        outdated = () if latest is runs[-1] else latest.head.whole
+        source = self._storage.pin()
+        try:
+            return await self._storage.write(head, self._merged(runs, seen, set(outdated)), latest.head.prefix.seq)
+        except CorruptStore:
+            if source.corruption is None:
+                raise
+            return None
+        finally:
+            self._storage.unpin(source)
+
+    async def _merged(
+        self, runs: Sequence[Run], seen: defaultdict[str, KeySet], complete: set[str]
+    ) -> AsyncIterator[PackedRows]:
+        """Yield the rows of the deltas, newest first, skipping those that a later delta overrides.
+
+        :param complete: the parts that a later delta holds in full.
+        """
+        for run in reversed(runs):
+            async for frame in self._rows_of(run, complete):
+                known = seen[frame.part]
+                rows, gone = frame.rows, frame.gone
+                if run is not runs[-1]:
+                    rows, gone = {key: rows[key] for key in known.without(rows)}, known.without(gone)
+                if run is not runs[0]:
+                    known.add(chain(rows, gone))
+                if rows or gone:
+                    yield PackedRows(frame.part, rows, gone if runs[0].head.since else ())
+                else:
+                    await self._pacer.pause(0.0)
+            complete.update(run.head.whole)
+
+    async def _rows_of(self, run: Run, excluded: Collection[str]) -> AsyncIterator[PackedRows]:
+        unpacker, wanted = Unpacker(PACKED_FRAMES), run.without(excluded)
+        for span in wanted:
+            for offset in span[::READ_BYTES]:
+                count = min(READ_BYTES, span.stop - offset)
+                for frame in unpacker.feed(await self._storage.read(run.file, run.begin + offset, count)):
+                    if isinstance(frame, PackedRows):
+                        yield frame
+        if unpacker.position != sum(map(len, wanted)):
+            unpacker.refuse_end()
+
+
+def _to_merge(runs: Sequence[Run]) -> Sequence[Run]:
+    """Return the deltas to merge now.  A large latest delta is left out if the next is likely to supersede it."""
+    latest = runs[-1]
+    is_short_lived = latest.size > WRITE_BYTES and _outdated((latest, latest))
+    choices = _outdated(runs), _outgrown(runs[:-1] if is_short_lived else runs)
+    return next((some for some in choices if some and _frees_last_file(some, runs)), ())
+
+
+def _frees_last_file(some: Sequence[Run], runs: Sequence[Run]) -> bool:
+    """Return whether ``some`` has every delta of its last file.
+
+    Startup reads a received file in full, so a merged delta must not end in the middle of one.
+    """
+    return all(run in some for run in runs if run.file == some[-1].file)
+
+
+def _outdated(runs: Sequence[Run]) -> Sequence[Run]:
+    """Return the deltas before the latest one, as far back as it supersedes most of their data."""
+    first, surplus = len(runs) - 1, 0.0
+    for place in reversed(range(len(runs) - 1)):
+        run = runs[place]
+        surplus += sum(span.end - span.begin for span in run.spans if span.part in runs[-1].head.whole)
+        surplus -= OUTDATED_SHARE * run.size
+        if surplus >= 0:
+            first = place
+    return runs[first:-1]
+
+
+def _outgrown(runs: Sequence[Run]) -> Sequence[Run]:
+    """Return the newest deltas to merge so that each remaining delta's successors are below MERGE_TIMES its size."""
+    first, later_bytes = len(runs) - 1, 0
+    for place in reversed(range(len(runs))):
+        if MERGE_TIMES * runs[place].size <= later_bytes:
+            first = place
+        later_bytes += runs[place].size
+    return runs[first:] if first < len(runs) - 1 else ()

@@ -1,0 +1,258 @@
+"""The snapshot files of one node: which are current, which are in use, and verified access to them.
+
+A snapshot is a sequence of deltas (:class:`~txvbcast.node.snapshot_format.Run`), each of which holds the rows that
+changed since the one before it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Final, Protocol
+
+import attrs
+from twisted.internet.defer import Deferred, DeferredLock
+
+from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.effects import Persist
+from txvbcast.errors import CorruptStore
+from txvbcast.node.block_checksums import BlockChecksums
+from txvbcast.node.pacer import Pacer
+from txvbcast.node.snapshot_format import (
+    FRAMES,
+    Head,
+    Loaded,
+    PackedRows,
+    Packer,
+    Rows,
+    Run,
+    Span,
+    Unpacker,
+    add_span,
+)
+
+#: Bytes written per step.
+WRITE_BYTES: Final = 256 << 10
+
+
+class StateFiles(Protocol):
+    """The store's snapshot files.  Operations are executed in order."""
+
+    def write(
+        self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
+    ) -> None:
+        """Write at ``offset``, and call ``done`` once the data is durable.  Offset 0 starts the file afresh.
+
+        :param ends: False if more data follows; until then, the file's content after ``data`` is undefined.
+        """
+
+    def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
+        """Read up to ``count`` bytes; none if the file is missing or the disk cannot read them."""
+
+    def keep(self, names: Collection[str]) -> None:
+        """Delete all files except these."""
+
+
+@attrs.frozen
+class Stored:
+    """A complete snapshot on disk: a sequence of consecutive deltas.
+
+    :ivar checksums: the block checksums of each of its files, by name.
+    """
+
+    runs: tuple[Run, ...] = ()
+    checksums: Mapping[str, BlockChecksums] = attrs.field(factory=dict)
+
+    @property
+    def corruption(self) -> CorruptStore | None:
+        """The error that a read of one of its files has found, or None."""
+        return next((each.corruption for each in self.checksums.values() if each.corruption is not None), None)
+
+    @property
+    def files(self) -> tuple[str, ...]:
+        """The names of the snapshot's files, in order.  One file may hold several deltas."""
+        return tuple(dict.fromkeys(run.file for run in self.runs))
+
+    @property
+    def prefix(self) -> Prefix:
+        """The prefix of the log that the snapshot covers."""
+        return self.runs[-1].head.prefix
+
+    @property
+    def size(self) -> int:
+        """The snapshot's size in bytes."""
+        return sum(run.size for run in self.runs)
+
+    def find(self, offset: int) -> tuple[str, int, int]:
+        """Map an offset in the snapshot to a file name, an offset in that file, and the bytes left in that delta."""
+        for run in self.runs:
+            if offset < run.size:
+                return run.file, run.begin + offset, run.size - offset
+            offset -= run.size
+        return "", 0, 0
+
+
+class SnapshotStorage:
+    """The owner of a node's snapshot files.
+
+    :param persist: writes to the log's database, and calls back when the write is durable.
+    :param start: a random number that is unique to this start of the node, for file names; None draws one.
+    :param in_transfer: returns the names of the files that are being sent or received, which must not be deleted.
+    :param on_corrupt: called when a snapshot in which reads found corruption is unpinned.
+    :ivar latest: the snapshot that the node would load if it restarted now.
+    """
+
+    def __init__(
+        self,
+        files: StateFiles,
+        persist: Callable[[Persist, Callable[[int], None]], None],
+        pacer: Pacer,
+        wall_s: Callable[[], float],
+        start: int | None,
+        in_transfer: Callable[[], Iterable[str]],
+        on_corrupt: Callable[[], None],
+    ) -> None:
+        self.files = files
+        self.latest = Stored()
+        self._persist = persist
+        self._pacer = pacer
+        self._wall_s = wall_s
+        self._in_transfer = in_transfer
+        self._on_corrupt = on_corrupt
+        self._pinned: list[Stored] = []
+        self._keeping = DeferredLock()
+        self._unfinished: set[str] = set()
+        self._start = secrets.randbits(64) if start is None else start
+        self._files_named = 0
+        self._checksums: dict[str, BlockChecksums] = {}
+
+    # --- reading -------------------------------------------------------------------------
+
+    def load(self, files: Iterable[tuple[str, Iterable[bytes]]], loaded: Loaded) -> None:
+        """Decode the named snapshot files into ``loaded``, and record their block checksums.
+
+        :raises CorruptStore: a file is corrupt, or there is none.
+        """
+        for name, pieces in files:
+            unpacker = Unpacker(FRAMES)
+            checksums = self._checksums[name] = BlockChecksums(name)
+            for piece in pieces:
+                checksums.add(piece)
+                for frame in unpacker.feed(piece):
+                    loaded.add(frame, name, unpacker.position)
+            unpacker.finish()
+            if not unpacker.position:
+                raise CorruptStore(f"snapshot file {name} is empty")
+        if not loaded.runs:
+            raise CorruptStore("the database names no snapshot file")
+
+    async def read(self, name: str, offset: int, count: int) -> bytes:
+        """Read a range of a file.
+
+        :raises CorruptStore: the data does not match its block checksums.
+        """
+        read: Deferred[bytes] = Deferred()
+        checksums = self._checksums[name]
+        self.files.read(name, *checksums.blocks(offset, count), read.callback)
+        return checksums.verified(offset, count, await self._pacer.wait(read))
+
+    def pin(self) -> Stored:
+        """Return the latest snapshot, and keep its files until :meth:`unpin`.  It has no deltas if none exists."""
+        self._pinned.append(self.latest)
+        return self.latest
+
+    def unpin(self, state: Stored) -> None:
+        """Release a snapshot that :meth:`pin` returned."""
+        self._pinned.remove(state)
+        if state.corruption is not None:
+            self._on_corrupt()
+
+    # --- writing -------------------------------------------------------------------------
+
+    def unique_suffix(self) -> str:
+        """Return a part of a file name that no other file has, in this or any other start of the node."""
+        self._files_named += 1
+        return f"{self._wall_s():.0f}-{self._start:x}.{self._files_named}"
+
+    def begin_file(self, name: str) -> None:
+        """Reset the block checksums of a file that is about to be written from its beginning."""
+        self._checksums[name] = BlockChecksums(name)
+
+    async def write(self, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int) -> Run:
+        """Write a delta of the snapshot at ``of_seq`` to a new file, in steps."""
+        name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self.unique_suffix()}"
+        self._unfinished.add(name)
+        self.begin_file(name)
+        try:
+            return await self._write_frames(name, head, rows)
+        except CorruptStore:
+            self._unfinished.discard(name)
+            raise
+
+    async def _write_frames(self, name: str, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]) -> Run:
+        packer, size, spans = Packer(), 0, list[Span]()
+        waiting = bytearray(packer.pack(head))
+        async for some in rows:
+            begin = size + len(waiting)
+            waiting += packer.pack(some)
+            add_span(spans, some.part, begin, size + len(waiting))
+            if len(waiting) >= WRITE_BYTES:
+                count = len(waiting) - len(waiting) % WRITE_BYTES
+                rest, waiting[count:] = waiting[count:], b""
+                size, waiting = await self.append(name, size, waiting, ends=False), rest
+            else:
+                await self._pacer.pause()
+        return Run(head, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), spans)
+
+    async def append(self, name: str, size: int, data: bytes | bytearray, ends: bool) -> int:
+        """Durably append to a file of ``size`` bytes, and return its new size.  ``ends`` is as in StateFiles.write."""
+        written: Deferred[None] = Deferred()
+        self._checksums[name].add(data)
+        self.files.write(name, size, data, partial(written.callback, None), ends)
+        await self._pacer.wait(written)
+        return size + len(data)
+
+    # --- changing the latest snapshot ------------------------------------------------------
+
+    def adopt(self, runs: Sequence[Run]) -> None:
+        """Make loaded deltas the latest snapshot, without writing to the database, and abandon unfinished files."""
+        self._unfinished.clear()
+        self.latest = self._stored(runs)
+
+    async def keep(self, replaced: Sequence[Run], run: Run) -> None:
+        """Durably add the delta ``run`` to the latest snapshot, in place of the deltas ``replaced``."""
+        async with self._keeping:
+            runs = self.latest.runs if replaced or run.head.since else ()  # a full snapshot replaces all
+            if not replaced or replaced[0] in runs:  # otherwise a full snapshot has overtaken this merge
+                at = runs.index(replaced[0]) if replaced else len(runs)
+                state = self._stored((*runs[:at], run, *runs[at + len(replaced) :]))
+                await self._record(state.files)
+                self.latest = state
+            self._unfinished.discard(run.file)
+            self._delete_unused()
+
+    async def keep_received(self, file: str, runs: Sequence[Run], on_durable: Callable[[], None]) -> None:
+        """Durably replace the latest snapshot with the deltas of a received file.
+
+        :param on_durable: called before unused files are deleted.
+        """
+        async with self._keeping:
+            await self._record((file,))
+            self.latest = self._stored(runs)
+            on_durable()
+            self._delete_unused()
+
+    async def _record(self, files: Iterable[str]) -> None:
+        kept: Deferred[int] = Deferred()
+        self._persist(Persist(0, state=" ".join(files)), kept.callback)
+        await self._pacer.wait(kept)
+
+    def _stored(self, runs: Sequence[Run]) -> Stored:
+        return Stored(tuple(runs), {run.file: self._checksums[run.file] for run in runs})
+
+    def _delete_unused(self) -> None:
+        names = {name for state in (self.latest, *self._pinned) for name in state.files}
+        names.update(self._unfinished, self._in_transfer())
+        self._checksums = {name: checksums for name, checksums in self._checksums.items() if name in names}
+        self.files.keep(names)

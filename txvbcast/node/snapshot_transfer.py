@@ -1,0 +1,248 @@
+"""Send snapshots to members that lack the beginning of the log, and receive them from other members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+import attrs
+from twisted.internet.defer import Deferred
+from twisted.logger import Logger
+
+from txvbcast.core.compacted_prefix import State
+from txvbcast.core.effects import ReadState
+from txvbcast.core.inputs import (
+    Input,
+    SnapshotUnreadable,
+    StateRead,
+    StateTaken,
+)
+from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.node.pacer import Pacer
+from txvbcast.node.snapshot_format import (
+    FRAMES,
+    Frame,
+    Loaded,
+    Unpacker,
+)
+from txvbcast.node.snapshot_storage import SnapshotStorage, Stored
+from txvbcast.runtime.clock import Clock, Timer
+from txvbcast.wire.messages import StatePiece
+
+log = Logger()
+
+#: Maximum size of one chunk of a transfer.
+PIECE_BYTES: Final = 128 << 10
+#: A snapshot that is being sent is kept for this long after the last request for it.
+SERVED_S: Final = 60.0
+#: A request for a corrupt snapshot is rejected after this delay: a member without another source asks again at once.
+REJECT_DELAY_S: Final = 0.1
+
+
+class SnapshotSender:
+    """The sending side of transfers: reads the chunks that members request.
+
+    :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
+    :param step: passes an input to the replica.
+    :param on_corrupt: called when a request is rejected because the snapshot is corrupt.
+    """
+
+    def __init__(
+        self,
+        node_id: int,
+        storage: SnapshotStorage,
+        clock: Clock,
+        step: Callable[[Input], None],
+        on_corrupt: Callable[[], None],
+    ) -> None:
+        self._node_id = node_id
+        self._storage = storage
+        self._clock = clock
+        self._step = step
+        self._on_corrupt = on_corrupt
+        self._served: dict[str, tuple[Stored, float]] = {}  # with the time of the last request
+        self._rejections: dict[int, Timer] = {}
+
+    def stop(self) -> None:
+        """Cancel the delayed rejections."""
+        while self._rejections:
+            self._rejections.popitem()[1].cancel()
+
+    def files_in_use(self) -> set[str]:
+        """Expire idle transfers, and return the names of the files that the others need."""
+        now_s = self._clock.seconds()
+        self._served = {name: asked for name, asked in self._served.items() if asked[1] + SERVED_S > now_s}
+        return {name for state, _ in self._served.values() for name in state.files}
+
+    def read(self, effect: ReadState) -> None:
+        """Read a requested chunk.  If that snapshot is no longer kept, start over with the latest one.
+
+        The request is rejected if the snapshot turns out to be corrupt.
+        """
+        name, offset = effect.name, effect.offset
+        served, _ = self._served.get(name, (Stored(), 0.0))
+        if offset >= served.size or served.corruption is not None:
+            name, offset = f"{self._node_id}:{' '.join(self._storage.latest.files)}", 0
+        state, _ = self._served.get(name, (self._storage.latest, 0.0))
+        self._served[name] = state, self._clock.seconds()
+        file, begin, left = state.find(offset)
+        prefix, checksums, count = state.prefix, state.checksums[file], min(left, PIECE_BYTES)
+
+        def reject() -> None:
+            self._rejections[effect.token] = self._clock.callLater(REJECT_DELAY_S, self._reject, effect.token)
+            self._on_corrupt()
+
+        def done(data: bytes) -> None:
+            try:
+                chunk = checksums.verified(begin, count, data)
+            except CorruptStore:
+                reject()
+            else:
+                self._step(StateRead(effect.token, name, prefix.seq, prefix.epoch, state.size, offset, chunk))
+
+        if state.corruption is None:
+            self._storage.files.read(file, *checksums.blocks(begin, count), done)
+        else:
+            reject()
+
+    def _reject(self, token: int) -> None:
+        del self._rejections[token]
+        self._step(SnapshotUnreadable(token))
+
+
+@attrs.define(eq=False)
+class Incoming:
+    """A snapshot that is being received.
+
+    :ivar name: the sender's name for it.
+    :ivar file: the name of the local file.
+    :ivar read: the content decoded so far.
+    :ivar taken: the number of bytes received.
+    :ivar loaded: the same as ``read`` once the transfer is complete, and None until then.
+    :ivar is_busy: whether a chunk is being processed.
+    """
+
+    name: str
+    file: str
+    size: int
+    read: Loaded
+    unpacker: Unpacker[Frame]
+    taken: int = 0
+    loaded: Loaded | None = None
+    is_busy: bool = False
+
+    def answer(self) -> StateTaken:
+        """Return the input that reports the transfer's progress to the replica."""
+        if self.loaded is None:
+            return StateTaken(self.name, self.taken)
+        return StateTaken(self.name, self.taken, State(self.loaded.prefix, self.file))
+
+
+class SnapshotReceiver:
+    """The receiving side of transfers: stores and decodes the chunks that another member sends.
+
+    :param empty: returns an empty snapshot to decode into.
+    :param check: raises StoreError if this node cannot use a completely received snapshot.
+    :param step: passes an input to the replica.
+    :param tell: emits an event about this node.
+    :ivar incoming: the snapshot that is being received, or that is complete but not yet installed.
+    """
+
+    def __init__(
+        self,
+        storage: SnapshotStorage,
+        pacer: Pacer,
+        empty: Callable[[], Loaded],
+        check: Callable[[Loaded], None],
+        step: Callable[[Input], None],
+        tell: Callable[[str, str, Mapping[str, object]], None],
+    ) -> None:
+        self.incoming: Incoming | None = None
+        self._storage = storage
+        self._pacer = pacer
+        self._empty = empty
+        self._check = check
+        self._step = step
+        self._tell = tell
+        self._loading: Deferred[None] | None = None
+        self._partial_file = ""  # of an incomplete transfer; the next transfer overwrites it
+
+    def stop(self) -> None:
+        """Cancel the processing of the current chunk."""
+        if self._loading is not None:
+            self._loading.cancel()
+        self._loading = None
+
+    def files_in_use(self) -> set[str]:
+        """Return the name of the file that is being received, if any."""
+        return set() if self.incoming is None else {self.incoming.file}
+
+    def take(self, piece: StatePiece) -> None:
+        """Store and decode a received chunk.  The node's data does not change until the snapshot is installed."""
+        incoming = self.incoming
+        if incoming is None or incoming.name != piece.name:
+            incoming = self._begin_transfer(piece)
+        if incoming.is_busy:
+            return  # the chunk also arrived over an earlier link; its response is still to come
+        if piece.offset == incoming.taken < incoming.size:
+            incoming.is_busy = True
+            self._loading = self._pacer.start(self._take(incoming, piece.data))
+        else:
+            self._step(incoming.answer())
+
+    def _begin_transfer(self, piece: StatePiece) -> Incoming:
+        if self._loading is not None:
+            self._loading.cancel()
+        file = self._partial_file = self._partial_file or f"0-{piece.seq}-{self._storage.unique_suffix()}-sent"
+        self._storage.begin_file(file)
+        self.incoming = Incoming(piece.name, file, piece.size, self._empty(), Unpacker(FRAMES))
+        return self.incoming
+
+    async def _take(self, incoming: Incoming, data: bytes) -> None:
+        """Write and decode a chunk in steps.  Responding only afterwards applies backpressure to the sender."""
+        await self._storage.append(incoming.file, incoming.taken, data, ends=True)
+        try:
+            if not data:  # from an earlier version whose file is truncated
+                incoming.unpacker.refuse_end()
+            for frame in incoming.unpacker.feed(data):
+                incoming.read.add(frame, incoming.file, incoming.unpacker.position)
+                await self._pacer.pause(0.0)  # no delay: no client depends on a node that is catching up
+            if incoming.taken + len(data) == incoming.size:
+                incoming.unpacker.finish()
+        except StoreError as error:
+            log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
+            self.incoming = self._loading = None
+            self._step(StateTaken(incoming.name, 0, is_corrupt=True))
+            return
+        self._taken(incoming, len(data))
+
+    def _taken(self, incoming: Incoming, count: int) -> None:
+        before, incoming.taken, incoming.is_busy = incoming.taken, incoming.taken + count, False
+        self._report_progress(before, incoming)
+        if incoming.taken == incoming.size:
+            self._check(incoming.read)
+            incoming.loaded, self._partial_file = incoming.read, ""
+        self._step(incoming.answer())
+
+    def _report_progress(self, before: int, incoming: Incoming) -> None:
+        """Emit an event whenever the transfer passes another tenth of the snapshot."""
+        done, size = incoming.taken, incoming.size
+        if 10 * done // size > 10 * before // size:
+            reason = f"it gets the state of the others, since they do not keep what it lacks: {100 * done // size} %"
+            self._tell("node_catching_up", reason, {"received_bytes": done, "receiving_bytes": size})
+
+    def pop(self) -> Loaded:
+        """End a complete transfer, and return its snapshot for installation."""
+        incoming, self.incoming = self.incoming, None
+        assert incoming is not None and incoming.loaded is not None
+        self._loading = None  # it is further up the call stack, so stop() must not cancel it
+        return incoming.loaded
+
+    async def retain(self) -> None:
+        """End a complete transfer by making its file the latest snapshot on disk, without installing it."""
+        incoming = self.incoming
+        assert incoming is not None and incoming.loaded is not None
+        await self._storage.keep_received(incoming.file, incoming.loaded.runs, self._forget)
+
+    def _forget(self) -> None:
+        self.incoming = None
