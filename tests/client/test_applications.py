@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 import subprocess
 import sys
 import threading
@@ -235,7 +236,7 @@ class Together(OddCase):
 
     async def test_a_name_server_that_does_not_answer(self) -> None:
         """It keeps nobody longer than the call may take."""
-        answer, resolve = threading.Event(), blocking.socket.getaddrinfo
+        answer, resolve = threading.Event(), socket.getaddrinfo
         asked: list[str] = []
 
         def slow(host: str, *args: Any, **kwargs: Any) -> Any:
@@ -247,7 +248,7 @@ class Together(OddCase):
             answer.wait(50.0)
             return resolve("127.0.0.1", *args, **kwargs)
 
-        self.patch(blocking.socket, "getaddrinfo", slow)
+        self.patch(socket, "getaddrinfo", slow)
         with self.assertRaises(Unreachable):
             await deferToThread(blocking.connect, "tcp:slow.example:1", timeout=0.1)
         port = self.endpoint.rpartition(":")[2]
