@@ -20,7 +20,8 @@ from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node import dedup
-from txvbcast.node.resource_managers import REASON_CHARS_MAX, Applications, Performed
+from txvbcast.node.manager_votes import REASON_CHARS_MAX
+from txvbcast.node.resource_managers import Applications, Performed
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import U64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
 

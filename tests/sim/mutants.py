@@ -923,7 +923,7 @@ def items_performed_in_any_order() -> Iterator[None]:
 
     def turned(self: Applications, entry: Entry, dead: bool) -> Performed:
         flight = entry.flight
-        if flight is None or flight.id not in self._ballots:
+        if flight is None or flight.id not in self._votes.ballots:
             return perform(self, entry, dead)
         places = flight.indices if flight.indices is not None else tuple(range(len(flight.items)))
         flight = msgspec.structs.replace(flight, items=flight.items[::-1], indices=places[::-1])

@@ -24,8 +24,9 @@ from txvbcast.core.inputs import (
     StateLoaded,
 )
 from txvbcast.errors import CorruptStore, StoreError
+from txvbcast.node.manager_snapshots import Part
 from txvbcast.node.pacer import Pacer
-from txvbcast.node.resource_managers import Applications, Part
+from txvbcast.node.resource_managers import Applications
 from txvbcast.node.snapshot_format import (
     VERSION,
     Head,

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from txvbcast.interfaces import IIncrementalResourceManager
-from txvbcast.node.resource_managers import Applications, Part, Performed, runs_of
+from txvbcast.node.manager_snapshots import Part
+from txvbcast.node.resource_managers import Applications, Performed, runs_of
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
@@ -41,7 +42,7 @@ class Witness(Applications):
 
     def restore(self, loaded: Loaded) -> None:
         """Take from it what is to be known here."""
-        for name, manager in self._incremental.items():
+        for name, manager in self._snapshots.incremental.items():
             manager.restore_rows(loaded.parts.get(name, {}), loaded.prefix.seq)
 
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
@@ -57,5 +58,5 @@ class Witness(Applications):
         if flight is not None and not dead and any(label.rm in self._managers for label in flight.labels):
             for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
                 if run.rm in self._managers:
-                    self._perform_run(run)
+                    self._applier.apply_run(run)
         return Performed()

@@ -1,0 +1,115 @@
+"""Apply committed transactions to the resource managers."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, cast
+
+from twisted.logger import Logger
+
+from txvbcast.interfaces import (
+    IBatchResourceManager,
+    ILevelManager,
+    IResourceManager,
+    IRevisionedResourceManager,
+    Run,
+    Tx,
+)
+from txvbcast.wire.labels import NOBODY
+
+log = Logger()
+
+_Apply = Callable[[Run], list[bytes]]
+_BYTES_ALONE = {bytes}
+
+
+class Applier:
+    """The caller of the resource managers' commit methods.
+
+    :param managers: the resource managers, by name.
+    :param held_at_start: the seq that each manager had already applied at startup.  Entries up to it are skipped.
+    :ivar missing: the managers that the log has transactions for, but that this node does not have.
+    """
+
+    def __init__(self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int]) -> None:
+        self.missing: set[str] = set()
+        self._managers = managers
+        self._held_at_start = held_at_start
+        self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
+        self._odd: set[str] = set()  # managers whose invalid result has been logged
+
+    def on_level(self, level: int, seq: int) -> None:
+        """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
+        for name, manager in self._managers.items():
+            if ILevelManager.providedBy(manager) and self._held_at_start[name] < seq:
+                cast(Any, manager).on_level(level, seq)
+
+    def jump_revisions(self, min_revision: int, seq: int) -> None:
+        """Raise the revision of every manager that has revisions to at least ``min_revision``."""
+        for name, manager in self._managers.items():
+            if IRevisionedResourceManager.providedBy(manager) and self._held_at_start[name] < seq:
+                cast(Any, manager).jump_revision(min_revision, seq)
+
+    def apply_run(self, run: Run) -> Sequence[bytes]:
+        """Apply a run, and return one result for each of its transactions."""
+        manager = self._managers.get(run.rm)
+        if manager is None:
+            if run.rm != NOBODY and run.rm not in self.missing:
+                self.missing.add(run.rm)
+                text = "no resource manager named {rm}: its transactions change nothing here"
+                log.warn(text, rm=run.rm, flight=run.flight)
+            return [b""] * len(run)
+        if run.seq <= self._held_at_start[run.rm]:
+            return [b""] * len(run)
+        results = self._apply[run.rm](run)
+        if len(results) != len(run):
+            raise ValueError(f"resource manager {run.rm} gave {len(results)} results for {len(run)} transactions")
+        return results if set(map(type, results)) <= _BYTES_ALONE else self._as_bytes(run, results)
+
+    def _as_bytes(self, run: Run, results: Sequence[object]) -> list[bytes]:
+        """Replace results that are not bytes with empty ones; their transactions have been applied regardless."""
+        odd = [result for result in results if result is not None and not isinstance(result, (bytes, bytearray))]
+        if odd and run.rm not in self._odd:
+            self._odd.add(run.rm)
+            log.error(
+                "the results of resource manager {rm} must be bytes, and one is of the type {type} (seq {seq}): "
+                "its clients are given empty ones",
+                rm=run.rm, type=type(odd[0]).__name__, seq=run.seq, flight=run.flight,
+            )  # fmt: skip
+        return [bytes(result) if isinstance(result, (bytes, bytearray)) else b"" for result in results]
+
+
+def _apply_function(manager: Any) -> _Apply:
+    """Return a function that applies a run to ``manager``, and adds the log position to any exception."""
+    if IBatchResourceManager.providedBy(manager):
+        return partial(_apply_together, manager)
+    return lambda run: [_apply_one(manager, tx) for tx in run]
+
+
+def _apply_together(manager: Any, run: Run) -> list[bytes]:
+    try:
+        return cast(list[bytes], manager.commit_many(run))
+    except BaseException as error:
+        _add_position(error, run, f"one of the transactions {run.indices[0]} to {run.indices[-1]}")
+        raise
+
+
+def _apply_one(manager: Any, tx: Tx) -> bytes:
+    try:
+        result = manager.commit(tx)
+        if isinstance(result, Awaitable):
+            raise TypeError(f"commit gave a {type(result).__name__}: it must have performed when it returns")
+    except BaseException as error:
+        named = "" if tx.request_id is None else f" (request id {tx.request_id})"
+        _add_position(error, tx, f"transaction {tx.index}{named}")
+        raise
+    return cast(bytes, result)
+
+
+def _add_position(error: BaseException, what: Tx | Run, which: str) -> None:
+    error.add_note(
+        f"resource manager {what.rm} raised this {type(error).__name__} when it was to perform {which} of flight "
+        f"{what.flight}, entry {what.seq} of the log; no entry is skipped, so the node stays off: correct the resource "
+        "manager, then start the node again, which performs that entry anew"
+    )

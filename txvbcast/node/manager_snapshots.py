@@ -1,0 +1,176 @@
+"""Capture the resource managers' data for a snapshot, and restore it from one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from reprlib import repr as shortened
+from typing import Any
+
+import attrs
+import msgspec
+from twisted.logger import Logger
+
+from txvbcast.errors import StoreError, reason_of
+from txvbcast.interfaces import (
+    IIncrementalResourceManager,
+    IResourceManager,
+    IScannableRows,
+)
+from txvbcast.node.dedup import RequestWindow
+from txvbcast.node.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
+from txvbcast.node.snapshot_format import FRAME_ROWS, WINDOW, Loaded, chunks, joined
+from txvbcast.wire.messages import StateSum
+
+log = Logger()
+
+#: Separates a manager's name from that of one of its tables in the name of a snapshot part.
+OF_TABLE = "\0"
+
+
+@attrs.frozen
+class Part:
+    """The rows that a snapshot holds for one resource manager or table, or for the deduplication table.
+
+    :ivar whole: whether these are all of its rows, rather than those changed since the previous snapshot.
+    :ivar most: the maximum number of rows to pack in one step.
+    :ivar fields: a description of the row type.
+    :ivar is_compared: whether nodes compare checksums of these rows.
+    """
+
+    name: str
+    whole: bool
+    rows: Iterable[Item]
+    most: int = FRAME_ROWS
+    fields: str = ""
+    is_compared: bool = False
+
+
+def _changed_rows(name: str, table: Any, is_compared: bool) -> Part:
+    whole = getattr(table, "all_rows_changed", False)
+    return Part(name, whole, drained(table.changed_rows()), fields=row_fields(table), is_compared=is_compared)
+
+
+@contextmanager
+def _restore_errors(name: str, seq: int) -> Iterator[None]:
+    """Convert an exception from restoring a resource manager to a StoreError."""
+    try:
+        yield
+    except Exception as error:
+        raise StoreError(
+            f"resource manager {name} does not take back its state as of {seq}: {reason_of(error)}; "
+            "correct it, then start the node again"
+        ) from error
+
+
+class ManagerSnapshots:
+    """The snapshot data of one node's resource managers and deduplication table.
+
+    :param managers: the resource managers, by name.
+    :param held_at_start: the seq that each manager had already applied at startup.
+    :ivar incremental: the managers that report their changed rows, by name.
+    """
+
+    def __init__(
+        self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int], window: RequestWindow
+    ) -> None:
+        self._managers = managers
+        self._held_at_start = held_at_start
+        self._window = window
+        incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
+        self.incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
+        self._tables: dict[str, Any] = {
+            f"{name}{OF_TABLE}{title}": with_checksum(table)
+            for name in incremental
+            for title, table in getattr(self._managers[name], "tables", {}).items()
+        }
+        self._stateless = ""  # why a manager cannot provide a snapshot, once that has been logged
+
+    def empty(self) -> Loaded:
+        """Return an empty snapshot that decodes rows into these managers' row types."""
+        types = {name: rows.row_type for name, rows in (self.incremental | self._tables).items()}
+        return Loaded({name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()})  # type: ignore[valid-type]
+
+    def cut(self) -> tuple[Part, ...]:
+        """Capture the changes since the previous snapshot.  Return no parts if a manager cannot provide its data.
+
+        Tables come before the managers' own rows: by then a busy store has many of those at hand without a lookup.
+        """
+        names = sorted(self._managers)
+        parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
+        tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
+        window = Part(WINDOW, True, self._window.rows(), most=1)
+        return () if self._stateless else (*tables, *filter(None, parts), window)
+
+    @property
+    def unscannable(self) -> str:
+        """The name of a manager that prevents a full snapshot because it cannot list its rows, or an empty string."""
+        tables = (self.incremental | self._tables).items()
+        return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
+
+    def with_all_rows(self, parts: Iterable[Part]) -> tuple[Part, ...]:
+        """Return the result of :meth:`cut` with all rows instead of the changed ones."""
+        tables = self.incremental | self._tables
+        return tuple(
+            Part(part.name, True, tables[part.name].all_rows()) if part.name in tables else part for part in parts
+        )
+
+    def _changed(self, name: str) -> Part | None:
+        held = self._held_at_start[name]
+        if held:
+            self._disable_snapshots(
+                name, f"it begins with a state of its own, as of {held}, and without the rows of that"
+            )
+        return _changed_rows(name, self.incremental[name], is_compared=True)
+
+    def _snapshot(self, name: str) -> Part | None:
+        if self._stateless:
+            return None
+        try:
+            snapshot = self._managers[name].snapshot()
+        except Exception as error:  # noqa: BLE001 - earlier versions never called snapshot(), so it may be broken
+            self._disable_snapshots(name, reason_of(error))
+            return None
+        if not isinstance(snapshot, (bytes, bytearray)) or not snapshot:
+            self._disable_snapshots(name, f"snapshot() gave {shortened(snapshot)}")
+            return None
+        return Part(name, True, chunks(bytes(snapshot)).items(), most=1)
+
+    def _disable_snapshots(self, name: str, reason: str) -> None:
+        if not self._stateless:
+            log.error(
+                "the state of resource manager {rm} cannot be put on disk, so this node keeps its whole log, and "
+                "performs all of it at each start; let snapshot() give the state as bytes, never empty, and restore() "
+                "take it back: {reason}",
+                rm=name, reason=reason,
+            )  # fmt: skip
+        self._stateless = reason
+
+    def restore(self, loaded: Loaded) -> None:
+        """Replace the managers' data and the deduplication table with those of a snapshot.
+
+        :raises StoreError: a manager rejects it.
+        """
+        seq = loaded.prefix.seq
+        for name, table in self._tables.items():
+            with _restore_errors(name, seq):
+                table.restore_rows(loaded.parts.get(name, {}), seq)
+        for name, manager in self._managers.items():
+            if self._held_at_start[name] >= seq:
+                continue  # it persists its own data, which is at least as recent
+            rows = loaded.parts.get(name, {})
+            with _restore_errors(name, seq):
+                if name in self.incremental:
+                    self.incremental[name].restore_rows(rows, seq)
+                elif rows:
+                    manager.restore(joined(rows), seq)
+        self._window.restore_rows(loaded.parts.get(WINDOW, {}))
+
+    def checksum(self, seq: int) -> Iterator[StateSum | None]:
+        """Capture the rows and tables of all incremental managers after entry ``seq``; see :func:`checksum_steps`.
+
+        A manager that started with data of its own is left out, because this node has not seen all of its rows.
+        """
+        tables = (self.incremental | self._tables).items()
+        known = {name: table for name, table in tables if not self._held_at_start[name.partition(OF_TABLE)[0]]}
+        return checksum_steps(known, seq)

@@ -1,0 +1,179 @@
+"""Collect the resource managers' votes on a flight, and abort what they prepared but will not apply."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from reprlib import repr as shortened
+from typing import Any, cast
+
+import attrs
+from twisted.internet.defer import Deferred, maybeDeferred
+from twisted.logger import Logger
+from twisted.python.failure import Failure
+from twisted.python.reflect import safe_str
+
+from txvbcast.errors import reason_of
+from txvbcast.interfaces import (
+    IBatchResourceManager,
+    IResourceManager,
+    PrepareAnswer,
+    Refused,
+    Run,
+    Tx,
+)
+from txvbcast.wire.labels import NOBODY
+from txvbcast.wire.messages import Flight, FlightId, Refusal
+
+log = Logger()
+
+#: A manager's reason for a refusal is truncated to this many characters.
+REASON_CHARS_MAX = 1000
+
+#: The reason given for transactions without valid labels.
+UNLABELLED = "the flight does not say whose they are, or nothing that makes sense"
+
+_Prepare = Callable[[Tx], PrepareAnswer]
+
+
+@attrs.define(eq=False)
+class Ballot:
+    """The votes of this node's resource managers on one flight.
+
+    :ivar open: the number of votes that are still missing.
+    :ivar yes: the transactions that were prepared individually, by index in the flight.
+    :ivar runs: the runs that were prepared as a whole, each with the indices that were refused.
+    :ivar kept: the indices that are applied, or None while the flight is undecided.
+    """
+
+    done: Callable[[tuple[Refusal, ...]], None]
+    open: int
+    yes: dict[int, Tx] = attrs.field(factory=dict)
+    runs: list[tuple[Run, frozenset[int]]] = attrs.field(factory=list)
+    refused: list[Refusal] = attrs.field(factory=list)
+    kept: frozenset[int] | None = None
+
+
+class VoteCollector:
+    """The votes of one node's resource managers.
+
+    :param managers: the resource managers, by name.
+    :ivar ballots: the flights that were put to the vote and are not decided yet.
+    """
+
+    def __init__(self, managers: Mapping[str, IResourceManager]) -> None:
+        self._managers = managers
+        self._batchwise: dict[str, Any] = {
+            name: each for name, each in self._managers.items() if IBatchResourceManager.providedBy(each)
+        }
+        self.ballots: dict[FlightId, Ballot] = {}
+        self._odd_voters: set[str] = set()  # managers whose invalid vote has been logged
+
+    def prepare(
+        self,
+        flight: Flight,
+        runs: Iterable[tuple[int, Run]],
+        repeats: frozenset[int],
+        done: Callable[[tuple[Refusal, ...]], None],
+    ) -> None:
+        """Ask for votes, and call ``done`` with the refusals once every manager has voted.
+
+        :param runs: the flight's transactions without the duplicates, grouped by manager.
+        :param repeats: the offsets of the duplicates, which need no vote.
+        """
+        ballot = self.ballots[flight.id] = Ballot(done, open=len(flight.items))
+        for place in sorted(repeats):
+            self._on_answer(True, ballot, place, None)
+        for _, run in runs:
+            if run.rm in self._batchwise:
+                self._prepare_run(ballot, run)
+            else:
+                for tx in run:
+                    self._prepare_one(ballot, tx)
+
+    def _prepare_one(self, ballot: Ballot, tx: Tx) -> None:
+        manager = self._managers.get(tx.rm)
+        if manager is None:
+            reason = f"this node has no resource manager named {tx.rm!r}" if tx.rm != NOBODY else UNLABELLED
+            self._on_answer(Refused(reason), ballot, tx.index, None)
+            return
+        answer: Deferred[PrepareAnswer] = maybeDeferred(cast(_Prepare, manager.prepare), tx)
+        answer.addErrback(self._on_prepare_failed, tx.rm, tx.flight)
+        answer.addCallback(self._on_answer, ballot, tx.index, tx)
+
+    def _prepare_run(self, ballot: Ballot, run: Run) -> None:
+        try:
+            answers = list(self._batchwise[run.rm].prepare_many(run))
+        except BaseException:  # noqa: BLE001 - as with a single vote, an exception counts as a refusal
+            answers = [self._on_prepare_failed(Failure(), run.rm, run.flight)] * len(run)
+        if len(answers) != len(run):
+            raise ValueError(f"resource manager {run.rm} gave {len(answers)} votes on {len(run)} transactions")
+        refused = {place: answer for place, answer in zip(run.indices, answers, strict=True) if answer is not True}
+        ballot.runs.append((run, frozenset(refused)))
+        ballot.open -= len(run)
+        ballot.refused += [Refusal(place, self._reason(run.rm, answer)) for place, answer in refused.items()]
+        self._check_complete(ballot)
+
+    def _on_prepare_failed(self, failure: Failure, rm: str, flight: str) -> Refused:
+        log.failure("resource manager {rm} failed to vote on {flight}", failure, rm=rm, flight=flight)
+        return Refused(f"resource manager {rm} failed to vote: {reason_of(failure.value)}")
+
+    def _on_answer(self, answer: PrepareAnswer, ballot: Ballot, index: int, tx: Tx | None) -> None:
+        ballot.open -= 1
+        if answer is True:
+            if tx is not None:
+                self._on_yes(ballot, index, tx)
+        else:
+            ballot.refused.append(Refusal(index, self._reason("" if tx is None else tx.rm, answer)))
+        self._check_complete(ballot)
+
+    def _reason(self, rm: str, answer: object) -> str:
+        """Return the reason to report for a vote other than True."""
+        if isinstance(answer, Refused):
+            return _readable(answer.reason)
+        if answer is not False and rm not in self._odd_voters:
+            self._odd_voters.add(rm)
+            log.error(
+                "resource manager {rm} voted {vote}, which counts as a No: a vote is True, False or Refused",
+                rm=rm, vote=shortened(answer),
+            )  # fmt: skip
+        return "refused by the resource manager"
+
+    def _check_complete(self, ballot: Ballot) -> None:
+        if not ballot.open and ballot.kept is None:
+            ballot.done(tuple(sorted(ballot.refused, key=lambda refusal: refusal.index)))
+
+    def _on_yes(self, ballot: Ballot, index: int, tx: Tx) -> None:
+        if ballot.kept is None:
+            ballot.yes[index] = tx
+        elif index not in ballot.kept:  # the flight was decided before the manager had voted
+            self._abort(tx)
+
+    def settle(self, fid: FlightId, kept: frozenset[int]) -> None:
+        """Close the ballot of a flight, and abort every prepared transaction whose index is not in ``kept``."""
+        ballot = self.ballots.pop(fid, None)
+        if ballot is None:
+            return
+        ballot.kept = kept
+        for index, tx in sorted(ballot.yes.items()):
+            if index not in kept:
+                self._abort(tx)
+        for run, refused in ballot.runs:
+            aborted = set(run.indices) - kept - refused
+            for tx in run if aborted else ():
+                if tx.index in aborted:
+                    self._abort(tx)
+
+    def _abort(self, tx: Tx) -> None:
+        """Abort ``tx``.  A failure affects only what that manager has reserved, so the node keeps running."""
+        maybeDeferred(self._managers[tx.rm].abort, tx).addErrback(self._on_abort_failed, tx)
+
+    def _on_abort_failed(self, failure: Failure, tx: Tx) -> None:
+        log.failure(
+            "resource manager {rm} failed to abort transaction {index} of {flight}, and may still keep things for it",
+            failure, rm=tx.rm, index=tx.index, flight=tx.flight,
+        )  # fmt: skip
+
+
+def _readable(reason: object) -> str:
+    """Convert any reason to a bounded string that can be encoded as UTF-8."""
+    return safe_str(reason)[:REASON_CHARS_MAX].encode(errors="backslashreplace").decode()
