@@ -139,7 +139,7 @@ class ManagerOrderTests(EmbeddedCase):
 
     def test_permissions_are_restored_before_any_data(self) -> None:
         service = Service(self.configs[0], [self.registers[0]], on_halt=self.fail)
-        self.assertIs(service._managers[0], service._accounts)
+        self.assertIs(service._components.managers[0], service._components.accounts)
 
 
 class SharedReactorTests(EmbeddedCase):

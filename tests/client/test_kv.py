@@ -131,7 +131,7 @@ class Held(ClientCase):
 
     def outlived(self, lease: int) -> bool:
         """Whether a lease of a second was renewed later than it would have run out."""
-        term = self.services[0]._leases._term
+        term = self.services[0]._running.node.leases._term
         begun_s = self.begun_s.setdefault(lease, term.renewed_s[lease])
         return bool(term.renewed_s[lease] > begun_s + 1.3)
 
@@ -139,7 +139,7 @@ class Held(ClientCase):
         """A lease outlives its time in a block, and ends with it."""
         await self.start()
         self.begun_s: dict[int, float] = {}
-        held = self.services[0]._stores[0].lease_times
+        held = self.services[0]._components.kv_managers[0].lease_times
         client, plain = await self.client(1), await self.plain(2)
         async with await client.lease(1) as lease:
             await self.until(lambda: self.outlived(lease.id))
@@ -176,7 +176,7 @@ class Held(ClientCase):
                     return int(lock.token)
 
             waiting = deferToThread(take)
-            await self.until(lambda: len(list(self.services[0]._stores[0].items("l/"))) == 2)
+            await self.until(lambda: len(list(self.services[0]._components.kv_managers[0].items("l/"))) == 2)
             self.assertFalse(waiting.called)
         tokens.append(await waiting)
         async with other.lock("l", wait=5) as lock:
@@ -199,7 +199,7 @@ class Held(ClientCase):
         client, other = await self.client(1), await self.client(2)
         async with client.lock("l") as lock:
             waiting = ensureDeferred(other.lock("l", ttl=1).__aenter__())
-            await self.until(lambda: len(list(self.services[0]._stores[0].items("l/"))) == 2)
+            await self.until(lambda: len(list(self.services[0]._components.kv_managers[0].items("l/"))) == 2)
             await client.txn(then=[steps.delete(key.key) for key in await client.items("l/") if key.key != lock.key])
             with self.assertRaises(Aborted) as caught:
                 await waiting
@@ -214,7 +214,7 @@ class Held(ClientCase):
         self.patch(other, "_ask", lambda *given: asked.append(given) or ask(*given))
         async with client.lock("l") as lock:
             waiting = ensureDeferred(other.lock("l").__aenter__())
-            await self.until(lambda: len(list(self.services[0]._stores[0].items("l/"))) == 2)
+            await self.until(lambda: len(list(self.services[0]._components.kv_managers[0].items("l/"))) == 2)
             await client.txn(then=[steps.put(lock.key, "still here", lock._lease.id)])
             await self.until(lambda: [type(question) for question, _ in asked].count(AskChanges) == 2)
             for _ in range(20):

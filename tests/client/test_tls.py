@@ -13,7 +13,6 @@ from twisted.internet.threads import deferToThread
 from tests.client.asyncio_loop import LoopThread
 from tests.client.test_client import ClientCase
 from tests.security.certified import NOW, TOKEN, Users, certified, directory, program
-from txvbcast import service
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.client import Credentials, Unreachable, aio, blocking, connect
 from txvbcast.errors import ConfigError
@@ -21,6 +20,7 @@ from txvbcast.security.access import Visitor
 from txvbcast.security.cert_dir import Directory
 from txvbcast.security.files import read_certificates, read_key
 from txvbcast.security.identity import Node
+from txvbcast.service import Service, api_servers
 
 Connect = Callable[..., Awaitable[Any]]
 
@@ -44,7 +44,7 @@ class TlsCase(ClientCase):
         alone = attrs.evolve(self.configs[0], protocol=attrs.evolve(protocol, members=protocol.members[:1]))
         self.configs = [certified(alone, self.there, self.insecure)]
         self.registers = self.registers[:1]
-        self.patch(service, "Authenticator", lambda access, clock: Authenticator(Admin(), clock))
+        self.patch(api_servers, "Authenticator", lambda access, clock: Authenticator(Admin(), clock))
 
     async def connections(self) -> dict[str, Connect]:
         """``connect`` of each kind of client; each client is closed with the test."""
@@ -131,9 +131,9 @@ class Expired(TlsCase):
         there.found("rack", self.configs[0].cluster_id, then)
         there.add_node(Node(self.configs[0].cluster_id, 1), then, ["127.0.0.1"])
         files = there.files("node1")
-        node = service.Service(self.configs[0], self.registers, on_halt=self.fail)
-        node._credentials = attrs.evolve(
-            node._credentials, chain=read_certificates(files.certificate), key=read_key(files.key)
+        node = Service(self.configs[0], self.registers, on_halt=self.fail)
+        node._components.credentials = attrs.evolve(
+            node._components.credentials, chain=read_certificates(files.certificate), key=read_key(files.key)
         )
         self.services.append(node)
         node.startService()

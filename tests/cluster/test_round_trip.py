@@ -141,7 +141,7 @@ class RoundTripCase(EmbeddedClusterCase):
 
     def data_of(self, node: EmbeddedNode) -> dict[str, object]:
         """Copy the replicated state of a node, except for what :meth:`history_of` returns."""
-        store, accounts = node.kv.store, node.service._users
+        store, accounts = node.kv.store, node.service._components.users
         results = {name: node.service.driver.outcome(name) for name in self.workload.request_ids}
         return {
             "keys": dict(store.values),

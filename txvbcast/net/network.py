@@ -50,6 +50,7 @@ class Network:
         turn: Turn | None = None,
         credentials: Credentials | None = None,
         page_key: str = "",
+        told: Callable[[], None] = lambda: None,
     ) -> None:
         self.receiver = receiver
         self._address = config.listen.peer
@@ -62,7 +63,7 @@ class Network:
         )
         self._links.heard_of = self.know
         self._links.page_key = page_key
-        self.told: Callable[[], None] = lambda: None
+        self.told = told
         self._configured = self.members = configured(config)
         self._mirror = Mirror(config, reactor, self._links)
 

@@ -71,13 +71,17 @@ class DiskWatch:
         self._leaves_at_s = LEAVES_AFTER_TIMEOUTS * self._heartbeat.timeout_s
         self._absence: HeldChange | None = None
         self._stopped = threading.Event()
-        self._timer: Timer = reactor.callLater(self._heartbeat.interval_s, self._on_beat)
+        self._timer: Timer | None = None
+
+    def start(self) -> None:
+        """Start the timer and the thread that poll the disk."""
+        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_beat)
         start_thread(threading.Thread(target=self._run, name="txvbcast-disk-watch", daemon=True))
 
     def stop(self) -> None:
         """Look no more."""
         self._stopped.set()
-        if self._timer.active():
+        if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
     def document(self) -> dict[str, object]:

@@ -46,7 +46,7 @@ class PageCase(HttpCase):
 
     def make(self) -> HttpApi:
         pages = Pages("own key", lambda: self.others)
-        return HttpApi(self.node, 1, self.clock, self.node.kv, self.limits, None, self.node.leases, pages=pages)
+        return HttpApi(self.node, 1, self.clock, self.node.kv, limits=self.limits, leases=self.node.leases, pages=pages)
 
     async def watch(self, query: str = "") -> Raw:
         client = await self.raw(f"GET /page/live{query} HTTP/1.1\r\nHost: n\r\n\r\n".encode())
@@ -211,8 +211,7 @@ class PassesTests(UsersCase):
             1,
             self.clock,
             self.node.kv,
-            self.limits,
-            None,
+            limits=self.limits,
             users=None,
             access=self.node.users,
             pages=self.pages,

@@ -28,7 +28,9 @@ class StoredSide(Side):
 
     def methods(self) -> Any:
         """What is served."""
-        return methods(Node(self.driver, self.driver.kv, self.driver.leases, 5, 1, dict), self.clock)
+        driver = self.driver
+        node = Node(driver=driver, kv=driver.kv, leases=driver.leases, cluster_id=5, node_id=1, addresses=dict)
+        return methods(node, self.clock)
 
 
 class StoredClient(Client):

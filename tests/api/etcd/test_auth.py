@@ -52,7 +52,16 @@ class Ours:
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)
         users = self.driver.users
         changes = UserChanges(self.driver, users)
-        node = Node(self.driver, self.driver.kv, self.driver.leases, 5, 1, dict, users, changes)
+        node = Node(
+            driver=self.driver,
+            kv=self.driver.kv,
+            leases=self.driver.leases,
+            cluster_id=5,
+            node_id=1,
+            addresses=dict,
+            access=users,
+            users=changes,
+        )
         self.clock = Clock()
         self.methods = {method.path: method for method in methods(node, self.clock)}
         self.by_json = {method.json_path: method for method in self.methods.values()}

@@ -86,7 +86,9 @@ class HttpCase(unittest.TestCase):
 
     def make(self) -> HttpApi:
         """The interface of the node."""
-        return HttpApi(self.node, 1, self.clock, self.node.kv, self.limits, self.backups, self.node.leases)
+        return HttpApi(
+            self.node, 1, self.clock, self.node.kv, limits=self.limits, backups=self.backups, leases=self.node.leases
+        )
 
     async def ask(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
         """Status, body (JSON when it is) and headers; a dict is sent as JSON."""

@@ -97,7 +97,9 @@ class UsersCase(Revisions, HttpCase):
     def make(self) -> HttpApi:
         node = self.node
         changes = UserChanges(node, node.users)
-        return HttpApi(node, 1, self.clock, node.kv, self.limits, None, node.leases, node.users, changes)
+        return HttpApi(
+            node, 1, self.clock, node.kv, limits=self.limits, leases=node.leases, access=node.users, users=changes
+        )
 
     def come(self, visitor: Visitor) -> None:
         """Requests are this one's from now on, whatever their connection says."""

@@ -12,7 +12,7 @@ from twisted.internet.threads import deferToThread
 from tests import ROOT
 from tests.client.test_tls import TlsCase
 from tests.security.certified import NOW, TOKEN, program
-from txvbcast import service
+from txvbcast.service import api_servers
 
 TIMEOUT_S = 30
 
@@ -47,7 +47,7 @@ class ClosedNode(TlsCase):
         def listen(*args: object) -> None:
             raise taken
 
-        self.patch(service, "listen_on_machine", listen)
+        self.patch(api_servers, "listen_on_machine", listen)
         await self.start()
         node = str(self.configs[0].listen.http)
         code, said = await self.vbcast("status", "--node", node)

@@ -115,7 +115,7 @@ class Driver(Submitting, Protocol):
         """The node's view of the cluster."""
 
 
-@attrs.frozen
+@attrs.frozen(kw_only=True)
 class Node:
     """The node as all services of the interface see it.
 

@@ -28,7 +28,7 @@ from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field, of_submission
 from txvbcast.api.http.routing import Routes
-from txvbcast.api.http.site import ApiSite, answer, answer_text, body_of, problem_body, visitor_of
+from txvbcast.api.http.site import ApiSite, Authenticate, answer, answer_text, body_of, problem_body, visitor_of
 from txvbcast.api.http.sse import KIND, last_event_id
 from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
@@ -97,6 +97,7 @@ class HttpApi:
         node_id: int,
         clock: IReactorTime,
         kv: KeyValueManager | None = None,
+        *,
         limits: HttpLimits | None = None,
         backups: Backups | None = None,
         leases: Leases | None = None,
@@ -105,6 +106,8 @@ class HttpApi:
         reload: Callable[[], Reloaded] | None = None,
         pages: Pages | None = None,
         support: Support | None = None,
+        by_authorization: Authenticate | None = None,
+        is_own_name: Callable[[str], bool] = lambda host: True,
     ) -> None:
         self.access = access or Open()
         self._node = node
@@ -124,7 +127,14 @@ class HttpApi:
         self._streams: set[EventStream] = set()
         self._backup_streams: set[BackupStream] = set()
         self._leaving = ""
-        self.site = ApiSite(self.app.resource(), self._limits.body_bytes_max, self._limits.requests_max, clock)
+        self.site = ApiSite(
+            self.app.resource(),
+            self._limits.body_bytes_max,
+            self._limits.requests_max,
+            clock,
+            by_authorization=by_authorization,
+            is_own_name=is_own_name,
+        )
 
     def start(self) -> None:
         """Begin to remember what the page shows."""

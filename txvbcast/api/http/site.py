@@ -39,6 +39,9 @@ _HEADERS = {
     b"X-Content-Type-Options": b"nosniff",
 }
 
+#: Identifies a caller from the value of the ``Authorization`` header and the client's address.
+Authenticate = Callable[[str, str], Awaitable[Visitor]]
+
 
 def encode(document: object) -> bytes:
     """``document`` as JSON with a line end."""
@@ -159,20 +162,27 @@ class ApiSite(Site):
     :ivar is_own_name: whether a client may know this node by that name and port.
     """
 
-    by_authorization: Callable[[str, str], Awaitable[Visitor]]
-    is_own_name: Callable[[str], bool]
     protocol = ApiChannel  # type: ignore[assignment]  # Twisted's own chooses between this and HTTP/2
     requestFactory = ApiRequest
 
-    def __init__(self, resource: IResource, body_bytes_max: int, requests_max: int, reactor: IReactorTime) -> None:
+    def __init__(
+        self,
+        resource: IResource,
+        body_bytes_max: int,
+        requests_max: int,
+        reactor: IReactorTime,
+        *,
+        by_authorization: Authenticate | None = None,
+        is_own_name: Callable[[str], bool] = lambda host: True,
+    ) -> None:
         super().__init__(  # type: ignore[no-untyped-call]
             resource, parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
         )
         self.body_bytes_max = body_bytes_max
         self.places = Places(requests_max)
         self.room = Room(reactor)
-        self.by_authorization = Authenticator(Open(), reactor).by_field
-        self.is_own_name = lambda host: True
+        self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_field
+        self.is_own_name = is_own_name
 
     def stopFactory(self) -> None:
         """Twisted's: no port is left. The process may go on, and clients must not ask the node that was."""

@@ -1,0 +1,245 @@
+"""Start and stop the client-facing ports of a node: native, HTTP and etcd."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import sha256
+
+import attrs
+from twisted.internet.defer import maybeDeferred
+from twisted.internet.error import CannotListenError
+from twisted.internet.interfaces import IListeningPort, IProtocolFactory
+from twisted.logger import Logger
+
+from txvbcast.adapters import BUILT_IN as ADAPTERS
+from txvbcast.api.etcd import backend
+from txvbcast.api.etcd import server as etcd
+from txvbcast.api.etcd.limits import Limits
+from txvbcast.api.etcd.port import EtcdPort
+from txvbcast.api.fd_limits import share
+from txvbcast.api.http.app import HttpApi
+from txvbcast.api.http.support import Support
+from txvbcast.api.interfaces import HttpLimits
+from txvbcast.api.listeners.authentication import Authenticator
+from txvbcast.api.listeners.listener_set import Doors, listen_on_machine
+from txvbcast.api.native.protocol import ClientPort
+from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnections, PortFacts
+from txvbcast.config import Address
+from txvbcast.config.addresses import reached_by
+from txvbcast.config.reloading import Reloaded
+from txvbcast.managers import BUILT_IN as MANAGERS
+from txvbcast.net.listening import cannot_listen, listen_when_there
+from txvbcast.node.user_admin import UserChanges
+from txvbcast.service.components import Components
+from txvbcast.service.running_node import RunningNode
+from txvbcast.store.backups import Backups
+from txvbcast.wire.client_messages import NodeLine
+
+log = Logger()
+
+#: Connections that may wait to be accepted.  A client beyond that waits a second or more for its kernel to retry.
+LISTEN_BACKLOG = 1024
+
+
+@attrs.frozen(kw_only=True)
+class ApiContext:
+    """The objects that the client-facing ports share.  Create it with :meth:`for_node`.
+
+    :ivar reload: reloads the configuration.
+    :ivar recent_log: returns the last lines of the log, for a diagnostic bundle.
+    """
+
+    components: Components
+    node: RunningNode
+    listeners: Doors
+    authenticator: Authenticator
+    user_admin: UserChanges
+    reload: Callable[[], Reloaded]
+    recent_log: Callable[[], str]
+
+    @classmethod
+    def for_node(cls, node: RunningNode, reload: Callable[[], Reloaded], recent_log: Callable[[], str]) -> ApiContext:
+        """Create the context for the ports of ``node``."""
+        components, config = node.components, node.components.config
+        listeners = Doors(
+            components.reactor,
+            components.credentials,
+            is_open=config.insecure,
+            http_host=config.listen.http.host,
+            is_member=lambda node_id: any(member.id == node_id for member in node.network.members),
+            tell=node.driver.tell,
+        )
+        return cls(
+            components=components,
+            node=node,
+            listeners=listeners,
+            authenticator=Authenticator(components.users, components.clock),
+            user_admin=UserChanges(node.driver, components.users, config.protocol.witness),
+            reload=reload,
+            recent_log=recent_log,
+        )
+
+
+class ApiServers:
+    """The native, HTTP and etcd servers of one node.
+
+    To shut down, call :meth:`drain`, stop the driver, and then call :meth:`close`.
+
+    :ivar listeners: detects TLS and identifies the caller on all ports.
+    :ivar connections: the clients of the native port.
+    """
+
+    def __init__(self, context: ApiContext) -> None:
+        components, config = context.components, context.components.config
+        http_ports = 1 if config.listen.etcd is None else 2
+        shares = share(config.protocol.limits.clients, len(config.members), http_ports=http_ports)
+        self.listeners = context.listeners
+        self.connections = _native_connections(context, shares.clients)
+        self._native = ClientPort(self.connections, components.reactor, turn=components.turn)
+        self._http = _http_api(context, shares.requests)
+        self._etcd = _etcd_port(context, shares.requests)
+        self._reactor = components.reactor
+        self._addresses = config.listen
+        self._ports: list[IListeningPort] = []
+        self._is_draining = False
+
+    async def listen(self) -> None:
+        """Open the ports, waiting for an address that is not available yet.  :meth:`drain` ends that wait.
+
+        :raises ConfigError: if an address cannot be used.
+        """
+        if self._is_draining:
+            return
+        addresses, site = self._addresses, self._http.site
+        self._http.start()
+        await self._listen_tcp("client", addresses.client, self.listeners.of_clients(self._native))
+        await self._listen_tcp("http", addresses.http, self.listeners.of_http(site))
+        self._listen_on_local_socket()
+        if addresses.etcd is not None and self._etcd is not None:
+            await self._listen_tcp("etcd", addresses.etcd, self.listeners.of_etcd(self._etcd))
+
+    def connection_counts(self) -> dict[str, int]:
+        """Return the number of open connections of each port."""
+        counts = {"client": self.connections.connected, "http": self._http.site.places.connected}
+        if self._etcd is not None:
+            counts["etcd"] = self._etcd.connected
+        return counts
+
+    def drain(self, reason: str) -> None:
+        """Ask clients to use another node.  Outstanding requests are still answered."""
+        self._is_draining = True
+        self.connections.leave(reason)
+        self._http.leave(reason)
+
+    async def close(self) -> None:
+        """End all streams, stop listening and close the connections."""
+        self._http.close()
+        for port in self._ports:
+            await maybeDeferred(port.stopListening)
+        if self._etcd is not None:
+            await self._etcd.close()
+        await self._native.close()
+
+    async def _listen_tcp(self, key: str, address: Address, factory: IProtocolFactory) -> None:
+        def listen(hosts: tuple[str, ...]) -> None:
+            try:
+                port = self._reactor.listenTCP(address.port, factory, LISTEN_BACKLOG, interface=hosts[0])
+            except CannotListenError as error:
+                raise cannot_listen(f"listen.{key}", error) from error
+            self._ports.append(port)
+
+        await listen_when_there(self._reactor, f"listen.{key}", address, listen, lambda: not self._is_draining)
+
+    def _listen_on_local_socket(self) -> None:
+        """Open the Unix socket for commands on this machine.  If that fails, they use TCP."""
+        if self._is_draining:
+            return
+        factory = self.listeners.of_machine(self._http.site)
+        try:
+            self._ports.append(listen_on_machine(self._reactor, self._addresses.http, factory, LISTEN_BACKLOG))
+        except OSError as error:
+            log.info(
+                "commands on this machine come by TCP, because the socket for them cannot be opened: {reason}",
+                reason=error.strerror,
+            )
+
+
+def _native_connections(context: ApiContext, clients_max: int) -> ClientConnections:
+    components, network = context.components, context.node.network
+    config, limits = components.config, components.config.protocol.limits
+
+    def nodes(host: str) -> tuple[NodeLine, ...]:
+        known = network.client_addresses()
+        known[config.node_id] = reached_by(str(config.listen.client), host)
+        return tuple(NodeLine(member.id, member.name, known.get(member.id, "")) for member in network.members)
+
+    port_info = PortFacts(
+        cluster_id=config.cluster_id,
+        cluster_name=config.cluster_name,
+        node_id=config.node_id,
+        payload_bytes_max=limits.payload,
+        outstanding_max=min(limits.pending, OUTSTANDING_MAX),
+        clients_max=clients_max,
+        nodes=nodes,
+        heartbeat_timeout_ms=round(config.protocol.heartbeat.timeout_s * 1000),
+    )
+    connections = ClientConnections(
+        context.node.driver,
+        components.kv_managers,
+        port_info,
+        leases=context.node.leases,
+        later=components.turn.at_end,
+        managers=components.external_managers,
+        access=components.users,
+        by_token=context.authenticator.by_token,
+    )
+    if config.protocol.witness:
+        connections.leave(f"node {config.node_id} is a witness, and has no data")
+    return connections
+
+
+def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
+    components, node, config = context.components, context.node, context.components.config
+    return HttpApi(
+        node.driver,
+        config.node_id,
+        components.reactor,
+        kv=next(iter(components.kv_managers), None),
+        limits=HttpLimits(payload_bytes_max=config.protocol.limits.payload, requests_max=requests_max),
+        backups=Backups(config, node.driver, node.store, components.reactor),
+        leases=node.leases,
+        access=components.users,
+        users=context.user_admin,
+        reload=context.reload,
+        pages=node.viewer_tokens,
+        support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),
+        by_authorization=context.authenticator.by_field,
+        is_own_name=context.listeners.is_own_name,
+    )
+
+
+def _etcd_port(context: ApiContext, connections_max: int) -> EtcdPort | None:
+    """Create the etcd server.  Return None if the configuration has no address for it or no key-value store."""
+    components, node, config = context.components, context.node, context.components.config
+    if config.listen.etcd is None or node.leases is None:
+        return None
+    etcd_node = backend.Node(
+        driver=node.driver,
+        kv=components.kv_managers[0],
+        leases=node.leases,
+        cluster_id=int.from_bytes(sha256(config.cluster_id.encode()).digest()[:8], "big"),
+        node_id=config.node_id,
+        addresses=lambda: {**node.network.etcd_addresses(), config.node_id: str(config.listen.etcd)},
+        access=components.users,
+        users=context.user_admin,
+        by_password=context.authenticator.by_password,
+        later=components.turn.at_end,
+    )
+    return EtcdPort(
+        etcd.methods(etcd_node, components.reactor),
+        etcd.documents(etcd_node),
+        components.reactor,
+        limits=Limits(connections_max=connections_max),
+        turn=components.turn,
+        by_token=context.authenticator.by_token,
+    )

@@ -1,0 +1,91 @@
+"""The parts of a node that are made from its configuration, before anything is opened."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import attrs
+
+from txvbcast import errors
+from txvbcast.adapters.supervisor import Adapters
+from txvbcast.config import Config, ProtocolConfig
+from txvbcast.interfaces import AdapterContext, IResourceManager
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.managers import loader
+from txvbcast.managers.external.manager import ProgramManager
+from txvbcast.managers.users import UsersManager
+from txvbcast.node.event_log import EventLog
+from txvbcast.node.hooks import Hooks
+from txvbcast.node.resource_managers import Applications
+from txvbcast.node.witness import Witness
+from txvbcast.runtime.clock import MonotonicClock, Turn
+from txvbcast.security import credentials, identity
+from txvbcast.security.expiry import Validity, now
+from txvbcast.security.users import Users
+from txvbcast.wire import arguments
+
+
+def load_credentials(config: Config) -> credentials.Credentials | None:
+    """Load the node's TLS credentials and verify them as its peers will.  Return None if TLS is not configured."""
+    if config.security is None:
+        return None
+    files = credentials.Files(config.security.ca, config.security.cert, config.security.key)
+    return credentials.load(files, now(), identity.Node(config.cluster_id, config.node_id))
+
+
+def protocol_config(config: Config) -> ProtocolConfig:
+    """Return the settings that the driver needs."""
+    return attrs.evolve(config.protocol, queue=config.queue)
+
+
+class Components:
+    """The parts of a node that exist from the creation of its service, and survive a repair.
+
+    Creating them validates the configuration, but opens no socket and does not touch the data directory.
+
+    :param managers: resource managers in addition to the configured ones.
+    :ivar config: the configuration in effect; a reload replaces it.
+    :ivar credentials: the TLS credentials in effect, or None if TLS is not configured.
+    :ivar validity: monitors the expiry of ``credentials``, or None if TLS is not configured.
+    :ivar member_ids: node IDs by member name.  Adapters and hooks share this dictionary, so it is updated in place.
+    :raises ConfigError: if the configuration or a file under ``security`` cannot be used.
+    """
+
+    def __init__(self, config: Config, managers: Iterable[IResourceManager], reactor: Any) -> None:
+        self.config = config
+        self.reactor = reactor
+        self.clock = MonotonicClock(reactor)
+        self.turn = Turn(reactor)
+        self.events = EventLog()
+        self.credentials = load_credentials(config)
+        self.validity = None if self.credentials is None else Validity(self.credentials, reactor)
+
+        configured = () if config.protocol.witness else config.resource_managers
+        loaded = [*managers, *map(loader.load, configured)]
+        self.kv_managers = [manager for manager in loaded if isinstance(manager, KeyValueManager)]
+        self.external_managers = [manager for manager in loaded if isinstance(manager, ProgramManager)]
+        self.users = Users()
+        self.accounts = UsersManager(self.users)
+        # Accounts come first, so that a snapshot revokes permissions before the key-value store notifies watches.
+        self.managers = [self.accounts, *loaded, *(manager.state for manager in self.external_managers)]
+        _check_names(self.managers)
+
+        self.member_ids = {member.name: member.id for member in config.members}
+        context = AdapterContext(reactor, config.node_id, config.node_name, self.member_ids, config.data_dir)
+        self.adapters = Adapters(config.adapters, context)
+        self.hooks = Hooks(config, self.member_ids, reactor)
+
+    def make_applications(self) -> Applications:
+        """Wrap the resource managers for the driver.
+
+        :raises TypeError: if a resource manager has no ``applied_seq``.
+        """
+        return Witness([self.accounts]) if self.config.protocol.witness else Applications(self.managers)
+
+
+def _check_names(managers: Iterable[object]) -> None:
+    names = [arguments.text("the name of a resource manager", getattr(manager, "name", None)) for manager in managers]
+    duplicates = {name for name in names if names.count(name) > 1}
+    if duplicates:
+        raise errors.ConfigError(f"resource_managers: {', '.join(sorted(duplicates))}: the name is taken already")

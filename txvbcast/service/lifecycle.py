@@ -1,0 +1,57 @@
+"""The state of a started service, and the order in which it shuts down."""
+
+from __future__ import annotations
+
+import os
+
+import attrs
+from twisted.logger import Logger
+
+from txvbcast.service.api_servers import ApiServers
+from txvbcast.service.components import Components
+from txvbcast.service.repair import Repair
+from txvbcast.service.running_node import RunningNode
+
+log = Logger()
+
+
+@attrs.frozen
+class Started:
+    """What a service has started so far.  It is kept after the shutdown, so that the status remains available.
+
+    :ivar node: the node, or the repair that precedes it.
+    :ivar api: the client-facing ports, or None until the node has replayed its log.
+    :ivar process_id: the process that started the node, to detect use after a fork.
+    """
+
+    node: RunningNode | Repair
+    api: ApiServers | None = None
+    process_id: int = attrs.field(factory=os.getpid, init=False)
+
+
+async def shut_down(components: Components, started: Started | None) -> None:
+    """Stop the parts of a node one after another.
+
+    ``MultiService`` does not fit here, because it does not wait for one child before it stops the next.
+    """
+    node_id = components.config.node_id
+    node, api = (None, None) if started is None else (started.node, started.api)
+    if isinstance(node, Repair):
+        await node.stop()
+    if api is not None:
+        api.drain(f"node {node_id} stops")
+    if isinstance(node, RunningNode) and node.leases is not None:
+        node.leases.stop()
+    if components.validity is not None:
+        components.validity.stop()
+    await components.adapters.stop()
+    if isinstance(node, RunningNode):
+        node.disk_monitor.stop()
+        await node.driver.stop()  # The handover needs the network and the store.
+        node.driver.halt()  # Fails outstanding requests, while their clients are still connected.
+        if api is not None:
+            await api.close()
+        await node.network.stop()
+        await node.store.close()
+    await components.hooks.stop()
+    log.info("node {node_id} has stopped", node_id=node_id)

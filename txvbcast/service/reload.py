@@ -1,0 +1,62 @@
+"""Reload the configuration and the TLS credentials of a node."""
+
+from __future__ import annotations
+
+from txvbcast import errors
+from txvbcast.config import Config
+from txvbcast.config.file import load
+from txvbcast.config.reloading import Reloaded, differences, taken_over
+from txvbcast.security.credentials import Credentials
+from txvbcast.service.components import Components, load_credentials, protocol_config
+from txvbcast.service.lifecycle import Started
+from txvbcast.service.running_node import trace_flights
+
+
+def reload_config(components: Components, started: Started | None) -> Reloaded:
+    """Read the configuration file and the credentials again, and apply the settings that can change at run time.
+
+    :raises ConfigError: if they cannot be used, or would lock out a plaintext connection.  Nothing is changed then.
+    """
+    before = components.config
+    on_disk = before if before.file is None else load(before.file)
+    config = taken_over(before, on_disk)
+    credentials = load_credentials(config)
+    if started is not None and before.insecure and not config.insecure:
+        _check_all_use_tls(before, started)
+
+    changed = differences(before, config)
+    if credentials != components.credentials and "security" not in changed:
+        changed = ("security", *changed)  # The files have the same names but new contents.
+    if credentials is not None:
+        _use_credentials(components, started, credentials, config.insecure)
+    if started is not None:
+        started.node.driver.use(protocol_config(config))
+        trace_flights(started.node.driver, config)
+    if config.hooks != before.hooks:
+        components.hooks.use(config.hooks)
+    components.config = config
+    return Reloaded(changed, differences(config, on_disk))
+
+
+def _use_credentials(components: Components, started: Started | None, credentials: Credentials, insecure: bool) -> None:
+    """Use ``credentials`` for new connections, and accept plaintext ones only if ``insecure`` is set."""
+    components.credentials = credentials
+    if components.validity is not None:
+        components.validity.use(credentials)
+    if started is None:
+        return
+    started.node.network.use(credentials)
+    started.node.network.let_in_plain(insecure)
+    if started.api is not None:
+        started.api.listeners.use(credentials)
+        started.api.listeners.let_in_plain(insecure)
+
+
+def _check_all_use_tls(config: Config, started: Started) -> None:
+    clients = [] if started.api is None else started.api.listeners.connected_plain()
+    found = [f"node {node_id} has not shown a certificate yet" for node_id in started.node.network.unready()]
+    found += [f"a program at {address} is connected without TLS" for address in clients]
+    if found:
+        raise errors.ConfigError(
+            f"{config.file}: insecure: true is still needed: {', '.join(found)}: give them certificates first"
+        )

@@ -1,0 +1,88 @@
+"""Automatic repair of a corrupt data directory: set its files aside, so that the node can rejoin with a new disk."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+from twisted.internet.defer import DeferredLock
+from twisted.logger import Logger
+
+from txvbcast import errors
+from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe
+from txvbcast.node.driver import Driver
+from txvbcast.node.resource_managers import Applications
+from txvbcast.service.components import Components
+from txvbcast.service.running_node import NodeCallbacks, make_driver
+from txvbcast.store import corrupt_files
+from txvbcast.store.directory import DirectoryLock
+from txvbcast.store.memory import Disk, MemoryStore
+from txvbcast.store.sqlite import SqliteStore
+
+log = Logger()
+
+
+class Repair:
+    """One attempt to repair the data directory.  It stands in for the running node meanwhile.
+
+    :ivar driver: a halted driver without data, so that callers see a stopped node.
+    :ivar network: the network of ``driver``, which is never started.
+    """
+
+    def __init__(self, components: Components, applications: Applications, callbacks: NodeCallbacks) -> None:
+        self._components = components
+        self._probe: QuorumProbe | None = None
+        self._in_progress = DeferredLock()
+        self._is_stopped = False
+        empty, stored = MemoryStore.open(Disk(""), components.reactor, float)
+        self.network, self.driver = make_driver(components, empty, stored, applications, callbacks)
+        self.driver.halt()
+
+    async def run(self, corruption: errors.CorruptStore, store: SqliteStore | None) -> corrupt_files.SetAside | None:
+        """Set the corrupt files aside if the cluster has a quorum without this node.
+
+        :param store: the corrupt store, if it is open.  It is closed first.
+        :returns: the files that were set aside, or None if :meth:`stop` was called first.
+        :raises CorruptStore: ``corruption``, with a note on why it cannot be repaired.
+        """
+        reason = errors.reason_of(corruption)
+        log.warn(
+            "the data directory is corrupt; looking for a master that has a quorum without this node ({reason})",
+            reason=reason,
+        )
+        async with self._in_progress:
+            if store is not None:
+                await store.close()
+            try:
+                return await self._set_aside_if_safe(reason)
+            except (errors.StoreError, errors.NoQuorum) as error:
+                corruption.add_note(f"automatic repair is not possible: {error}")
+                raise corruption from None
+
+    async def stop(self) -> None:
+        """Cancel the attempt, and wait until it has released the data directory and the peer port."""
+        self._is_stopped = True
+        if self._probe is not None:
+            self._probe.stop()
+        await self._in_progress.run(lambda: None)
+
+    async def _set_aside_if_safe(self, reason: str) -> corrupt_files.SetAside | None:
+        components = self._components
+        data_dir = components.config.data_dir
+        with ExitStack() as at_end:
+            at_end.callback(DirectoryLock.take(data_dir).release)
+            corrupt_files.check_repairable(data_dir)
+            self._probe = QuorumProbe(components.config, components.reactor, components.credentials)
+            master = None if self._is_stopped else await self._probe.find_master()
+            if self._is_stopped:
+                return None
+            if master is None:
+                raise errors.NoQuorum(f"no master with a quorum has answered within {TIMEOUT_S:.0f} s")
+            log.info("node {master} is master and has a quorum without this node", master=master)
+            return corrupt_files.set_aside(data_dir, reason)
+
+
+def report_repair(driver: Driver, set_aside: corrupt_files.SetAside) -> None:
+    """Log a completed repair, and publish its ``node_repaired`` event."""
+    reason = f"moved the corrupt files to {set_aside.path}; rejoining the cluster as a new disk"
+    log.warn("{reason}; delete that folder once this node is normal", reason=reason)
+    driver.tell("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})

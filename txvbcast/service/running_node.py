@@ -1,0 +1,180 @@
+"""Connect the store, the network and the driver into a member of the cluster."""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable, Mapping
+
+import attrs
+import msgspec
+from twisted.logger import Logger
+
+from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.config import Config
+from txvbcast.core.inputs import StoredState
+from txvbcast.kv.lessor import LeaseClock
+from txvbcast.net.network import Network
+from txvbcast.node import flight_trace
+from txvbcast.node.driver import Driver, Store
+from txvbcast.node.resource_managers import Applications
+from txvbcast.node.snapshot_format import Loaded
+from txvbcast.service.components import Components, protocol_config
+from txvbcast.store import bootstrap_permit, corrupt_files
+from txvbcast.store.disk_monitor import DiskWatch
+from txvbcast.store.sqlite import SqliteStore
+
+log = Logger()
+
+#: Bytes of the stored log that are read at a time during replay.
+RESTORE_BYTES = 1 << 20
+
+
+@attrs.frozen(kw_only=True)
+class NodeCallbacks:
+    """The calls that a node makes to its owner.
+
+    :ivar halted: called with the error that stopped the driver.
+    :ivar store_failed: called with the error that made the store unusable.
+    :ivar members_changed: called when the members or their addresses may have changed.
+    :ivar status_details: returns the fields to add to the driver's status.
+    """
+
+    halted: Callable[[BaseException], None]
+    store_failed: Callable[[Exception], None]
+    members_changed: Callable[[], None]
+    status_details: Callable[[], Mapping[str, object]]
+
+
+@attrs.frozen(kw_only=True)
+class RunningNode:
+    """A node with an open store, without its client-facing ports.  :func:`open_node` creates it.
+
+    :ivar stored: the state that the store had when it was opened.
+    :ivar leases: the lessor of the first key-value store.  None only if the configuration has no key-value store.
+    :ivar viewer_tokens: lets a dashboard user view the other members.
+    """
+
+    components: Components
+    store: SqliteStore
+    stored: StoredState
+    network: Network
+    driver: Driver
+    leases: LeaseClock | None
+    disk_monitor: DiskWatch
+    viewer_tokens: Pages
+
+    def read_snapshot(self) -> Loaded | None:
+        """Read and verify the latest snapshot, without changing any resource manager.
+
+        :raises StoreError: if the snapshot is needed and cannot be used.
+        """
+        return self.driver.read_snapshot(self.store.state())
+
+    def start(self, snapshot: Loaded | None) -> None:
+        """Restore ``snapshot``, replay the log after it, and start the timers.  The network is started separately."""
+        config = self.components.config
+        trace_flights(self.driver, config)
+        if self.leases is not None:
+            self.leases.start()
+        self.components.hooks.start(self.driver.events)
+        self._use_up_permit()
+        restored_seq = self.driver.restore(snapshot)
+        self.driver.start(self.store.entries(RESTORE_BYTES, restored_seq))
+        self.disk_monitor.start()
+        log.info(
+            "node {node_id} ({name}) of cluster {cluster} starts: incarnation {incarnation}, log to {last_seq}",
+            node_id=config.node_id,
+            name=config.node_name,
+            cluster=config.cluster_name,
+            incarnation=self.stored.incarnation,
+            last_seq=self.stored.last_seq,
+        )
+
+    def _use_up_permit(self) -> None:
+        """Delete the bootstrap permit as soon as this node has a log or a master."""
+        permit = self.components.config.bootstrap_permit
+
+        def on_event(event: Mapping[str, object]) -> None:
+            if event["kind"] == "master_changed":
+                unsubscribe()
+                bootstrap_permit.use_up(permit)
+
+        if self.stored.last_seq:
+            bootstrap_permit.use_up(permit)
+        else:
+            unsubscribe = self.driver.events.subscribe(on_event)
+
+
+def open_node(components: Components, applications: Applications, callbacks: NodeCallbacks) -> RunningNode:
+    """Open the store, which verifies its log, and build a node on it.  Nothing is started yet.
+
+    :raises CorruptStore: if the data directory is corrupt.
+    :raises StoreError: if it cannot be used for another reason.
+    """
+    config, reactor = components.config, components.reactor
+    store, stored = SqliteStore.open(
+        config.data_dir, config.node_id, config.cluster_id, reactor, callbacks.store_failed, components.turn
+    )
+    try:
+        if corrupt_files.was_repaired(config.data_dir) or not bootstrap_permit.has_permit(config.bootstrap_permit):
+            stored = msgspec.structs.replace(stored, may_bootstrap=False)
+        # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
+        page_key = "" if config.insecure and config.security else secrets.token_hex(16)
+        network, driver = make_driver(components, store, stored, applications, callbacks, page_key)
+        leases = None
+        if components.kv_managers:
+            kv = components.kv_managers[0]
+            leases = LeaseClock(driver, kv, components.clock, network.send, config.node_id, config.leases.hold_max_s)
+            driver.on_lease_message = leases.received
+        return RunningNode(
+            components=components,
+            store=store,
+            stored=stored,
+            network=network,
+            driver=driver,
+            leases=leases,
+            disk_monitor=DiskWatch(config.data_dir, store, driver, reactor),
+            viewer_tokens=Pages(page_key, network.pages),
+        )
+    except BaseException:
+        store.close()
+        raise
+
+
+def make_driver(
+    components: Components,
+    store: Store,
+    stored: StoredState,
+    applications: Applications,
+    callbacks: NodeCallbacks,
+    page_key: str = "",
+) -> tuple[Network, Driver]:
+    """Create a network and a driver that are connected to each other, without starting either."""
+    network = Network(
+        components.config,
+        components.reactor,
+        turn=components.turn,
+        credentials=components.credentials,
+        page_key=page_key,
+        told=callbacks.members_changed,
+    )
+    driver = network.receiver = Driver(
+        protocol_config(components.config),
+        stored,
+        store,
+        network,
+        applications,
+        clock=components.clock,
+        wall_s=time.time,
+        on_halt=callbacks.halted,
+        node_facts=callbacks.status_details,
+        turn=components.turn,
+        events=components.events,
+    )
+    return network, driver
+
+
+def trace_flights(driver: Driver, config: Config) -> None:
+    """Turn the logging of each step of a flight on or off, as ``config`` says."""
+    driver.on_step = flight_trace.tell if config.log.has_flights else None

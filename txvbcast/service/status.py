@@ -1,0 +1,40 @@
+"""The part of a node's status that the driver does not know."""
+
+from __future__ import annotations
+
+from txvbcast.net.network import Network
+from txvbcast.service.components import Components
+from txvbcast.service.lifecycle import Started
+from txvbcast.service.running_node import RunningNode
+
+
+def status_details(components: Components, started: Started) -> dict[str, object]:
+    """Return the status fields for the configuration, plugins, disk, network and client-facing ports."""
+    config, node, api = components.config, started.node, started.api
+    network = node.network
+    leases, disk = (node.leases, node.disk_monitor) if isinstance(node, RunningNode) else (None, None)
+    return {
+        "name": config.node_name,
+        "cluster": config.cluster_name,
+        "cluster_id": config.cluster_id,
+        "vms": list(config.vms),
+        "leases": None if leases is None else leases.document(),
+        "programs": [manager.document() for manager in components.external_managers],
+        "adapters": components.adapters.documents(),
+        "hooks": components.hooks.documents(),
+        "disk": None if disk is None else disk.document(),
+        "configuration_differs": network.difference,
+        "stopped": network.stopped(),
+        "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.objections().items()],
+        "http": [{"node_id": peer, "address": address} for peer, (address, _) in network.pages().items() if address],
+        "plain_programs": [] if api is None else api.listeners.plain_programs(),
+        "security": _security(components, network),
+        "clients": {} if api is None else api.connection_counts(),
+    }
+
+
+def _security(components: Components, network: Network) -> dict[str, object]:
+    if components.validity is None:
+        return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
+    mode = "both" if components.config.insecure else "tls"
+    return {"mode": mode, "plain_members": network.plain(), **components.validity.document()}
