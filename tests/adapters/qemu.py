@@ -30,7 +30,7 @@ from twisted.trial import unittest
 
 from tests.adapters.qemu_guest import Guest, GuestMissing, guest
 from tests.blackbox.machine import is_reference
-from txvbcast.adapters.qmp_protocol import QMP, Event
+from txvbcast.adapters.qmp.protocol import QMP, Event
 
 reactor = cast(Any, _reactor)
 

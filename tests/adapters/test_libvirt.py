@@ -29,9 +29,9 @@ MISSING = "" if libvirt else "the Python module libvirt is not installed"
 LIFECYCLE = "LIFECYCLE"
 
 if libvirt:
-    from txvbcast.adapters import libvirt as adapter
-    from txvbcast.adapters.libvirt import Subject, device_kind, job_facts, job_kind, read_settings
-    from txvbcast.adapters.libvirt_events import EVENTS_MAX, Connection, Event, EventThread, Guest, Lane, Mailbox
+    from txvbcast.adapters.libvirt import adapter
+    from txvbcast.adapters.libvirt.adapter import Subject, device_kind, job_facts, job_kind, read_settings
+    from txvbcast.adapters.libvirt.connection import EVENTS_MAX, Connection, Event, EventThread, Guest, Lane, Mailbox
 
     HOST = Subject(is_host=True)
     MEMBER = Subject(is_host=False, member=2)

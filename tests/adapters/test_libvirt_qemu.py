@@ -36,8 +36,8 @@ from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.cluster.running import ClusterCase
 
 if libvirt:
-    from txvbcast.adapters import libvirt as adapter
-    from txvbcast.adapters.libvirt_events import Connection, Event, Lane, Mailbox, event_thread
+    from txvbcast.adapters.libvirt import adapter
+    from txvbcast.adapters.libvirt.connection import Connection, Event, Lane, Mailbox, event_thread
 
 
 class DaemonCase(unittest.TestCase):

@@ -18,9 +18,10 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests.adapters.recording_sink import RecordingSink, surroundings
-from txvbcast.adapters import BUILT_IN, polling, qmp
-from txvbcast.adapters.qmp_machine import Balloon, Job, Look, Machine, MemorySize, Migration, RunState
-from txvbcast.adapters.qmp_protocol import LINE_BYTES_MAX, Event
+from txvbcast.adapters import BUILT_IN, polling
+from txvbcast.adapters.qmp import adapter as qmp
+from txvbcast.adapters.qmp.machine import Balloon, Job, Look, Machine, MemorySize, Migration, RunState
+from txvbcast.adapters.qmp.protocol import LINE_BYTES_MAX, Event
 from txvbcast.interfaces import Clearance, IChangeAdapter
 
 reactor: Any = _reactor

@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 
 from tests.adapters.qemu import Machine, QemuCase, reactor
 from tests.adapters.recording_sink import RecordingSink, surroundings
-from txvbcast.adapters import qmp
+from txvbcast.adapters.qmp import adapter as qmp
 
 #: Events by name, and the word of theirs that tells them apart.
 _MIGRATION = {"MIGRATION": "status", "STOP": "", "RESUME": ""}

@@ -1,7 +1,7 @@
 """Adapters: how a node learns from the virtualization layer what is about to happen to it.
 
-One module an adapter.  Each but ``pause``, which every node has, is imported only when a configuration asks
-for it, so that none needs what the others need.
+Each adapter is a module or package. Except for ``pause``, which every node has, it is imported only when it is
+configured, so that its dependencies stay optional.
 """
 
 from __future__ import annotations

@@ -17,10 +17,10 @@ from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from twisted.internet.interfaces import IDelayedCall
 from zope.interface import implementer
 
-from txvbcast.adapters.libvirt_events import Connection, Event, Guest, Lane, Mailbox, event_thread
+from txvbcast.adapters.libvirt.connection import Connection, Event, Guest, Lane, Mailbox, event_thread
 from txvbcast.adapters.options import Options
 from txvbcast.adapters.polling import Poller, Unreachable
-from txvbcast.adapters.qmp_machine import RESIZED_EVERY_S
+from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 #: Guests whose state is asked for in one look; where there are more, it is their turn in one of the next.

@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 import msgspec
 
-from txvbcast.adapters.qmp_protocol import Event
+from txvbcast.adapters.qmp.protocol import Event
 
 #: The kinds of change that stop a guest.
 PAUSES: Final = ("migrate_out", "migrate_in", "freeze", "suspend", "snapshot")

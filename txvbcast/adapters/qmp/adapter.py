@@ -19,7 +19,7 @@ from zope.interface import implementer
 
 from txvbcast.adapters.options import Options
 from txvbcast.adapters.polling import Poller, Unreachable
-from txvbcast.adapters.qmp_machine import (
+from txvbcast.adapters.qmp.machine import (
     PAUSES,
     PLUGS,
     Balloon,
@@ -30,7 +30,7 @@ from txvbcast.adapters.qmp_machine import (
     Migration,
     RunState,
 )
-from txvbcast.adapters.qmp_protocol import QMP, CommandFailed, Event
+from txvbcast.adapters.qmp.protocol import QMP, CommandFailed, Event
 from txvbcast.config.addresses import parse_address
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
