@@ -30,8 +30,11 @@ LIFECYCLE = "LIFECYCLE"
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
-    from txvbcast.adapters.libvirt.adapter import Subject, device_kind, job_facts, job_kind, read_settings
-    from txvbcast.adapters.libvirt.connection import EVENTS_MAX, Connection, Event, EventThread, Guest, Lane, Mailbox
+    from txvbcast.adapters.libvirt.connection import Connection, Event, Guest
+    from txvbcast.adapters.libvirt.settings import Subject, read_settings
+    from txvbcast.adapters.libvirt.threads import EVENTS_MAX, EventThread, Lane, Mailbox
+    from txvbcast.adapters.libvirt.tracker import LOOK_GUESTS_MAX, ChangeTracker
+    from txvbcast.adapters.libvirt.translation import device_kind, job_facts, job_kind
 
     HOST = Subject(is_host=True)
     MEMBER = Subject(is_host=False, member=2)
@@ -196,11 +199,9 @@ class AdapterCase(LibvirtCase):
         self.clock = Clock()
         self.sink = RecordingSink()
 
-    def make(self, **options: object) -> adapter.LibvirtAdapter:
-        made = adapter.make({"hotplug": True, **options}, surroundings(self.clock))
-        assert isinstance(made, adapter.LibvirtAdapter)
-        made._sink = self.sink
-        return made
+    def make(self, **options: object) -> ChangeTracker:
+        settings = read_settings({"hotplug": True, **options}, surroundings(self.clock))
+        return ChangeTracker(settings, self.clock, self.sink)
 
     def said(self) -> list[tuple[Any, ...]]:
         """What was said, and forget it."""
@@ -212,17 +213,17 @@ class AdapterCase(LibvirtCase):
         self.sink.calls.clear()
         return said
 
-    def mail(self, made: adapter.LibvirtAdapter, event: str, *facts: object) -> None:
-        made._on_mail(Event(event, UUID, "web1", facts))
+    def mail(self, made: ChangeTracker, event: str, *facts: object) -> None:
+        made.on_event(Event(event, UUID, "web1", facts))
 
     def guest(self, **facts: Any) -> Guest:
         return Guest(**{"uuid": UUID, "name": "web1", "vcpus": 1, "job": {}, **facts})
 
-    def look(self, made: adapter.LibvirtAdapter, *guests: Guest) -> list[tuple[Any, ...]]:
+    def look(self, made: ChangeTracker, *guests: Guest) -> list[tuple[Any, ...]]:
         """All guests that run, as they are now."""
-        made._see_running(guests, ())
+        made.on_guest_list(guests, ())
         for guest in guests:
-            made._see(guest, ())
+            made.on_guest_state(guest, ())
         return self.said()
 
 
@@ -351,7 +352,9 @@ class EventTests(AdapterCase):
         made = self.make(hotplug=False)
         self.mail(made, "BALLOON_CHANGE", 1024)
         self.mail(made, "DEVICE_ADDED", "net0")
-        self.assertEqual((self.said(), "memory" in made.kinds), ([], False))
+        self.assertEqual(
+            (self.said(), "memory" in adapter.make({"hotplug": False}, surroundings(self.clock)).kinds), ([], False)
+        )
 
     def test_balloon(self) -> None:
         """One change, although QEMU tells of its steps once a second at most; until there has been no word of it."""
@@ -473,13 +476,13 @@ class LookTests(AdapterCase):
     def test_events_know_better(self) -> None:
         """An answer to what was asked before an event cannot undo it."""
         made = self.make()
-        question = made._ask("", "all guests")
+        question = made.begin_query("", "all guests")
         self.mail(made, LIFECYCLE, 2, 1)
-        made._see_running([], question.told)
+        made.on_guest_list([], question.superseded)
         self.assertEqual(self.said(), [("begin", "migrate_in", {}, {})])
-        question = made._ask(UUID, "web1")
+        question = made.begin_query(UUID, "web1")
         self.mail(made, LIFECYCLE, 4, 1)
-        made._see(self.guest(job=None, incoming=True, paused=True), question.told)
+        made.on_guest_state(self.guest(job=None, incoming=True, paused=True), question.superseded)
         self.assertEqual(self.said(), [("end", "migrate_in", "done")])
 
     def test_sizes(self) -> None:
@@ -508,8 +511,8 @@ class LookTests(AdapterCase):
         made = self.make()
         guests = [Guest(f"{number}", f"g{number}") for number in range(40)]
         self.sink.begin("migrate_out", {}, "migrate_out 39", holdable=False)
-        asked = [{guest.uuid for guest in made._choose(guests)} for _ in range(3)]
-        self.assertTrue(all(len(each) <= adapter.LOOK_GUESTS_MAX + 1 and "39" in each for each in asked))
+        asked = [{guest.uuid for guest in made.choose(guests)} for _ in range(3)]
+        self.assertTrue(all(len(each) <= LOOK_GUESTS_MAX + 1 and "39" in each for each in asked))
         self.assertEqual(set.union(*asked), {guest.uuid for guest in guests})
 
 

@@ -37,7 +37,8 @@ from tests.cluster.running import ClusterCase
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
-    from txvbcast.adapters.libvirt.connection import Connection, Event, Lane, Mailbox, event_thread
+    from txvbcast.adapters.libvirt.connection import Connection, Event
+    from txvbcast.adapters.libvirt.threads import Lane, Mailbox, event_thread
 
 
 class DaemonCase(unittest.TestCase):

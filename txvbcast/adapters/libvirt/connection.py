@@ -1,132 +1,31 @@
-"""libvirt and Twisted: libvirt's events, and its calls that may hang, in threads that the reactor never waits for.
-
-libvirt wants an event loop of its own in the process.  It could be the reactor, but libvirt's callbacks take locks
-that a call in another thread may hold; so its own loop runs in one thread of the process, and each connection has
-its calls made in another.  Both are daemon threads: what hangs in them neither stops nor outlives the node.
-"""
+"""A blocking connection to the libvirt daemon, and the events and guest states that it returns."""
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable
-from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import attrs
 import libvirt
-from twisted.internet.defer import Deferred, execute
 
-from txvbcast.runtime.threads import start_thread
+from txvbcast.adapters.libvirt.threads import Mailbox
 
-#: Events that wait for the reactor's turn.  More are dropped: the next look at the guests finds what they told.
-EVENTS_MAX = 1000
-
-#: Events of guests that are listened to, where this libvirt and the daemon know them.
+#: The guest events to subscribe to, if both the library and the daemon support them.
 EVENTS = (
     "LIFECYCLE", "MIGRATION_ITERATION", "JOB_COMPLETED", "BALLOON_CHANGE", "DEVICE_ADDED", "DEVICE_REMOVED",
     "TUNABLE", "MEMORY_DEVICE_SIZE_CHANGE", "VCPU_REMOVED",
 )  # fmt: skip
 
-#: After so many signs of life that were not answered a connection is given up.
+#: Number of unanswered keepalive messages after which the connection is closed.
 KEEPALIVE_COUNT = 3
-
-Result = TypeVar("Result")
-
-
-class EventThread:
-    """Runs libvirt's event loop while anybody uses it."""
-
-    def __init__(self) -> None:
-        self._users = 0
-        self._registered = False
-        self._stopping = threading.Event()
-        self.thread: threading.Thread | None = None
-
-    def acquire(self) -> None:
-        """Have it run; before the first connection is opened."""
-        if not self._registered:
-            libvirt.virEventRegisterDefaultImpl()
-            libvirt.registerErrorHandler(_say_nothing, None)  # libvirt would write each error to stderr as well
-            self._registered = True
-        self._users += 1
-        if self._users == 1:
-            self._stopping = threading.Event()
-            self.thread = threading.Thread(target=_run, args=(self._stopping,), name="libvirt-events", daemon=True)
-            start_thread(self.thread)
-
-    def release(self) -> None:
-        """The last one ends it, without waiting."""
-        self._users -= 1
-        if self._users == 0:
-            self._stopping.set()
-            libvirt.virEventAddTimeout(0, _wake, None)
-
-
-def _run(stopping: threading.Event) -> None:
-    while not stopping.is_set():
-        libvirt.virEventRunDefaultImpl()
-
-
-def _wake(timer: int, _: None) -> None:
-    libvirt.virEventRemoveTimeout(timer)
-
-
-def _say_nothing(_: None, error: object) -> None:
-    """Every error is raised too, and said from there."""
-
-
-#: The one of this process: libvirt can have no more.
-event_thread = EventThread()
-
-
-class Lane:
-    """Calls that may hang, in threads of their own: one after the other, or so many at a time.
-
-    :param reactor: where results arrive.
-    :param width: how many at a time.
-    """
-
-    def __init__(self, reactor: Any, width: int = 1) -> None:
-        self._reactor = reactor
-        self._calls: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self._threads = [threading.Thread(target=self._run, name="libvirt-calls", daemon=True) for _ in range(width)]
-        for thread in self._threads:
-            start_thread(thread)
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether every call has returned, and no more are made."""
-        return not any(thread.is_alive() for thread in self._threads)
-
-    def call(self, function: Callable[[], Result]) -> Deferred[Result]:
-        """The result of ``function``, run in a thread.  Cancelled, it fires at once, whatever the thread does."""
-        answer: Deferred[Result] = Deferred()
-
-        def call() -> None:
-            outcome = execute(function)
-            self._reactor.callFromThread(outcome.chainDeferred, answer)
-
-        self._calls.put(call)
-        return answer
-
-    def finish(self, function: Callable[[], None]) -> Deferred[None]:
-        """Have ``function`` run after all that was asked before, and the threads end."""
-        finished = self.call(function)
-        for _ in self._threads:
-            self._calls.put(None)
-        return finished
-
-    def _run(self) -> None:
-        while (call := self._calls.get()) is not None:
-            call()
 
 
 @attrs.frozen
 class Event:
-    """What libvirt told of a guest.
+    """A libvirt event about a guest.
 
     :ivar event: one of :data:`EVENTS`.
-    :ivar facts: as libvirt's callback of that event gets them.
+    :ivar facts: the arguments of libvirt's callback for that event.
     """
 
     event: str
@@ -135,49 +34,14 @@ class Event:
     facts: tuple[Any, ...]
 
 
-class Mailbox:
-    """Brings events from libvirt's thread to the reactor's, in order.
-
-    :param deliver: called in the reactor's thread.
-    """
-
-    def __init__(self, reactor: Any, deliver: Callable[[Any], None]) -> None:
-        self._reactor = reactor
-        self._deliver = deliver
-        self._lock = threading.Lock()
-        self._events: list[Any] = []
-        self._closed = False
-
-    def put(self, event: object) -> None:
-        """From any thread."""
-        with self._lock:
-            if len(self._events) >= EVENTS_MAX:
-                return
-            self._events.append(event)
-            if len(self._events) > 1:
-                return  # they are to be delivered already
-        self._reactor.callFromThread(self._empty)
-
-    def close(self) -> None:
-        """Deliver no more; from the reactor's thread."""
-        self._closed = True
-
-    def _empty(self) -> None:
-        with self._lock:
-            events, self._events = self._events, []
-        for event in events:
-            if not self._closed:
-                self._deliver(event)
-
-
 @attrs.frozen
 class Guest:
-    """A guest that runs, as it was found.
+    """The polled state of a running guest.
 
-    :ivar vcpus: 0 if its state was not asked for, or cannot be had now; then the rest says nothing.
-    :ivar job: its job statistics, empty without a job; None if they cannot be had, as of a guest that is busy.
-    :ivar incoming: it is being migrated to this host.
-    :ivar left_behind: its post-copy has failed after it had moved: it runs at the destination or nowhere.
+    :ivar vcpus: 0 if the state was not requested or is unavailable. The other state fields are then meaningless.
+    :ivar job: the job statistics. Empty if there is no job; None if they are unavailable, as for a busy guest.
+    :ivar incoming: whether the guest is being migrated to this host.
+    :ivar left_behind: whether post-copy failed after the switchover, so that it runs at the destination or nowhere.
     """
 
     uuid: str
@@ -191,10 +55,10 @@ class Guest:
 
 
 class Connection:
-    """A connection to libvirt.  Everything here blocks, and is for a :class:`Lane`.
+    """A connection to libvirt. Every method blocks, and must be called through a ``Lane``.
 
-    :param events: gets every :class:`Event`, and the reason (a text) when the connection is lost.
-    :ivar refused: those of :data:`EVENTS` that the daemon refuses, because it is older than this library, say.
+    :param events: receives each :class:`Event`, and the reason as a string when the connection is lost.
+    :ivar refused: the :data:`EVENTS` that the daemon rejected, for example because it is older than the library.
     """
 
     def __init__(self, uri: str, keepalive_s: float, events: Mailbox) -> None:
@@ -207,9 +71,9 @@ class Connection:
         self.refused: list[str] = []
 
     def open(self) -> str:
-        """Connect and register; the name of the host.
+        """Connect, subscribe to events, and return the host's name.
 
-        :raises libvirt.libvirtError: it cannot be done.
+        :raises libvirt.libvirtError: the connection failed.
         """
         connection = self._connection = libvirt.open(self.uri)
         try:
@@ -232,24 +96,24 @@ class Connection:
             self.refused.append(name)
 
     def list_guests(self) -> list[Guest]:
-        """Every guest that runs, without its state.
+        """Return all running guests, without their state.
 
-        :raises libvirt.libvirtError: the connection is gone.
+        :raises libvirt.libvirtError: the connection is lost.
         """
         assert self._connection is not None
         self._domains = {domain.UUIDString(): domain for domain in self._connection.listAllDomains(_ACTIVE)}
         return [Guest(uuid, domain.name()) for uuid, domain in self._domains.items()]
 
     def look(self, guest: Guest) -> Guest:
-        """A guest of the last list, with its state.
+        """Return a guest from the latest list, with its state filled in.
 
-        A guest that is busy holds this up: libvirt waits for 30 s before it says that it cannot tell.
+        For a busy guest, libvirt blocks for 30 s before it reports that the state is unavailable.
         """
         domain = self._domains.get(guest.uuid)
-        return guest if domain is None else _look_at(guest, domain)
+        return guest if domain is None else _inspect(guest, domain)
 
     def close(self) -> None:
-        """Let go; quiet, whatever has become of the connection."""
+        """Close the connection, ignoring errors."""
         connection, self._connection = self._connection, None
         self._domains.clear()
         if connection is None:
@@ -275,10 +139,10 @@ _CLOSED = {
 }
 
 
-def _look_at(guest: Guest, domain: libvirt.virDomain) -> Guest:
-    """What can be had of one guest; it may end at any time.
+def _inspect(guest: Guest, domain: libvirt.virDomain) -> Guest:
+    """Read a guest's state, allowing for the guest to disappear at any time.
 
-    Its job comes first: one that ends before its state is asked for has left that behind, as a guest that was saved.
+    The job is read first, so that if it ends in between, the state shows its result (a saved guest, for example).
     """
     job, refusal = _job_of(domain)
     try:
@@ -301,7 +165,7 @@ def _look_at(guest: Guest, domain: libvirt.virDomain) -> Guest:
 
 
 def _job_of(domain: libvirt.virDomain) -> tuple[dict[str, Any] | None, int]:
-    """The statistics of a guest's job, empty if there is none; None with the code of the error if they are refused."""
+    """Return a guest's job statistics (empty if it has no job) and 0, or None and libvirt's error code."""
     try:
         job = domain.jobStats(0)
     except libvirt.libvirtError as error:

@@ -1,0 +1,87 @@
+"""Options of the libvirt adapter."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import attrs
+
+from txvbcast.adapters.options import Options
+from txvbcast.interfaces import AdapterContext
+
+
+@attrs.frozen
+class Subject:
+    """The node that a guest's VM changes affect.
+
+    :ivar is_host: True if the node hosts the guest, False if it runs inside the guest.
+    :ivar member: the node's ID, or None for this node.
+    """
+
+    is_host: bool
+    member: int | None = None
+
+    @property
+    def is_own_guest(self) -> bool:
+        """Whether this node runs inside the guest, and so receives no events while the guest is paused."""
+        return not self.is_host and self.member is None
+
+
+@attrs.frozen
+class Settings:
+    """The parsed options.
+
+    :ivar hosted: names or UUIDs of the guests that this node hosts, or ``*``.
+    :ivar inhabited: the node that runs inside each guest, by guest name or UUID.
+    """
+
+    uri: str
+    hosted: frozenset[str]
+    inhabited: Mapping[str, Subject]
+    interval_s: float
+    timeout_s: float
+    settle_s: float
+    keepalive_s: float
+    hotplug: bool
+
+    def subject(self, uuid: str, name: str) -> Subject | None:
+        """Return the node that a guest's changes affect, or None if the guest is not configured."""
+        found = self.inhabited.get(name) or self.inhabited.get(uuid)
+        if found is None and self.hosted & {"*", name, uuid}:
+            return Subject(is_host=True)
+        return found
+
+
+def read_settings(options: Mapping[str, object], surroundings: AdapterContext) -> Settings:
+    """Parse the options.
+
+    :raises ValueError: an option is unknown or invalid.
+    """
+    given = Options(options)
+    inhabited = dict(_inhabited(text, surroundings) for text in given.texts("members"))
+    within = any(subject.member is None for subject in inhabited.values())
+    settings = Settings(
+        uri=given.text("uri", "qemu:///system"),
+        hosted=frozenset(given.texts("domains", () if within else ("*",))),
+        inhabited=inhabited,
+        interval_s=given.duration_s("interval", "500ms", least_s=0.05),
+        timeout_s=given.duration_s("timeout", "20s"),
+        settle_s=given.duration_s("settle", "1s"),
+        keepalive_s=given.duration_s("keepalive", "5s", least_s=1.0),
+        hotplug=given.flag("hotplug", False),
+    )
+    given.finish()
+    if not settings.hosted and not inhabited:
+        raise ValueError("domains: with none of them, and no members, there is nothing to hear of")
+    return settings
+
+
+def _inhabited(text: str, surroundings: AdapterContext) -> tuple[str, Subject]:
+    guest, equals, member = text.partition("=")
+    if not guest or not equals:
+        raise ValueError(f"members: expected GUEST=MEMBER, got {text!r}")
+    if member not in surroundings.members:
+        known = ", ".join(surroundings.members)
+        raise ValueError(f"members: {text!r}: there is no member {member!r}; expected one of: {known}")
+    node_id = surroundings.members[member]
+    return guest, Subject(is_host=False, member=None if node_id == surroundings.node_id else node_id)

@@ -1,0 +1,320 @@
+"""Track VM changes from libvirt events and polled guest states, and report them to the sink."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import Any
+
+import attrs
+import libvirt
+from twisted.internet.interfaces import IDelayedCall
+
+from txvbcast.adapters.libvirt.connection import Event, Guest
+from txvbcast.adapters.libvirt.settings import Settings, Subject
+from txvbcast.adapters.libvirt.translation import (
+    HOTPLUG_KINDS,
+    JOB_KINDS,
+    PAUSES,
+    changes_of,
+    device_kind,
+    job_kind,
+    outcome_of,
+    tunable_kinds,
+)
+from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
+from txvbcast.interfaces import IChangeSink
+
+#: Maximum number of idle guests inspected per poll. The others take their turn in later polls.
+LOOK_GUESTS_MAX = 16
+
+#: Suspend reasons which mean that the guest runs, or is about to run, on another host.
+_MOVING = (
+    libvirt.VIR_DOMAIN_EVENT_SUSPENDED_MIGRATED,
+    libvirt.VIR_DOMAIN_EVENT_SUSPENDED_POSTCOPY,
+    libvirt.VIR_DOMAIN_EVENT_SUSPENDED_POSTCOPY_FAILED,
+)
+
+#: Stop reasons after which the guest may resume: later, or immediately when a snapshot is reverted.
+_STOPPED_FOR_NOW = (libvirt.VIR_DOMAIN_EVENT_STOPPED_SAVED, libvirt.VIR_DOMAIN_EVENT_STOPPED_FROM_SNAPSHOT)
+
+#: An incoming guest is running, but the rest of its memory will not arrive. Added in libvirt 8.5.0.
+_RESUMED_POSTCOPY_FAILED = getattr(libvirt, "VIR_DOMAIN_EVENT_RESUMED_POSTCOPY_FAILED", 4)
+
+
+@attrs.frozen(eq=False)
+class GuestQuery:
+    """An outstanding query to libvirt.
+
+    :ivar about: the guest's name.
+    :ivar superseded: IDs of the changes that were updated after the query began. Its response is stale for those.
+    """
+
+    about: str
+    since_s: float
+    superseded: set[str] = attrs.field(factory=set)
+
+
+class ChangeTracker:
+    """The VM changes in progress on one daemon's guests, kept up to date from events and polls.
+
+    A change is identified by its kind and the guest's UUID, because a guest has only one of each kind at a time.
+    """
+
+    def __init__(self, settings: Settings, reactor: Any, sink: IChangeSink) -> None:
+        self._settings = settings
+        self._reactor = reactor
+        self._sink = sink
+        self._guests: dict[str, Guest] = {}
+        self._turn: list[str] = []
+        self._settling: dict[str, IDelayedCall] = {}
+        self._facts: dict[str, Mapping[str, object]] = {}
+        self._queries: dict[str, GuestQuery] = {}
+        self._handlers: dict[str, Callable[[Event, Subject], None]] = {
+            "LIFECYCLE": self._on_lifecycle,
+            "MIGRATION_ITERATION": self._on_migration_iteration,
+            "JOB_COMPLETED": self._on_job_completed,
+            "BALLOON_CHANGE": self._on_balloon_change,
+            "DEVICE_ADDED": self._on_device,
+            "DEVICE_REMOVED": self._on_device,
+            "TUNABLE": self._on_tunable,
+            "MEMORY_DEVICE_SIZE_CHANGE": self._on_memory_device,
+            "VCPU_REMOVED": self._on_vcpu_removed,
+        }
+
+    def stop(self) -> None:
+        """Cancel the timers of hot-plug changes."""
+        for timer in self._settling.values():
+            timer.cancel()
+        self._settling.clear()
+
+    # --- polls ---
+
+    def begin_query(self, key: str, about: str) -> GuestQuery:
+        """Record the start of a query, so that later events take precedence over its response."""
+        query = self._queries[key] = GuestQuery(about, self._reactor.seconds())
+        return query
+
+    def finish_query(self, key: str, query: GuestQuery) -> bool:
+        """Record the response to a query. Return False if the query was abandoned."""
+        if self._queries.get(key) is not query:
+            return False
+        del self._queries[key]
+        return True
+
+    def abandon_queries(self) -> None:
+        """Ignore the responses to all outstanding queries, because their connection is closed."""
+        self._queries.clear()
+
+    def overdue(self) -> list[str]:
+        """Return the names of the guests whose queries have been outstanding for longer than the timeout."""
+        until_s = self._reactor.seconds() - self._settings.timeout_s
+        return [query.about for query in self._queries.values() if query.since_s < until_s]
+
+    def choose(self, guests: Sequence[Guest]) -> list[Guest]:
+        """Select the guests to inspect: all that have a change in progress, and a rotating share of the others.
+
+        Guests with an outstanding query are skipped.
+        """
+        mine = {guest.uuid: guest for guest in guests if self._settings.subject(guest.uuid, guest.name) is not None}
+        turn = [uuid for uuid in self._turn if uuid in mine]
+        turn += [uuid for uuid in mine if uuid not in turn]
+        self._turn = turn[LOOK_GUESTS_MAX:] + turn[:LOOK_GUESTS_MAX]
+        changing = {source_id.partition(" ")[2] for source_id in self._sink.under_way()}
+        wanted = changing.union(turn[:LOOK_GUESTS_MAX]).difference(self._queries)
+        return [guest for uuid, guest in mine.items() if uuid in wanted]
+
+    def on_guest_list(self, guests: Sequence[Guest], superseded: Container[str]) -> None:
+        """End the changes of guests that no longer run on this host.
+
+        :param guests: all running guests.
+        :param superseded: IDs of changes to leave alone, because newer information exists.
+        """
+        running = {guest.uuid: guest for guest in guests}
+        for source_id in self._sink.under_way():
+            kind, _, uuid = source_id.partition(" ")
+            if uuid not in running and kind not in HOTPLUG_KINDS and source_id not in superseded:
+                self._end_gone(kind, uuid)
+        before = self._guests
+        self._guests = {uuid: before.get(uuid, guest) for uuid, guest in running.items()}
+
+    def on_guest_state(self, guest: Guest, superseded: Container[str]) -> None:
+        """Begin missed changes and end finished ones. A busy guest's state is unknown, so it is ignored."""
+        subject = self._settings.subject(guest.uuid, guest.name)
+        if subject is None or (guest.job is None and not guest.incoming):
+            return
+        if subject.is_own_guest and guest.paused and not guest.incoming:
+            return  # this node is running, so its guest has resumed, here or on another host
+        self._reconcile(guest, subject, superseded)
+        self._guests[guest.uuid] = guest
+
+    def _end_gone(self, kind: str, uuid: str) -> None:
+        """End a change of a guest that no longer runs on this host."""
+        if kind != "suspend":  # it may have been saved, and resume later
+            self._end(kind, uuid, "done" if kind == "migrate_out" else "failed")
+
+    def _reconcile(self, guest: Guest, subject: Subject, superseded: Container[str]) -> None:
+        now = changes_of(guest, subject)
+        for kind in PAUSES:
+            if f"{kind} {guest.uuid}" in superseded:
+                continue
+            if kind in now:
+                self._begin(kind, guest.uuid, subject, now[kind])
+            else:
+                self._end(kind, guest.uuid, outcome_of(kind, guest))
+        self._compare_sizes(guest, subject)
+
+    def _compare_sizes(self, guest: Guest, subject: Subject) -> None:
+        before = self._guests.get(guest.uuid)
+        if before is None or not before.vcpus or before.incoming or guest.incoming:
+            return
+        if guest.vcpus != before.vcpus:
+            self._settle("vcpu", guest.uuid, subject, {"vcpu_delta": guest.vcpus - before.vcpus})
+        if guest.memory_bytes != before.memory_bytes:
+            self._resized(guest.uuid, subject, guest.memory_bytes)
+
+    # --- events ---
+
+    def on_event(self, event: Event) -> None:
+        """Process a libvirt event, unless its guest is not configured."""
+        subject = self._settings.subject(event.uuid, event.name)
+        handle = self._handlers.get(event.event)
+        if subject is not None and handle is not None:
+            handle(event, subject)
+
+    def _on_lifecycle(self, event: Event, subject: Subject) -> None:
+        what, detail = event.facts
+        handle = {
+            libvirt.VIR_DOMAIN_EVENT_STARTED: self._on_started,
+            libvirt.VIR_DOMAIN_EVENT_RESUMED: self._on_resumed,
+            libvirt.VIR_DOMAIN_EVENT_SUSPENDED: self._on_suspended,
+            libvirt.VIR_DOMAIN_EVENT_PMSUSPENDED: self._on_pm_suspended,
+            libvirt.VIR_DOMAIN_EVENT_STOPPED: self._on_stopped,
+        }.get(what)
+        if handle is not None:
+            handle(event.uuid, subject, detail)
+
+    def _on_started(self, uuid: str, subject: Subject, detail: int) -> None:
+        if detail == libvirt.VIR_DOMAIN_EVENT_STARTED_MIGRATED:
+            self._begin("migrate_in", uuid, subject)
+        else:
+            self._end("suspend", uuid, "done")
+
+    def _on_resumed(self, uuid: str, subject: Subject, detail: int) -> None:
+        self._note_paused(uuid, False)
+        self._end("suspend", uuid, "done")
+        if detail == libvirt.VIR_DOMAIN_EVENT_RESUMED_POSTCOPY:
+            self._begin("migrate_in", uuid, subject)  # its memory is still arriving, or again after a failure
+        else:
+            self._end("migrate_in", uuid, "failed" if detail == _RESUMED_POSTCOPY_FAILED else "done")
+
+    def _on_suspended(self, uuid: str, subject: Subject, detail: int) -> None:
+        self._note_paused(uuid, True)
+        if detail not in _MOVING:
+            self._on_pm_suspended(uuid, subject, detail)
+        elif detail == libvirt.VIR_DOMAIN_EVENT_SUSPENDED_POSTCOPY_FAILED:
+            self._end("migrate_out", uuid, "failed")
+        elif subject.is_own_guest:
+            # This node runs in the guest, so the guest has resumed at the destination. The source's STOPPED
+            # comes more than a second later.
+            self._end("migrate_out", uuid, "done")
+
+    def _on_pm_suspended(self, uuid: str, subject: Subject, detail: int) -> None:
+        if subject.member is not None:  # a host is unaffected, and a node in the guest learns of it too late
+            self._begin("suspend", uuid, subject)
+
+    def _on_stopped(self, uuid: str, subject: Subject, detail: int) -> None:
+        self._end("migrate_out", uuid, "done" if detail == libvirt.VIR_DOMAIN_EVENT_STOPPED_MIGRATED else "failed")
+        self._end("migrate_in", uuid, "failed")
+        if detail in _STOPPED_FOR_NOW:
+            self._on_pm_suspended(uuid, subject, detail)
+        else:
+            self._end("suspend", uuid, "failed")
+            self._end("snapshot", uuid, "failed")
+
+    def _on_migration_iteration(self, event: Event, subject: Subject) -> None:
+        """Begin an outgoing migration on the first pass over memory.
+
+        A paused guest may be saving to a file instead, so a poll decides that case. Later passes are ignored: the last
+        one arrives after the guest was suspended, when a node inside it already considers the migration finished.
+        """
+        if event.facts[0] > 1:
+            return
+        guest = self._guests.get(event.uuid)
+        job_is_known = any(f"{kind} {event.uuid}" in self._sink.under_way() for kind in ("snapshot", "suspend"))
+        if not job_is_known and not (guest is not None and guest.paused):
+            self._begin("migrate_out", event.uuid, subject)
+
+    def _on_job_completed(self, event: Event, subject: Subject) -> None:
+        (job,) = event.facts
+        completed = job_kind(job, subject)
+        outcome = "done" if job.get("success", True) else "failed"
+        for kind in JOB_KINDS:
+            self._end(kind, event.uuid, outcome if kind == completed else "cancelled")
+
+    def _on_balloon_change(self, event: Event, subject: Subject) -> None:
+        """Record the new memory size, which libvirt reports in KiB."""
+        self._resized(event.uuid, subject, event.facts[0] * 1024)
+
+    def _on_device(self, event: Event, subject: Subject) -> None:
+        self._settle(device_kind(event.facts[0]), event.uuid, subject, {})
+
+    def _on_tunable(self, event: Event, subject: Subject) -> None:
+        for kind in tunable_kinds(event.facts[0]):
+            self._settle(kind, event.uuid, subject, {})
+
+    def _on_memory_device(self, event: Event, subject: Subject) -> None:
+        self._settle("memory", event.uuid, subject, {})
+
+    def _on_vcpu_removed(self, event: Event, subject: Subject) -> None:
+        self._settle("vcpu", event.uuid, subject, {})
+
+    # --- changes ---
+
+    def _begin(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object] | None = None) -> None:
+        """Begin a change, or update its facts."""
+        source_id, known = f"{kind} {uuid}", dict(facts or {})
+        self._supersede(source_id)
+        if source_id not in self._sink.under_way():
+            self._sink.begin(kind, known, source_id, holdable=False, member=subject.member)
+        elif known and known != self._facts.get(source_id):
+            self._sink.update(source_id, known)
+        self._facts[source_id] = known
+
+    def _end(self, kind: str, uuid: str, outcome: str) -> None:
+        source_id = f"{kind} {uuid}"
+        self._supersede(source_id)
+        self._facts.pop(source_id, None)
+        if source_id in self._sink.under_way():
+            self._sink.end(source_id, outcome)
+
+    def _supersede(self, source_id: str) -> None:
+        """Mark the responses to all outstanding queries as stale for this change."""
+        for query in self._queries.values():
+            query.superseded.add(source_id)
+
+    def _settle(self, kind: str, uuid: str, subject: Subject, facts: Mapping[str, object]) -> None:
+        """Begin or extend a hot-plug change, which ends after a quiet period."""
+        if not self._settings.hotplug:
+            return
+        self._begin(kind, uuid, subject, facts)
+        timer = self._settling.pop(f"{kind} {uuid}", None)
+        if timer is not None:
+            timer.cancel()
+        settle_s = self._settings.settle_s + (RESIZED_EVERY_S if kind == "memory" else 0.0)
+        self._settling[f"{kind} {uuid}"] = self._reactor.callLater(settle_s, self._settled, kind, uuid)
+
+    def _settled(self, kind: str, uuid: str) -> None:
+        del self._settling[f"{kind} {uuid}"]
+        self._end(kind, uuid, "done")
+
+    def _resized(self, uuid: str, subject: Subject, memory_bytes: int) -> None:
+        facts = {"memory_bytes": memory_bytes}
+        guest = self._guests.get(uuid)
+        if guest is not None and guest.vcpus:
+            facts["memory_delta_bytes"] = memory_bytes - guest.memory_bytes
+            self._guests[uuid] = attrs.evolve(guest, memory_bytes=memory_bytes)
+        self._settle("memory", uuid, subject, facts)
+
+    def _note_paused(self, uuid: str, paused: bool) -> None:
+        if uuid in self._guests:
+            self._guests[uuid] = attrs.evolve(self._guests[uuid], paused=paused)

@@ -1,0 +1,105 @@
+"""Translate libvirt's jobs, devices and guest states into VM changes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import libvirt
+
+from txvbcast.adapters.libvirt.connection import Guest
+from txvbcast.adapters.libvirt.settings import Subject
+
+#: Kinds of VM change that pause a guest or keep its host busy.
+PAUSES = ("migrate_out", "migrate_in", "snapshot", "suspend")
+#: Kinds that last as long as a libvirt job.
+JOB_KINDS = ("migrate_out", "snapshot")
+#: Kinds that libvirt reports only after the fact. They end after a quiet period.
+HOTPLUG_KINDS = ("memory", "vcpu", "device", "network", "storage")
+
+
+def job_kind(job: Mapping[str, Any], subject: Subject) -> str | None:
+    """Return the kind of VM change that a job represents, or None if there is no job or it is not a VM change."""
+    operation = job.get("operation")
+    if operation == libvirt.VIR_DOMAIN_JOB_OPERATION_SAVE:
+        return "snapshot" if subject.is_host else "suspend"
+    if operation == libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT:
+        return "migrate_out"
+    if operation in (libvirt.VIR_DOMAIN_JOB_OPERATION_SNAPSHOT, libvirt.VIR_DOMAIN_JOB_OPERATION_DUMP):
+        return "snapshot"
+    return None  # a backup, for example, does not pause the guest
+
+
+def job_facts(job: Mapping[str, Any]) -> dict[str, object]:
+    """Convert job statistics to estimator facts, omitting values that libvirt does not know yet."""
+    facts: dict[str, object] = {}
+    if _number(job, "memory_total"):
+        facts["memory_bytes"] = _number(job, "memory_total")
+        facts["remaining_bytes"] = _number(job, "memory_remaining") + _number(job, "disk_remaining")
+    if _number(job, "memory_bps"):
+        facts["bandwidth_bytes_per_s"] = _number(job, "memory_bps") + _number(job, "disk_bps")
+    if _number(job, "memory_dirty_rate"):
+        facts["dirty_bytes_per_s"] = _number(job, "memory_dirty_rate") * _number(job, "memory_page_size")
+    if _number(job, "memory_iteration") > 1:  # before that it only repeats the limit
+        facts["downtime_s"] = _number(job, "downtime") / 1000
+    if job.get("type") == libvirt.VIR_DOMAIN_JOB_BOUNDED and _number(job, "time_remaining"):
+        facts["expected_s"] = _number(job, "time_remaining") / 1000
+    return facts
+
+
+def _number(job: Mapping[str, Any], name: str) -> int:
+    value = job.get(name, 0)
+    return value if isinstance(value, int) and value > 0 else 0
+
+
+def device_kind(alias: str) -> str:
+    """Return the kind of VM change for adding or removing the device with this libvirt alias."""
+    for kind, prefixes in _DEVICES.items():
+        if alias.startswith(prefixes):
+            return kind
+    return "device"
+
+
+_DEVICES = {
+    "memory": ("dimm", "memdimm", "memnvdimm", "virtiomem", "virtiopmem"),
+    "network": ("net", "hostdev-net"),
+    "storage": ("virtio-disk", "scsi", "ide", "sata", "usb-disk", "nvme"),
+    "vcpu": ("vcpu",),
+}
+
+
+def tunable_kinds(names: Collection[str]) -> list[str]:
+    """Return the kinds of VM change that the parameter names of a TUNABLE event belong to."""
+    return [kind for prefix, kind in _TUNABLES.items() if any(name.startswith(prefix) for name in names)]
+
+
+_TUNABLES = {"cputune.": "vcpu", "blkdeviotune.": "storage"}
+
+#: Jobs that have ended but still have statistics, for example while a saved image is flushed to disk.
+_ENDED_JOBS = (libvirt.VIR_DOMAIN_JOB_COMPLETED, libvirt.VIR_DOMAIN_JOB_FAILED, libvirt.VIR_DOMAIN_JOB_CANCELLED)
+
+
+def changes_of(guest: Guest, subject: Subject) -> dict[str, dict[str, object]]:
+    """Return the facts of each VM change that a guest's polled state shows, by kind."""
+    if guest.left_behind:
+        return {}
+    job = guest.job or {}
+    changes: dict[str, dict[str, object]] = {}
+    kind = job_kind(job, subject)
+    if kind is not None and job.get("type") not in _ENDED_JOBS:
+        changes[kind] = job_facts(job)
+    if guest.incoming:
+        changes["migrate_in"] = {"memory_bytes": guest.memory_bytes}
+    elif guest.paused and subject.member is not None and kind != "migrate_out":
+        changes.setdefault("suspend", {})
+    return changes
+
+
+def outcome_of(kind: str, guest: Guest) -> str:
+    """Return the outcome of a VM change that the guest's polled state no longer shows."""
+    if kind not in JOB_KINDS:
+        return "done"
+    if guest.left_behind:
+        return "failed"
+    # A job is listed as failed only briefly, and the outcome must not depend on whether a poll catches that.
+    return "done" if (guest.job or {}).get("type") == libvirt.VIR_DOMAIN_JOB_COMPLETED else "cancelled"
