@@ -256,7 +256,7 @@ class BlockingDriver(SessionDriver):
         with self._lock:
             if not self._closed:
                 self._enter()
-                self._catch_up()  # which is all if there is no time to wait
+                self._catch_up()  # with a zero timeout, this is the only poll
                 self._wait(lambda: self._closed or waiting.ready, until_s)
             return None if self._closed else waiting.take()
 
