@@ -1,7 +1,7 @@
-"""The HTTP interface of a node: every path, what it reads and what it answers.
+"""The routes of a node's HTTP API, each with the permission that it requires.
 
-Handlers read strictly (:mod:`txvbcast.api.http.parsing`), ask the node, and answer JSON; whatever
-goes wrong is a :class:`~txvbcast.api.http.problems.Problem`.
+Handlers validate their input with :mod:`txvbcast.api.http.parsing` and respond with JSON.  They report errors by
+raising :class:`~txvbcast.api.http.problems.Problem`.
 """
 
 from __future__ import annotations
@@ -18,12 +18,13 @@ from werkzeug.routing import BaseConverter
 
 from txvbcast.api.dashboard.viewer_tokens import Pages
 from txvbcast.api.http import parsing
+from txvbcast.api.http.absences import AbsenceRequests
 from txvbcast.api.http.backup import BackupStream
 from txvbcast.api.http.dashboard_routes import PageRequests
 from txvbcast.api.http.events import EventStream
 from txvbcast.api.http.kv import WITNESS, KeyRequests
 from txvbcast.api.http.leases import LeaseRequests
-from txvbcast.api.http.members import AddressBody, MemberBody, NoBody, addition, listed, relocation
+from txvbcast.api.http.members import MemberRequests
 from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field, of_submission
@@ -34,11 +35,9 @@ from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.users import UserRequests
 from txvbcast.api.interfaces import Backups, HttpLimits, Leases, Node
-from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.config.reloading import Reloaded
-from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError, Unsafe
+from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.deferrable_changes import Notice
 from txvbcast.node.user_admin import UserChanges
 from txvbcast.security.access import Access, Open
 from txvbcast.security.requirements import (
@@ -58,14 +57,14 @@ from txvbcast.security.requirements import (
     check_transaction,
 )
 from txvbcast.wire.key_range import EVERYTHING
-from txvbcast.wire.messages import NODE_ID_MAX, U64_MAX, ChangeMember, MemberChange
+from txvbcast.wire.messages import U64_MAX
 
 _log = Logger()
 
 #: Default time to wait for the checksums of a corruption check.
 CHECK_TIMEOUT_MS = 60_000
 
-#: Why a node in such a state is not ready, though the cluster is.
+#: The reason that ``/readyz`` gives for each state other than normal.
 _NOT_NORMAL = {
     "leaving": "this node announces an absence: use another node until it is back",
     "inactive": "this node has announced an absence: use another node until it is back",
@@ -75,16 +74,16 @@ _NOT_NORMAL = {
 
 
 class _Anything(BaseConverter):
-    """The rest of the path, whatever it holds: slashes at any place, line ends."""
+    """A URL converter that matches the rest of the path, including slashes and newlines."""
 
     part_isolating = False
     regex = "(?s:.+)"
 
 
 class HttpApi:
-    """The HTTP interface of one node.
+    """The HTTP API of one node.
 
-    :ivar site: listen with this.
+    :ivar site: the protocol factory to listen with.
     """
 
     route = Routes()
@@ -120,6 +119,8 @@ class HttpApi:
         self._keys = KeyRequests(node, kv, self._submitter, self._limits, clock, self.access)
         self._leases = LeaseRequests(self._keys, self._submitter, leases, clock, self.access)
         self._users = UserRequests(self._keys, users)
+        self._absences = AbsenceRequests(node)
+        self._members = MemberRequests(node)
         self._page = PageRequests(node, node_id, self._limits, clock, self.access, pages or Pages())
         self._backups = backups
         self._reload = reload
@@ -137,15 +138,15 @@ class HttpApi:
         )
 
     def start(self) -> None:
-        """Begin to remember what the page shows."""
+        """Start recording the dashboard's timeline."""
         self._page.live.start()
 
     def leave(self, reason: str) -> None:
-        """The node stops: it is not ready any more, and answers what still comes."""
+        """Report the node as not ready because it is shutting down.  Requests are still served."""
         self._leaving = reason
 
     def close(self) -> None:
-        """End every stream and backup; the listening port is the caller's to stop."""
+        """End all streams and backups.  The caller stops the listening port."""
         self._keys.close()
         self._page.close()
         for stream in tuple(self._streams):
@@ -153,46 +154,46 @@ class HttpApi:
         for backup in tuple(self._backup_streams):
             backup.close()
 
-    # --- the page ---
+    # --- dashboard ---
 
     @route("GET", "/", ANY)
     def get_page(self, request: Request) -> bytes:
-        """The cluster, for people."""
+        """Serve the dashboard."""
         return self._page.file(request, "page.html")
 
     @route("GET", "/page/<name>", NOTHING)
     def get_page_file(self, request: Request, name: str) -> bytes:
-        """What the page is made of."""
+        """Serve a static file of the dashboard."""
         return self._page.file(request, name)
 
     @route("GET", "/page/live", WATCH)
     async def get_page_stream(self, request: Request) -> bytes | None:
-        """What the page shows, as a stream; for the page alone, and other with each version."""
+        """Stream updates to the dashboard.  The format is internal and may change in any version."""
         return await self._page.watch(request)
 
-    # --- the node ---
+    # --- status and health ---
 
     @route("GET", "/v1/status", ANY)
     def get_status(self, request: Request) -> bytes:
-        """The node's view of the cluster."""
+        """Return this node's view of the cluster."""
         read_query(request.uri)
         return answer(request, self._node.status())
 
     @route("GET", "/metrics", ANY)
     async def get_metrics(self, request: Request) -> bytes:
-        """The node's figures, for Prometheus."""
+        """Return the metrics for Prometheus."""
         read_query(request.uri)
         return answer_text(request, *await self._metrics.page(request.getHeader("accept") or ""))
 
     @route("GET", "/healthz", NOTHING)
     def get_health(self, request: Request) -> bytes:
-        """The process is alive."""
+        """Report that the process is alive."""
         read_query(request.uri)
         return answer(request, {"alive": True})
 
     @route("GET", "/readyz", NOTHING)
     def get_readiness(self, request: Request) -> bytes:
-        """The node is normal and has a master and a quorum; 503 with the reason if not."""
+        """Report whether the node is normal and has a master and a quorum.  If not, respond with 503 and the reason."""
         read_query(request.uri)
         reason = self._leaving or _why_not_ready(self._node.status())
         return answer(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
@@ -201,7 +202,7 @@ class HttpApi:
 
     @route("POST", "/v1/tx", TRANSACTION)
     async def post_tx(self, request: Request) -> bytes:
-        """Hand in a transaction and wait for its outcome."""
+        """Submit a transaction and wait for its outcome."""
         read_query(request.uri)
         body = read_body(body_of(request), parsing.SubmitBody)
         mode, payload = parsing.mode(body.mode), parsing.payload(body)
@@ -220,7 +221,7 @@ class HttpApi:
 
     @route("GET", "/v1/tx/<anything:request_id>", ANY)
     def get_tx(self, request: Request, request_id: str) -> bytes:
-        """What became of the transaction with that ``request_id``."""
+        """Look up the outcome of a transaction by its request ID."""
         read_query(request.uri)
         committed = self._node.outcome(request_id)
         if committed is None:
@@ -236,17 +237,17 @@ class HttpApi:
 
     @route("GET", "/v1/kv", READ_KEYS)
     async def get_kv_items(self, request: Request) -> bytes | None:
-        """Every key that starts with ``prefix``, with its value and version; or, with ``watch``, what changes."""
+        """List the keys that start with ``prefix``, or stream their changes if ``watch`` is given."""
         return await self._keys.list_or_watch(request)
 
     @route("POST", "/v1/kv", KEYS)
     async def post_kv(self, request: Request) -> bytes:
-        """Have a transaction on several keys performed."""
+        """Run a transaction on several keys."""
         return await self._keys.transact(request)
 
     @route("GET", "/v1/kv/<anything:key>", READ_KEYS)
     async def get_kv(self, request: Request, key: str) -> bytes:
-        """The value of ``key``."""
+        """Return the value of ``key``."""
         return await self._keys.get(request, key)
 
     @route("PUT", "/v1/kv/<anything:key>", WRITE_KEYS)
@@ -256,111 +257,69 @@ class HttpApi:
 
     @route("DELETE", "/v1/kv/<anything:key>", WRITE_KEYS)
     async def delete_kv(self, request: Request, key: str) -> bytes:
-        """Remove ``key``; not-found when it was not there."""
+        """Delete ``key``.  Respond with not-found if it does not exist."""
         return await self._keys.delete(request, key)
 
     # --- leases ---
 
     @route("GET", "/v1/leases", ANY)
     async def get_leases(self, request: Request) -> bytes:
-        """All leases."""
+        """List all leases."""
         return await self._leases.list(request)
 
     @route("POST", "/v1/leases", WRITE_SOME)
     async def post_lease(self, request: Request) -> bytes:
-        """Begin a lease."""
+        """Grant a lease."""
         return await self._leases.grant(request)
 
     @route("GET", "/v1/leases/<int:lease>", READ_KEYS)
     async def get_lease(self, request: Request, lease: int) -> bytes:
-        """How long a lease has still to run, and its keys."""
+        """Return a lease's remaining time and its keys."""
         return await self._leases.look_up(request, lease)
 
     @route("POST", "/v1/leases/<int:lease>/keep", KEEP)
     async def post_keep(self, request: Request, lease: int) -> bytes:
-        """Give a lease its full time anew."""
+        """Renew a lease."""
         return await self._leases.keep(request, lease)
 
     @route("DELETE", "/v1/leases/<int:lease>", WRITE_KEYS)
     async def delete_lease(self, request: Request, lease: int) -> bytes:
-        """End a lease, and delete its keys."""
+        """Revoke a lease and delete its keys."""
         return await self._leases.revoke(request, lease)
 
     # --- absences ---
 
     @route("GET", "/v1/inactive", ANY)
     def get_changes(self, request: Request) -> bytes:
-        """This node's absences, newest last."""
-        read_query(request.uri)
-        return answer(request, {"changes": self._node.absences.documents()})
+        """List this node's absences, newest last."""
+        return self._absences.list_all(request)
 
     @route("POST", "/v1/inactive", OPERATE)
     async def post_change(self, request: Request) -> bytes:
-        """Announce an absence of this node and wait for the cluster's word; or ask whether it may be."""
-        read_query(request.uri)
-        body = read_body(body_of(request), parsing.InactiveBody)
-        expected_s = None if body.expected_ms is None else body.expected_ms / 1000
-        try:
-            if body.dry_run:
-                return answer(request, _admission(self._node.absences.refusal(body.member, expected_s)))
-            hold_s = body.wait_ms / 1000
-            notice = Notice(body.kind, body.facts, body.source, True, hold_s, body.member, expected_s)
-            held = self._node.absences.hold(notice)
-        except ValueError as error:
-            raise Problem("bad-request", str(error)) from error
-        go = await held.go
-        document = {
-            "change_id": held.change_id,
-            "member": held.member,
-            "confirmed": go.confirmed,
-            "expected_ms": round(held.announced_s * 1000),
-        }
-        return answer(request, {**document, **({"unsafe": go.unsafe} if go.unsafe else {})})
+        """Announce an absence and wait for the cluster's response, or only check whether it would be safe."""
+        return await self._absences.announce(request)
 
     @route("GET", "/v1/inactive/history", ANY)
     def get_history(self, request: Request) -> bytes:
-        """The absences that are over, also those of earlier lives of the node, and how well they were foretold."""
-        read_query(request.uri)
-        return answer(request, self._node.history())
+        """List past absences, including those of earlier incarnations, with the accuracy of their estimates."""
+        return self._absences.history(request)
 
     @route("PATCH", "/v1/inactive/<int:change_id>", OPERATE)
     def patch_change(self, request: Request, change_id: int) -> bytes:
-        """Estimate anew how long an absence takes, from now on."""
-        read_query(request.uri)
-        body = read_body(body_of(request), parsing.EstimateBody)
-        try:
-            self._node.absences.update(change_id, body.expected_ms / 1000)
-        except KeyError:
-            raise _no_such_change(change_id) from None
-        except ValueError as error:
-            raise bad_field("expected_ms", str(error)) from error
-        return answer(request, {"change_id": change_id, "expected_ms": body.expected_ms})
+        """Set the expected remaining time of an absence."""
+        return self._absences.estimate(request, change_id)
 
     @route("DELETE", "/v1/inactive/<int:change_id>", OPERATE)
     def delete_change(self, request: Request, change_id: int) -> bytes:
-        """The absence is over."""
-        query = read_query(request.uri, "outcome")
-        outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
-        try:
-            self._node.absences.end(change_id, outcome)
-        except KeyError:
-            raise _no_such_change(change_id) from None
-        return answer(request, {"change_id": change_id, "outcome": outcome})
+        """End an absence."""
+        return self._absences.end(request, change_id)
+
+    # --- operations ---
 
     @route("POST", "/v1/master", OPERATE)
     async def post_master(self, request: Request) -> bytes:
-        """Make another node master."""
-        read_query(request.uri)
-        to = read_body(body_of(request), parsing.MasterBody).to
-        if not 1 <= to <= NODE_ID_MAX:
-            raise bad_field("to", f"expected a node id from 1 to {NODE_ID_MAX}, got {to}")
-        try:
-            await self._node.move_master(to)
-        except Unsafe as error:
-            raise Problem("aborted", str(error)) from error
-        except ValueError as error:
-            raise bad_field("to", str(error)) from error
-        return answer(request, {"master": to})
+        """Hand mastership over to another node."""
+        return await self._members.move_master(request)
 
     @route("POST", "/v1/corruption-check", OPERATE)
     async def post_corruption_check(self, request: Request) -> bytes:
@@ -370,7 +329,7 @@ class HttpApi:
 
     @route("POST", "/v1/reload", OPERATE)
     def post_reload(self, request: Request) -> bytes:
-        """Read the configuration of this node again."""
+        """Reload this node's configuration."""
         read_query(request.uri)
         if self._reload is None:
             raise Problem("not-found", "this node has no configuration that it could read again")
@@ -382,7 +341,7 @@ class HttpApi:
 
     @route("GET", "/v1/support", ADMIN)
     async def get_support(self, request: Request) -> bytes:
-        """What others need to know of this node to find a fault."""
+        """Return this node's part of a diagnostic bundle."""
         read_query(request.uri)
         if self._support is None:
             raise Problem("not-found", "this node has no configuration of which it could tell")
@@ -392,65 +351,39 @@ class HttpApi:
 
     @route("GET", "/v1/members", ANY)
     def get_members(self, request: Request) -> bytes:
-        """Who the members are: what a node has to know that is to join."""
-        read_query(request.uri)
-        return answer(request, listed(self._node.status()))
+        """List the members, with the settings that a joining node needs."""
+        return self._members.list_all(request)
 
     @route("POST", "/v1/members", ADMIN)
     async def post_member(self, request: Request) -> bytes:
         """Add a member."""
-        read_query(request.uri)
-        return await self._change_member(request, addition(read_body(body_of(request), MemberBody)))
+        return await self._members.add(request)
 
     @route("PATCH", "/v1/members/<int:member>", ADMIN)
     async def patch_member(self, request: Request, member: int) -> bytes:
-        """Give a member another address."""
-        read_query(request.uri)
-        return await self._change_member(request, relocation(member, read_body(body_of(request), AddressBody)))
+        """Change a member's peer address."""
+        return await self._members.set_address(request, member)
 
     @route("DELETE", "/v1/members/<int:member>", ADMIN)
     async def delete_member(self, request: Request, member: int) -> bytes:
-        """Remove a member for good."""
-        read_query(request.uri)
-        return await self._change_member(request, ChangeMember(MemberChange.REMOVE, member))
+        """Remove a member permanently."""
+        return await self._members.remove(request, member)
 
     @route("POST", "/v1/members/<int:member>/promote", ADMIN)
     async def post_promotion(self, request: Request, member: int) -> bytes:
-        """Give a learner a vote."""
-        read_query(request.uri)
-        read_body(body_of(request) or b"{}", NoBody)
-        return await self._change_member(request, ChangeMember(MemberChange.PROMOTE, member))
-
-    async def _change_member(self, request: Request, change: ChangeMember) -> bytes:
-        if not 1 <= change.member <= NODE_ID_MAX:
-            raise bad_field("node_id", f"expected a node id from 1 to {NODE_ID_MAX}, got {change.member}")
-        try:
-            await self._node.change_member(change)
-        except Unsafe as error:
-            raise Problem("aborted", str(error), {"node_id": change.member}) from error
-        return answer(request, listed(self._node.status()))
+        """Promote a learner to a voter."""
+        return await self._members.promote(request, member)
 
     @route("POST", "/v1/members/<int:member>/replace", ADMIN)
     async def post_replacement(self, request: Request, member: int) -> bytes:
-        """Give the disk of a member up for lost."""
-        read_query(request.uri)
-        read_body(body_of(request) or b"{}", NoBody)
-        try:
-            await self._node.replace_member(member)
-        except Unsafe as error:
-            raise Problem("aborted", str(error)) from error
-        except ValueError as error:
-            raise Problem("not-found", str(error), {"member": member}) from error
-        status = self._node.status()
-        return answer(
-            request, {"member": member, "master": status["master"], "hindrance": status["quorum"]["hindrance"]}
-        )
+        """Declare a member's disk lost, so that the member can rejoin with a new one."""
+        return await self._members.replace_disk(request, member)
 
     # --- backups ---
 
     @route("GET", "/v1/backup", OPERATE)
     async def get_backup(self, request: Request) -> bytes | None:
-        """Everything that the node has performed by now, as one file."""
+        """Stream a backup of everything that this node has applied."""
         read_query(request.uri)
         if self._backups is None:
             raise Problem("not-found", "this node has no disk to make backups from")
@@ -484,7 +417,7 @@ class HttpApi:
 
     @route("GET", "/v1/events", ANY)
     async def get_events(self, request: Request) -> bytes | None:
-        """The node's events as a stream; from number ``from``, else after Last-Event-ID, else those to come."""
+        """Stream events, starting at ``from``, or after ``Last-Event-ID``, or with the next event."""
         query = read_query(request.uri, "from", "follow")
         follow = parsing.choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
         last_id = self._last_id(request, query)
@@ -505,7 +438,7 @@ class HttpApi:
         return None
 
     def _last_id(self, request: Request, query: dict[str, str]) -> int:
-        """The event after which the client wants to hear."""
+        """Return the ID of the event after which the stream starts."""
         first = parsing.number(query, "from", 0, U64_MAX)
         if first == 0:
             return max(self._node.events.oldest_id - 1, 0)
@@ -518,7 +451,7 @@ class HttpApi:
 
     @route("GET", "/v1/users", ADMIN)
     async def get_users(self, request: Request) -> bytes:
-        """All users, and what they have."""
+        """List all users."""
         return await self._users.list_users(request)
 
     @route("POST", "/v1/users", ADMIN)
@@ -528,12 +461,12 @@ class HttpApi:
 
     @route("GET", "/v1/users/<anything:name>", ADMIN)
     async def get_user(self, request: Request, name: str) -> bytes:
-        """What a user has."""
+        """Return one user."""
         return await self._users.look_up_user(request, name)
 
     @route("PUT", "/v1/users/<anything:name>", OWN_PASSWORD)
     async def put_user(self, request: Request, name: str) -> bytes:
-        """Give a user roles, take some from him, or set his password."""
+        """Grant or revoke a user's roles, or set the password."""
         return await self._users.change_user(request, name)
 
     @route("DELETE", "/v1/users/<anything:name>", ADMIN)
@@ -543,7 +476,7 @@ class HttpApi:
 
     @route("POST", "/v1/tokens", ADMIN)
     async def post_token(self, request: Request) -> bytes:
-        """Make a token for a user."""
+        """Create a token for a user."""
         return await self._users.add_token(request)
 
     @route("DELETE", "/v1/tokens/<token_id>", ADMIN)
@@ -553,7 +486,7 @@ class HttpApi:
 
     @route("GET", "/v1/roles", ADMIN)
     async def get_roles(self, request: Request) -> bytes:
-        """All roles, and what they allow."""
+        """List all roles with their permissions."""
         return await self._users.list_roles(request)
 
     @route("POST", "/v1/roles", ADMIN)
@@ -563,12 +496,12 @@ class HttpApi:
 
     @route("GET", "/v1/roles/<anything:name>", ADMIN)
     async def get_role(self, request: Request, name: str) -> bytes:
-        """What a role allows."""
+        """Return a role's permissions."""
         return await self._users.look_up_role(request, name)
 
     @route("PUT", "/v1/roles/<anything:name>", ADMIN)
     async def put_role(self, request: Request, name: str) -> bytes:
-        """Have a role allow more, or less."""
+        """Grant or revoke a role's permissions."""
         return await self._users.change_role(request, name)
 
     @route("DELETE", "/v1/roles/<anything:name>", ADMIN)
@@ -576,11 +509,11 @@ class HttpApi:
         """Remove a role."""
         return await self._users.remove_role(request, name)
 
-    # --- what goes wrong ---
+    # --- errors ---
 
     @app.handle_errors(Forbidden)
     def on_forbidden(self, request: Any, failure: Failure) -> bytes:
-        """Whoever asks may not do that, or has not said who he is."""
+        """Respond to a caller that lacks a permission or is not authenticated."""
         if visitor_of(request).user:
             return problem_body(request, Problem("forbidden", failure.getErrorMessage()))
         body = problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
@@ -588,21 +521,21 @@ class HttpApi:
 
     @app.handle_errors(Problem)
     def on_problem(self, request: Any, failure: Failure) -> bytes:
-        """Answer the problem that a handler found."""
+        """Respond with the problem that a handler raised."""
         problem = failure.value
         assert isinstance(problem, Problem)
         return problem_body(request, problem)
 
     @app.handle_errors(SubmissionError)
     def on_submission_error(self, request: Any, failure: Failure) -> bytes:
-        """The cluster could not do it."""
+        """Respond to a request that the cluster could not complete."""
         error = failure.value
         assert isinstance(error, SubmissionError)
         return problem_body(request, of_submission(error))
 
     @app.handle_errors(HTTPException)
     def on_no_route(self, request: Any, failure: Failure) -> bytes:
-        """No handler is for this path, or none for this method."""
+        """Respond to an unknown path or an unsupported method."""
         path = request.path.decode("latin-1")
         if isinstance(failure.value, MethodNotAllowed):
             allowed = ", ".join(sorted(failure.value.valid_methods or ()))
@@ -613,7 +546,7 @@ class HttpApi:
 
     @app.handle_errors(Exception)
     def on_defect(self, request: Any, failure: Failure) -> bytes:
-        """A defect of this node: logged with its traceback, told without."""
+        """Log an unexpected error with its traceback, and respond without the details."""
         _log.failure("answering {method} {path} failed", failure, method=request.method, path=request.path)
         return problem_body(request, Problem("internal-error", "see the log of this node"))
 
@@ -630,14 +563,5 @@ def _why_not_ready(status: dict[str, Any]) -> str:
     return _NOT_NORMAL.get(status["state"], "")
 
 
-def _admission(refused: str) -> dict[str, Any]:
-    document = {"change_id": None, "confirmed": False, "dry_run": True, "safe": not refused}
-    return {**document, **({"unsafe": refused} if refused else {})}
-
-
 def _committed(committed: Committed) -> dict[str, Any]:
     return {"seq": committed.seq, "index": committed.index, **bytes_field("result", committed.result)}
-
-
-def _no_such_change(change_id: int) -> Problem:
-    return Problem("not-found", f"no absence {change_id} of this node is under way", {"change_id": change_id})

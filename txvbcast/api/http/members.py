@@ -1,21 +1,26 @@
-"""What HTTP clients say of members, as the core understands it."""
+"""The HTTP handlers for membership, under ``/v1/members`` and ``/v1/master``."""
 
 from __future__ import annotations
 
 from typing import Annotated, Any
 
 import msgspec
+from twisted.web.server import Request
 
-from txvbcast.api.http.problems import bad_field
+from txvbcast.api.http.parsing import MasterBody, read_body, read_query
+from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.site import answer, body_of
+from txvbcast.api.interfaces import Node
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.validation import check_name
+from txvbcast.errors import Unsafe
 from txvbcast.wire.messages import NODE_ID_MAX, ChangeMember, MemberChange, Role
 
 MemberId = Annotated[int, msgspec.Meta(ge=1, le=NODE_ID_MAX)]
 
 
 class MemberBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/members."""
+    """The body of ``POST /v1/members``."""
 
     node_id: MemberId
     peer: str
@@ -24,19 +29,90 @@ class MemberBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AddressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """PATCH /v1/members/ID."""
+    """The body of ``PATCH /v1/members/ID``."""
 
     peer: str
 
 
 class NoBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The path says everything."""
+    """The body of a request that takes no fields."""
+
+
+class MemberRequests:
+    """The handlers that list and change the members, and move the master."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def list_all(self, request: Request) -> bytes:
+        """List the members, with the settings that a joining node needs."""
+        read_query(request.uri)
+        return answer(request, listed(self._node.status()))
+
+    async def add(self, request: Request) -> bytes:
+        """Add a member."""
+        read_query(request.uri)
+        return await self._change_member(request, addition(read_body(body_of(request), MemberBody)))
+
+    async def set_address(self, request: Request, member: int) -> bytes:
+        """Change a member's peer address."""
+        read_query(request.uri)
+        return await self._change_member(request, relocation(member, read_body(body_of(request), AddressBody)))
+
+    async def remove(self, request: Request, member: int) -> bytes:
+        """Remove a member permanently."""
+        read_query(request.uri)
+        return await self._change_member(request, ChangeMember(MemberChange.REMOVE, member))
+
+    async def promote(self, request: Request, member: int) -> bytes:
+        """Promote a learner to a voter."""
+        read_query(request.uri)
+        read_body(body_of(request) or b"{}", NoBody)
+        return await self._change_member(request, ChangeMember(MemberChange.PROMOTE, member))
+
+    async def replace_disk(self, request: Request, member: int) -> bytes:
+        """Declare a member's disk lost, so that the member can rejoin with a new one."""
+        read_query(request.uri)
+        read_body(body_of(request) or b"{}", NoBody)
+        try:
+            await self._node.replace_member(member)
+        except Unsafe as error:
+            raise Problem("aborted", str(error)) from error
+        except ValueError as error:
+            raise Problem("not-found", str(error), {"member": member}) from error
+        status = self._node.status()
+        return answer(
+            request, {"member": member, "master": status["master"], "hindrance": status["quorum"]["hindrance"]}
+        )
+
+    async def move_master(self, request: Request) -> bytes:
+        """Hand mastership over to another node."""
+        read_query(request.uri)
+        to = read_body(body_of(request), MasterBody).to
+        if not 1 <= to <= NODE_ID_MAX:
+            raise bad_field("to", f"expected a node id from 1 to {NODE_ID_MAX}, got {to}")
+        try:
+            await self._node.move_master(to)
+        except Unsafe as error:
+            raise Problem("aborted", str(error)) from error
+        except ValueError as error:
+            raise bad_field("to", str(error)) from error
+        return answer(request, {"master": to})
+
+    async def _change_member(self, request: Request, change: ChangeMember) -> bytes:
+        if not 1 <= change.member <= NODE_ID_MAX:
+            raise bad_field("node_id", f"expected a node id from 1 to {NODE_ID_MAX}, got {change.member}")
+        try:
+            await self._node.change_member(change)
+        except Unsafe as error:
+            raise Problem("aborted", str(error), {"node_id": change.member}) from error
+        return answer(request, listed(self._node.status()))
 
 
 def addition(body: MemberBody) -> ChangeMember:
-    """A new member.
+    """Return the membership change that adds a member.
 
-    :raises Problem: its name or address cannot be used.
+    :raises Problem: if the name or the address is invalid.
     """
     name = body.name or f"node{body.node_id}"
     try:
@@ -47,9 +123,9 @@ def addition(body: MemberBody) -> ChangeMember:
 
 
 def relocation(member: int, body: AddressBody) -> ChangeMember:
-    """Another address of a member.
+    """Return the membership change that sets a member's address.
 
-    :raises Problem: it cannot be used.
+    :raises Problem: if the address is invalid.
     """
     return ChangeMember(MemberChange.SET_ADDRESS, member, peer=_address(body.peer))
 
@@ -65,7 +141,7 @@ def _address(text: str) -> str:
 
 
 def listed(status: dict[str, Any]) -> dict[str, Any]:
-    """Who the members are, as somebody has to know who wants to join."""
+    """Extract the members and the settings that a joining node needs from a node's status."""
     facts = ("node_id", "name", "peer", "role", "has_joined")
     members = [{name: member[name] for name in facts} for member in status["members"]]
     return {"cluster": status["cluster"], "cluster_id": status["cluster_id"], "members": members} | {

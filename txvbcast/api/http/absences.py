@@ -1,0 +1,85 @@
+"""The HTTP handlers for absences, under ``/v1/inactive``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from twisted.web.server import Request
+
+from txvbcast.api.http import parsing
+from txvbcast.api.http.parsing import read_body, read_query
+from txvbcast.api.http.problems import Problem, bad_field
+from txvbcast.api.http.site import answer, body_of
+from txvbcast.api.interfaces import Node
+from txvbcast.config import CHANGE_OUTCOMES
+from txvbcast.node.deferrable_changes import Notice
+
+
+class AbsenceRequests:
+    """The handlers that announce, update, end and list absences."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    def list_all(self, request: Request) -> bytes:
+        """List this node's absences, newest last."""
+        read_query(request.uri)
+        return answer(request, {"changes": self._node.absences.documents()})
+
+    async def announce(self, request: Request) -> bytes:
+        """Announce an absence and wait for the cluster's response, or only check whether it would be safe."""
+        read_query(request.uri)
+        body = read_body(body_of(request), parsing.InactiveBody)
+        expected_s = None if body.expected_ms is None else body.expected_ms / 1000
+        try:
+            if body.dry_run:
+                return answer(request, _admission(self._node.absences.refusal(body.member, expected_s)))
+            hold_s = body.wait_ms / 1000
+            notice = Notice(body.kind, body.facts, body.source, True, hold_s, body.member, expected_s)
+            held = self._node.absences.hold(notice)
+        except ValueError as error:
+            raise Problem("bad-request", str(error)) from error
+        go = await held.go
+        document = {
+            "change_id": held.change_id,
+            "member": held.member,
+            "confirmed": go.confirmed,
+            "expected_ms": round(held.announced_s * 1000),
+        }
+        return answer(request, {**document, **({"unsafe": go.unsafe} if go.unsafe else {})})
+
+    def history(self, request: Request) -> bytes:
+        """List past absences, including those of earlier incarnations, with the accuracy of their estimates."""
+        read_query(request.uri)
+        return answer(request, self._node.history())
+
+    def estimate(self, request: Request, change_id: int) -> bytes:
+        """Set the expected remaining time of an absence."""
+        read_query(request.uri)
+        body = read_body(body_of(request), parsing.EstimateBody)
+        try:
+            self._node.absences.update(change_id, body.expected_ms / 1000)
+        except KeyError:
+            raise _no_such_change(change_id) from None
+        except ValueError as error:
+            raise bad_field("expected_ms", str(error)) from error
+        return answer(request, {"change_id": change_id, "expected_ms": body.expected_ms})
+
+    def end(self, request: Request, change_id: int) -> bytes:
+        """End an absence."""
+        query = read_query(request.uri, "outcome")
+        outcome = parsing.choice("outcome", query.get("outcome", "done"), CHANGE_OUTCOMES)
+        try:
+            self._node.absences.end(change_id, outcome)
+        except KeyError:
+            raise _no_such_change(change_id) from None
+        return answer(request, {"change_id": change_id, "outcome": outcome})
+
+
+def _admission(refused: str) -> dict[str, Any]:
+    document = {"change_id": None, "confirmed": False, "dry_run": True, "safe": not refused}
+    return {**document, **({"unsafe": refused} if refused else {})}
+
+
+def _no_such_change(change_id: int) -> Problem:
+    return Problem("not-found", f"no absence {change_id} of this node is under way", {"change_id": change_id})
