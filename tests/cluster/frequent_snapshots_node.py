@@ -19,6 +19,7 @@ from twisted.logger import globalLogBeginner, textFileLogObserver
 from txvbcast import Service
 from txvbcast.config.file import load
 from txvbcast.kv.manager import KeyValueManager
+from txvbcast.monotonic import use_monotonic_time
 
 reactor: Any = default_reactor
 
@@ -51,6 +52,7 @@ def main(path: str, state_bytes: str, wrong_key: str = "") -> None:
         halted.append(error)
         reactor.callWhenRunning(reactor.stop)
 
+    use_monotonic_time(reactor)
     service = Service.from_config(config, managers, on_halt=on_halt)
     service.startService()
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)

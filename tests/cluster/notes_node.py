@@ -21,6 +21,7 @@ from zope.interface import implementer
 
 from txvbcast import IResourceManager, Refused, Service, Tx
 from txvbcast.config.file import load
+from txvbcast.monotonic import use_monotonic_time
 
 REASON = "it is in the transaction's list"
 LOOK_S = 0.02
@@ -84,6 +85,7 @@ def main(config: str, notes: str) -> None:
     """Run until a signal comes."""
     globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout)], redirectStandardIO=False)
     loaded = load(Path(config))
+    use_monotonic_time(reactor)
     service = Service.from_config(loaded, managers=[NotesManager(loaded.node_id, Path(notes))])
     service.startService()
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
