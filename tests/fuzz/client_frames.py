@@ -20,7 +20,8 @@ from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import Transport, check_decoder, check_return, check_words, cut
 from tests.wire.samples import CLIENT_TYPICAL, CLUSTER_ID
 from txvbcast.api.native.protocol import ClientPort
-from txvbcast.api.native.session import ClientConnections, PortFacts
+from txvbcast.api.native.registry import ClientConnections
+from txvbcast.api.native.session import PortFacts
 from txvbcast.wire.client_messages import (
     ClientHello,
     ClientMessage,

@@ -27,7 +27,7 @@ from txvbcast.api.http2.frames import SETTINGS
 from txvbcast.api.listeners.listener_set import Doors
 from txvbcast.api.listeners.tls_sniffer import HANDSHAKE
 from txvbcast.api.native.protocol import ClientPort
-from txvbcast.api.native.session import ClientConnections
+from txvbcast.api.native.registry import ClientConnections
 from txvbcast.wire.client_messages import Refused
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
 

@@ -23,7 +23,8 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.api.listeners.listener_set import Doors, listen_on_machine
 from txvbcast.api.native.protocol import ClientPort
-from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnections, PortFacts
+from txvbcast.api.native.registry import ClientConnections
+from txvbcast.api.native.session import OUTSTANDING_MAX, PortFacts
 from txvbcast.config import Address
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.reloading import Reloaded

@@ -8,7 +8,8 @@ from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, ClientConnections, PortFacts
+from txvbcast.api.native.registry import ClientConnections
+from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, PortFacts
 from txvbcast.sim.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher

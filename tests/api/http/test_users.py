@@ -15,7 +15,7 @@ from tests.api.native.test_protocol import FACTS, HELLO, submit
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.native.permissions import NEEDS
-from txvbcast.api.native.session import ClientConnections
+from txvbcast.api.native.registry import ClientConnections
 from txvbcast.node.user_admin import UserChanges
 from txvbcast.security.access import NOBODY, Trust, Visitor
 from txvbcast.security.requirements import KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS

@@ -32,7 +32,8 @@ from txvbcast.api.native.protocol import (
     UNREAD_S,
     ClientPort,
 )
-from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, ClientConnections, PortFacts
+from txvbcast.api.native.registry import ClientConnections
+from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, PortFacts
 from txvbcast.kv import sorted_keys
 from txvbcast.runtime.clock import Turn
 from txvbcast.runtime.sockets import READ_BYTES

@@ -22,7 +22,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.api.listeners.receive_budget import Room
-from txvbcast.api.native.session import ClientConnection, ClientConnections
+from txvbcast.api.native.registry import ClientConnections
+from txvbcast.api.native.session import ClientConnection
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.runtime.clock import Turn
 from txvbcast.runtime.sockets import prepare, send

@@ -1,26 +1,24 @@
-"""One client's dealings with a node: what it asks, and what it is told.
+"""One client's session on the native port: handshake, authentication and transaction submission.
 
-No sockets and no clock: the port of a real node and the simulator put messages in and take
-messages out.  Transactions go to the driver batch by batch and are answered by it batch by
-batch (:class:`Batch` is its sink); everything else is :mod:`txvbcast.api.native.queries`.
+A session does no I/O and has no clock, so the real port and the simulator both drive it with messages.  It submits
+transactions to the driver in batches, and :class:`Batch` receives their results.  All other requests go to
+:mod:`txvbcast.api.native.queries`.
 """
 
 from __future__ import annotations
 
-import secrets
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
 import attrs
 import msgspec
 
-from txvbcast.api.interfaces import Event, EventLog, Leases, ProgramManager
-from txvbcast.api.native.external_managers import served
-from txvbcast.api.native.kv import stores
+from txvbcast.api.interfaces import EventLog
+from txvbcast.api.native.external_managers import Served
+from txvbcast.api.native.kv import Store
 from txvbcast.api.native.queries import Queries, QueryNode, kind_of
 from txvbcast.errors import Forbidden, SubmissionError
-from txvbcast.kv.manager import KeyValueManager
-from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, Open, Unknown, Visitor
+from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, Unknown, Visitor
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
 from txvbcast.wire.client_messages import (
     CLIENT_OPCODES,
@@ -44,50 +42,50 @@ from txvbcast.wire.labels import label_of_one, neighbours
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX, VERSION
 from txvbcast.wire.messages import Label, Mode
 
-#: Transactions that may be unanswered on one connection, however many the node may keep pending: twice what keeps a
-#: node busy.  More would only wait between client and node, where nobody counts how long.
+#: Upper limit on outstanding transactions per connection: twice the number that saturates a node.  More would only
+#: queue between client and node, where no timeout applies.
 OUTSTANDING_MAX: Final = 2048
 
-#: The results in one message have about so many bytes at most; the rest follow in the next one.
+#: Approximate limit on the size of the results in one message.  The rest follow in further messages.
 RESULTS_BYTES_MAX: Final = 4 * 1024 * 1024
 
-#: One result of more bytes is not told.
+#: A larger result is not sent.
 RESULT_BYTES_MAX: Final = 16 * 1024 * 1024
 
-#: Characters of a client's name for itself.
+#: Maximum length of a session ID.
 SESSION_CHARS_MAX: Final = 64
 
-#: How much of a client's own words goes into a text.
+#: Maximum length of a client's string that is quoted in a message.
 _QUOTED_CHARS_MAX: Final = 80
 
-#: How much is said about a request that was wrong: it may quote the request.
+#: Maximum length of the reason for a bad request, which may quote the request.
 _REASON_CHARS_MAX: Final = 400
 
 
 class ClientNode(QueryNode, Protocol):
-    """The driver, as far as clients use it; see there for duties and errors."""
+    """The part of the driver that the native port uses.  The driver documents the contracts and errors."""
 
     @property
     def events(self) -> EventLog:
-        """What happened in the cluster, as this node saw it."""
+        """The cluster's events, as this node observed them."""
 
     def hand_in(
         self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Batch
     ) -> int:
-        """Hand in transactions; each is answered once."""
+        """Submit transactions and return a ticket.  ``sink`` receives one result for each."""
 
     def forget(self, ticket: int) -> None:
-        """Nobody listens to the answers any more."""
+        """Stop delivering the results for ``ticket``."""
 
 
 @attrs.frozen
 class PortFacts:
-    """What a node says of itself and its cluster, and its bounds.
+    """The identity and the limits that a node reports to its clients.
 
-    :ivar outstanding_max: transactions that may be unanswered on one connection.
-    :ivar clients_max: that may be connected.
-    :ivar nodes: all nodes of the cluster, given the host by which a client reached this one.
-    :ivar heartbeat_timeout_ms: of this node.
+    :ivar outstanding_max: the maximum number of outstanding transactions per connection.
+    :ivar clients_max: the maximum number of connections.
+    :ivar nodes: returns all nodes of the cluster, given the host that the client connected to.
+    :ivar heartbeat_timeout_ms: this node's heartbeat timeout.
     """
 
     cluster_id: str
@@ -100,150 +98,36 @@ class PortFacts:
     heartbeat_timeout_ms: int
 
 
-class ClientConnections:
-    """All clients of one node.
+class ConnectionRegistry(Protocol):
+    """A session's view of :class:`txvbcast.api.native.registry.ClientConnections`, which documents the members."""
 
-    :param key_values: the stores that clients may read.
-    :param leases: the clock of the first store's leases.
-    :param later: calls a function at the end of the present turn of the event loop.
-    :param managers: those that programs serve.
-    :param access: who may what; by default everybody everything.
-    :param by_token: finds out whose token that is, given it and the address from which it came; raises
-        :class:`~txvbcast.security.access.Unknown`.
-    """
-
-    def __init__(
-        self,
-        node: ClientNode,
-        key_values: Iterable[KeyValueManager],
-        facts: PortFacts,
-        leases: Leases | None = None,
-        later: Callable[[Callable[[], None]], None] = lambda call: call(),
-        managers: Iterable[ProgramManager] = (),
-        access: Access | None = None,
-        by_token: Callable[[str, str], Visitor] = lambda token, address: OPEN,
-    ) -> None:
-        self.node = node
-        self.access = access or Open()
-        self.by_token = by_token
-        self.key_values = stores(key_values, leases, later)
-        self.served = served(managers, later)
-        self.facts = facts
-        self.life = secrets.token_urlsafe(9)  # names the count of this node's events, which begins with it
-        self.leaving: str = ""  # why the node stops, once it does
-        self._open: dict[ClientConnection, None] = {}
-        self._standbys: dict[ClientConnection, None] = {}  # their clients use other nodes; who came first is first
-        self._unsubscribe = node.events.subscribe(self._on_event)
-
-    def open(
-        self, host: str, say: Callable[[ToClient], None], hang_up: Callable[[], None], peer: str = ""
-    ) -> ClientConnection:
-        """A connection for a client that has come.
-
-        :param host: the address of this node by which it came.
-        :param say: sends it a message; may be called in the middle of a call of the connection.
-        :param hang_up: ends the connection behind the last message.
-        :param peer: the client's address.
-        """
-        return ClientConnection(self, host, say, hang_up, peer)
-
-    def leave(self, reason: str) -> None:
-        """The node stops: tell every client, and let no other one in."""
-        self.leaving = reason
-        self._unsubscribe()
-        self._tell_leaving(reason, 0)
+    node: ClientNode
+    access: Access
+    by_token: Callable[[str, str], Visitor]
+    key_values: Mapping[str, Store]
+    served: Mapping[str, Served]
+    facts: PortFacts
+    life: str
 
     def enter(self, connection: ClientConnection, standby: bool) -> str:
-        """A client has said who it is.  Why it may not stay, empty: it may.
-
-        :param standby: it uses another node already, and takes nobody's place here.
-        """
-        if self.leaving:
-            return f"{self.leaving}: connect to another one"
-        if self.is_full and (standby or not self.give_way()):
-            return self.full
-        self._open[connection] = None
-        self.place(connection, standby)
-        return ""
-
-    @property
-    def connected(self) -> int:
-        """How many there are."""
-        return len(self._open)
-
-    @property
-    def is_full(self) -> bool:
-        """Whether there are as many clients as there may be, those counted that only want this node at hand."""
-        return len(self._open) >= self.facts.clients_max
-
-    @property
-    def full(self) -> str:
-        """What a client hears that finds no place."""
-        return (
-            f"{len(self._open)} clients are connected to this node, and limits.clients allows no more: "
-            "connect to another node, or raise it"
-        )
+        """Admit a client.  Return the reason for rejecting it, or an empty string."""
 
     def place(self, connection: ClientConnection, standby: bool) -> None:
-        """Note whether a client that is here uses this node, or only wants it at hand."""
-        if standby:
-            self._standbys[connection] = None
-            connection.queries.on_standby()
-        else:
-            self._standbys.pop(connection, None)
-
-    def give_way(self) -> bool:
-        """Send one away that uses another node; False: there is none."""
-        connection = next(iter(self._standbys), None)
-        if connection is not None:
-            connection.leave("a client that has no other node takes the place")
-        return connection is not None
-
-    def tell_nodes(self) -> None:
-        """Other nodes belong to the cluster, or are to be found elsewhere: tell every client."""
-        for connection in tuple(self._open):
-            connection.tell_nodes()
+        """Record whether a connection is a standby."""
 
     def gone(self, connection: ClientConnection) -> None:
-        """A client has left."""
-        self._open.pop(connection, None)
-        self._standbys.pop(connection, None)
+        """Remove a closed connection."""
 
     def usable(self) -> tuple[bool, bool]:
-        """Whether this node takes transactions now as one of the normal ones, or else passes them on to these."""
-        status = self.node.status()
-        has_master = status["master"] is not None and status["quorum"]["ok"]
-        is_normal = status["state"] == "normal"
-        return has_master and is_normal, has_master and not is_normal
-
-    def _on_event(self, event: Event) -> None:
-        """First of all clients hear that the node leaves, then those who follow its events."""
-        if event["kind"] == "own_standing" and event.get("before") == "normal":
-            self._tell_leaving(event["reason"], self._expected_ms())
-        for connection in tuple(self._open):
-            connection.queries.on_event(event)
-
-    def _expected_ms(self) -> int:
-        """How long this node expects to be away, by the absences that are announced."""
-        under_way = (
-            each["expected_ms"]
-            for each in self.node.absences.documents()
-            if each["outcome"] is None and each["member"] == self.facts.node_id
-        )
-        return max(under_way, default=0)
-
-    def _tell_leaving(self, reason: str, expected_ms: int) -> None:
-        message = Leaving(reason, expected_ms)
-        for connection in tuple(self._open):
-            connection.say(message)
+        """Return whether the node serves transactions itself, and whether it forwards them instead."""
 
 
 class Batch:
-    """The answers to one Submit, as the driver gives them: a :class:`txvbcast.node.submissions.Sink`.
+    """The driver's sink for the results of one ``Submit`` message, or of a part of one.
 
-    :param begin: the place in that Submit of the first of them.
-    :ivar left: transactions that are not answered yet.
-    :ivar ticket: the driver's, 0 until it has given one.
+    :param begin: the offset of the first transaction in that message.
+    :ivar left: the number of transactions that have no result yet.
+    :ivar ticket: the driver's ticket, or 0 until it has returned one.
     """
 
     __slots__ = ("_begin", "_connection", "_number", "left", "ticket")
@@ -256,7 +140,7 @@ class Batch:
         self.ticket = 0
 
     def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """The driver's word: transactions from ``place`` on stand at (seq, index) and behind."""
+        """Send the results of the transactions from offset ``place`` on, which start at ``seq`` and ``index``."""
         if len(results) > 1 and sum(map(len, results)) > RESULTS_BYTES_MAX:
             half = len(results) // 2
             self.committed(place, seq, index, results[:half])
@@ -273,7 +157,7 @@ class Batch:
         self._answered(len(results))
 
     def failed(self, places: Sequence[int], error: SubmissionError) -> None:
-        """The driver's word: these are not committed, or nobody knows."""
+        """Report that the transactions at these offsets failed, or that their outcome is unknown."""
         found = tuple([self._begin + place for place in places])
         self._connection.say(Failed(self._number, found, kind_of(error), error.reason, error.who))
         self._answered(len(places))
@@ -284,17 +168,17 @@ class Batch:
 
 
 class ClientConnection:
-    """One client's.  Made by :meth:`ClientConnections.open`.
+    """One client's session.  :meth:`txvbcast.api.native.registry.ClientConnections.open` creates it.
 
-    :ivar session: the client's name for itself, empty until it has said it.
-    :ivar program: what it says that it is.
-    :ivar closed: nothing is heard or said any more.
-    :ivar visitor: who is at the other end.
+    :ivar session: the session ID that the client chose, or an empty string before the handshake.
+    :ivar program: the application name that the client reported.
+    :ivar closed: whether the session has ended; it then neither receives nor sends messages.
+    :ivar visitor: the authenticated caller.
     """
 
     def __init__(
         self,
-        connections: ClientConnections,
+        connections: ConnectionRegistry,
         host: str,
         say: Callable[[ToClient], None],
         hang_up: Callable[[], None],
@@ -319,15 +203,15 @@ class ClientConnection:
         self._peer = peer
         self._say = say
         self._hang_up = hang_up
-        self._nodes: tuple[NodeLine, ...] = ()  # the client was told of these
+        self._nodes: tuple[NodeLine, ...] = ()  # the list last sent to the client
         self._batches: dict[int, Batch] = {}
         self._outstanding = 0
         self._last_number = {"batch": 0, "query": 0}
 
-    # --- what the connection tells -----------------------------------------------------
+    # --- called by the port and the registry ---
 
     def received(self, message: ClientMessage) -> None:
-        """A message has come in."""
+        """Handle a message from the client."""
         if self.closed:
             return
         kind = type(message)
@@ -348,22 +232,22 @@ class ClientConnection:
             self.refuse(f"{kind.__name__} is what a node says to its clients, not the reverse")
 
     def refuse(self, reason: str) -> None:
-        """Say why the connection cannot go on, and end it."""
+        """Send the reason for rejecting the client, and close the connection."""
         self._end(Refused(reason), reason)
 
     def turn_away(self, reason: str, tell: bool = True) -> None:
-        """Refuse a client that any other node may take.
+        """Reject a client that another node may accept, and send it the list of nodes.
 
-        :param tell: whether operators should know.
+        :param tell: whether to log the rejection.
         """
         self._end(Refused(reason, self._connections.facts.nodes(self._host)), reason if tell else "")
 
     def leave(self, reason: str) -> None:
-        """Ask a client that uses another node to go, and end the connection."""
+        """Ask a standby client to leave, and close the connection."""
         self._end(Leaving(reason), "")
 
     def tell_nodes(self) -> None:
-        """Tell the client of the cluster's nodes, if they are not those that it knows."""
+        """Send the list of nodes if it has changed since it was last sent."""
         nodes = self._connections.facts.nodes(self._host)
         if nodes != self._nodes:
             self._nodes = nodes
@@ -377,15 +261,15 @@ class ClientConnection:
             self._hang_up()
 
     def hold(self) -> None:
-        """The client does not read as fast as it asks: what would be much to read waits."""
+        """Pause large responses, because the client reads too slowly."""
         self.queries.hold()
 
     def go_on(self) -> None:
-        """It has read everything."""
+        """Resume the responses that :meth:`hold` paused."""
         self.queries.go_on()
 
     def gone(self) -> None:
-        """The connection is no more, or as good as that."""
+        """Release the session's resources, because its connection is closed or closing."""
         if self.closed:
             return
         self.closed = True
@@ -395,10 +279,10 @@ class ClientConnection:
             self._connections.node.forget(ticket)
         self._batches.clear()
 
-    # --- inside --------------------------------------------------------------------------
+    # --- handling messages ---
 
     def say(self, message: ToClient) -> None:
-        """Send a message, unless nobody hears it any more."""
+        """Send a message, unless the session is closed."""
         if not self.closed:
             self._say(message)
 
@@ -433,7 +317,7 @@ class ClientConnection:
         )
 
     def _identify(self, token: str) -> str:
-        """Find out who the client is, if its certificate does not say it.  Why it may not stay, empty: it may."""
+        """Authenticate the client by its token.  Return the reason for rejecting it, or an empty string."""
         if self.visitor == WITHOUT_TLS:
             return (
                 "this port takes clients with TLS alone: give connect() the argument tls=, with the files of this "
@@ -466,7 +350,7 @@ class ClientConnection:
         return ""
 
     def _is_new(self, what: str, number: int) -> bool:
-        """Whether a batch or query has a number of its own; an end is made of the connection if not."""
+        """Return whether a batch or query number is higher than the previous one.  If not, reject the client."""
         last = self._last_number[what]
         if number <= last:
             self.refuse(f"{what} {number} came after {what} {last}: each has a higher number than the one before")
@@ -498,7 +382,7 @@ class ClientConnection:
             self._hand_in(part, begin)
 
     def _allowed(self, wanted: Submit) -> Iterator[tuple[int, Submit]]:
-        """The parts of what is wanted that the client may have performed, each with its place; it is told of others."""
+        """Yield each run of permitted transactions with its offset, and report the others as forbidden."""
         access, visitor, store = self._connections.access, self.visitor, self._connections.key_values.get(wanted.rm)
         found = []
         for place, payload in enumerate(wanted.payloads):
@@ -511,7 +395,7 @@ class ClientConnection:
             yield piece.start, _part(wanted, piece)
 
     def _hand_in(self, wanted: Submit, begin: int) -> None:
-        """Submit what stands in a message from ``begin`` on."""
+        """Submit transactions that start at offset ``begin`` of the client's message."""
         count = len(wanted.payloads)
         batch = Batch(self, wanted.batch, count, begin)
         self._outstanding += count
@@ -551,14 +435,14 @@ class ClientConnection:
         self.say(Failed(wanted.batch, tuple(range(begin, begin + len(wanted.payloads))), kind, reason))
 
     def answered(self, batch: Batch, count: int) -> None:
-        """So many transactions of a batch have their answer."""
+        """Record that ``count`` transactions of ``batch`` have a result."""
         self._outstanding -= count
         if not batch.left:
             self._batches.pop(batch.ticket, None)
 
 
 def _part(wanted: Submit, piece: range) -> Submit:
-    """Some of the transactions in a message, with the names that they have there."""
+    """Return a slice of a ``Submit`` message that keeps each transaction's number and request ID."""
     if len(piece) == len(wanted.payloads):
         return wanted
     names = wanted.request_ids

@@ -1,0 +1,154 @@
+"""The registry of a node's native client connections: admission, the connection limit and notifications."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable
+
+from txvbcast.api.interfaces import Event, Leases, ProgramManager
+from txvbcast.api.native.external_managers import served
+from txvbcast.api.native.kv import stores
+from txvbcast.api.native.session import ClientConnection, ClientNode, PortFacts
+from txvbcast.kv.manager import KeyValueManager
+from txvbcast.security.access import OPEN, Access, Open, Visitor
+from txvbcast.wire.client_messages import Leaving, ToClient
+
+
+class ClientConnections:
+    """All native client connections of one node.
+
+    A standby connection belongs to a client that uses another node and keeps this one open for failover.
+
+    :param key_values: the key-value stores that clients may read.
+    :param leases: the lessor of the first store.
+    :param later: calls a function at the end of the current reactor turn.
+    :param managers: the external resource managers.
+    :param access: checks permissions; by default everything is allowed.
+    :param by_token: identifies a caller from a token and the client's address, or raises
+        :class:`~txvbcast.security.access.Unknown`.
+    """
+
+    def __init__(
+        self,
+        node: ClientNode,
+        key_values: Iterable[KeyValueManager],
+        facts: PortFacts,
+        leases: Leases | None = None,
+        later: Callable[[Callable[[], None]], None] = lambda call: call(),
+        managers: Iterable[ProgramManager] = (),
+        access: Access | None = None,
+        by_token: Callable[[str, str], Visitor] = lambda token, address: OPEN,
+    ) -> None:
+        self.node = node
+        self.access = access or Open()
+        self.by_token = by_token
+        self.key_values = stores(key_values, leases, later)
+        self.served = served(managers, later)
+        self.facts = facts
+        self.life = secrets.token_urlsafe(9)  # identifies this incarnation's sequence of event IDs
+        self.leaving: str = ""  # the reason for the shutdown, once it has begun
+        self._open: dict[ClientConnection, None] = {}
+        self._standbys: dict[ClientConnection, None] = {}  # oldest first
+        self._unsubscribe = node.events.subscribe(self._on_event)
+
+    def open(
+        self, host: str, say: Callable[[ToClient], None], hang_up: Callable[[], None], peer: str = ""
+    ) -> ClientConnection:
+        """Create the session for a new connection.
+
+        :param host: the local address that the client connected to.
+        :param say: sends a message to the client.  It may be called from inside any method of the session.
+        :param hang_up: closes the connection after the last message has been sent.
+        :param peer: the client's address.
+        """
+        return ClientConnection(self, host, say, hang_up, peer)
+
+    def leave(self, reason: str) -> None:
+        """Notify all clients that the node is shutting down, and reject new ones."""
+        self.leaving = reason
+        self._unsubscribe()
+        self._tell_leaving(reason, 0)
+
+    def enter(self, connection: ClientConnection, standby: bool) -> str:
+        """Admit a client after its handshake.  Return the reason for rejecting it, or an empty string.
+
+        :param standby: whether this is a standby connection, which never evicts another one.
+        """
+        if self.leaving:
+            return f"{self.leaving}: connect to another one"
+        if self.is_full and (standby or not self.give_way()):
+            return self.full
+        self._open[connection] = None
+        self.place(connection, standby)
+        return ""
+
+    @property
+    def connected(self) -> int:
+        """The number of admitted connections."""
+        return len(self._open)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the connection limit is reached, counting standby connections."""
+        return len(self._open) >= self.facts.clients_max
+
+    @property
+    def full(self) -> str:
+        """The rejection reason when the connection limit is reached."""
+        return (
+            f"{len(self._open)} clients are connected to this node, and limits.clients allows no more: "
+            "connect to another node, or raise it"
+        )
+
+    def place(self, connection: ClientConnection, standby: bool) -> None:
+        """Record whether a connection is a standby."""
+        if standby:
+            self._standbys[connection] = None
+            connection.queries.on_standby()
+        else:
+            self._standbys.pop(connection, None)
+
+    def give_way(self) -> bool:
+        """Evict the oldest standby connection.  Return False if there is none."""
+        connection = next(iter(self._standbys), None)
+        if connection is not None:
+            connection.leave("a client that has no other node takes the place")
+        return connection is not None
+
+    def tell_nodes(self) -> None:
+        """Notify all clients that the members or their addresses have changed."""
+        for connection in tuple(self._open):
+            connection.tell_nodes()
+
+    def gone(self, connection: ClientConnection) -> None:
+        """Remove a closed connection."""
+        self._open.pop(connection, None)
+        self._standbys.pop(connection, None)
+
+    def usable(self) -> tuple[bool, bool]:
+        """Return whether the node serves transactions itself, and whether it forwards them instead."""
+        status = self.node.status()
+        has_master = status["master"] is not None and status["quorum"]["ok"]
+        is_normal = status["state"] == "normal"
+        return has_master and is_normal, has_master and not is_normal
+
+    def _on_event(self, event: Event) -> None:
+        """Deliver an event to its subscribers.  If the node begins an absence, notify all clients first."""
+        if event["kind"] == "own_standing" and event.get("before") == "normal":
+            self._tell_leaving(event["reason"], self._expected_ms())
+        for connection in tuple(self._open):
+            connection.queries.on_event(event)
+
+    def _expected_ms(self) -> int:
+        """Return the longest expected duration of this node's absences in progress."""
+        under_way = (
+            each["expected_ms"]
+            for each in self.node.absences.documents()
+            if each["outcome"] is None and each["member"] == self.facts.node_id
+        )
+        return max(under_way, default=0)
+
+    def _tell_leaving(self, reason: str, expected_ms: int) -> None:
+        message = Leaving(reason, expected_ms)
+        for connection in tuple(self._open):
+            connection.say(message)
