@@ -18,7 +18,7 @@ from txvbcast.core.election import ALONE_S
 from txvbcast.errors import CorruptStore, NoQuorum, StoreError
 from txvbcast.net import quorum_probe
 from txvbcast.service import running_node
-from txvbcast.store import corrupt_files, database, segments
+from txvbcast.store import corrupt_files, database, quarantine, segments
 from txvbcast.store.sqlite import inspect
 
 
@@ -175,7 +175,7 @@ class NotRepairedTests(RepairCase):
         await self.start_with_data()
         data_dir = await self.stop(2)
         lose_database(data_dir)
-        database.condemn(data_dir, "its history differs")
+        quarantine.condemn(data_dir, "its history differs")
         self.assertIn("its history differs", str(self.assertRaises(StoreError, self.restart, 2)))
         self.assertFalse(corrupt_files.was_repaired(data_dir))
 

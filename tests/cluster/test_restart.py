@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.cluster.running import ClusterCase
 from txvbcast.core.restarts import BEGUN
-from txvbcast.store import absence_history, database
+from txvbcast.store import absence_history, database_open
 
 
 class Restarted(ClusterCase):
@@ -19,7 +19,7 @@ class Restarted(ClusterCase):
 
     def is_noted(self) -> bool:
         """Whether node 3 has on its disk that an absence has begun: that goes with the next entry."""
-        connection, _ = database.open_for_reading(self.cluster[3].data_dir)
+        connection, _ = database_open.open_for_reading(self.cluster[3].data_dir)
         with contextlib.closing(connection):
             found, _ = absence_history.read(connection)
         return bool(found) and found[-1].outcome == BEGUN

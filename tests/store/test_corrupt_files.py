@@ -14,7 +14,7 @@ from twisted.trial import unittest
 from tests.store.samples import CLUSTER, NODE, entries
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
-from txvbcast.store import corrupt_files, database
+from txvbcast.store import corrupt_files, database_open, quarantine
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock
 from txvbcast.store.sqlite import SqliteStore
 from txvbcast.wire.messages import LEVEL
@@ -76,7 +76,7 @@ class SetAsideTests(unittest.TestCase):
             if not self.crash_at(data_dir, step):
                 break
             if contents(data_dir):
-                self.assertRaises(StoreError, database.open_for_writing, data_dir, NODE, CLUSTER, {})
+                self.assertRaises(StoreError, database_open.open_for_writing, data_dir, NODE, CLUSTER, {})
             corrupt_files.finish_interrupted(data_dir)
             (folder,) = corrupt_files.list_set_aside(data_dir)
             self.assertNotEqual(folder.path.name, corrupt_files.INCOMPLETE_NAME)
@@ -92,7 +92,7 @@ class SetAsideTests(unittest.TestCase):
     def test_store_created_after_the_crash_does_not_overwrite_the_old_one(self) -> None:
         folder = corrupt_files.set_aside(self.data_dir, "a flipped bit").path
         folder.rename(folder.with_name(corrupt_files.INCOMPLETE_NAME))
-        database.open_for_writing(self.data_dir, NODE, CLUSTER, {})[0].close()
+        database_open.open_for_writing(self.data_dir, NODE, CLUSTER, {})[0].close()
         new = contents(self.data_dir)
         finished = corrupt_files.finish_interrupted(self.data_dir)
         self.assertEqual((contents(self.data_dir), contents(finished.path)), (new, self.files))
@@ -103,7 +103,7 @@ class SetAsideTests(unittest.TestCase):
         self.assertIn("is in use", str(self.assertRaises(StoreError, corrupt_files.finish_interrupted, self.data_dir)))
 
     def test_quarantined_directory_is_not_repairable(self) -> None:
-        database.condemn(self.data_dir, "its history differs")
+        quarantine.condemn(self.data_dir, "its history differs")
         self.assertRaises(StoreError, corrupt_files.check_repairable, self.data_dir)
 
     def test_number_of_repairs_is_limited(self) -> None:

@@ -20,7 +20,7 @@ from tests.store.workload import Image, Workload, put_image, reopen, take_image
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.store import checkpoints, database, direct_io, progress, segments
+from txvbcast.store import checkpoints, database, direct_io, progress, quarantine, segments
 from txvbcast.store import verify as verifying
 from txvbcast.store.base import StoreFront
 from txvbcast.store.progress import Progress, ProgressFile, read_progress
@@ -282,7 +282,7 @@ class DirectoryTests(IntegrityCase):
             await store.close()
             self.path.chmod(0o644)  # as earlier versions created it
         self.path.chmod(0o600)
-        database.condemn(self.data_dir, "for a reason")
+        quarantine.condemn(self.data_dir, "for a reason")
         self.assertEqual(self.modes(), {0o600})
 
     def modes(self) -> set[int]:

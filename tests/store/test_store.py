@@ -32,7 +32,7 @@ from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
-from txvbcast.store import base, checkpoints, database, directory, sqlite
+from txvbcast.store import base, checkpoints, database, database_open, directory, sqlite
 from txvbcast.store.base import StoreFront
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
@@ -1412,7 +1412,7 @@ class SqliteRefusals(SqliteCase):
 
     def test_directory_not_durable(self) -> None:
         """The disk does not take the names of the files."""
-        with mock.patch.object(database, "sync_directory", side_effect=OSError(5, "Input/output error")):
+        with mock.patch.object(database_open, "sync_directory", side_effect=OSError(5, "Input/output error")):
             self.refusal("Input/output error", "look after that disk")
 
     def test_not_reachable(self) -> None:

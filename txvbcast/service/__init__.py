@@ -37,7 +37,7 @@ from txvbcast.service.repair import Repair, report_repair
 from txvbcast.service.running_node import NodeCallbacks, RunningNode, open_node
 from txvbcast.service.status import status_details
 from txvbcast.store import corrupt_files
-from txvbcast.store.database import condemn
+from txvbcast.store.quarantine import condemn
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
 

@@ -22,7 +22,7 @@ from txvbcast.node.backup_format import Title, pack
 from txvbcast.node.driver import Driver
 from txvbcast.node.snapshot_storage import Stored
 from txvbcast.runtime.threads import start_thread
-from txvbcast.store import database
+from txvbcast.store import database, database_open
 from txvbcast.store.entries import read_lent
 from txvbcast.store.snapshot_files import DIRECTORY_NAME, read_verified
 from txvbcast.store.sqlite import Reactor, SqliteStore
@@ -121,7 +121,7 @@ def _log(data_dir: Path, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:
     """The entries behind ``after`` as they are on disk, even if the node keeps them no longer."""
     if after == upto:
         return
-    connection, path = database.open_for_reading(data_dir)
+    connection, path = database_open.open_for_reading(data_dir)
     with contextlib.closing(connection), database.refusals(path):
         first, until_s = after + 1, time.monotonic() + WRITTEN_S_MAX
         while first <= upto:

@@ -18,8 +18,9 @@ import attrs
 
 from txvbcast.errors import StoreError
 from txvbcast.store import progress, segments, snapshot_files
-from txvbcast.store.database import CONDEMNED_NAME, DATABASE_NAME, UNFINISHED_NAME, refusals
+from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, refusals
 from txvbcast.store.directory import DirectoryLock, make_directory, sync_directory, sync_file
+from txvbcast.store.quarantine import CONDEMNED_NAME
 
 DIRECTORY_NAME: Final = "damaged"
 #: The folder that files are being moved into.

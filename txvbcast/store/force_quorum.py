@@ -12,7 +12,7 @@ from txvbcast.config import Config
 from txvbcast.core import epochs
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
-from txvbcast.store import database, segments
+from txvbcast.store import database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.directory import DirectoryLock
 from txvbcast.store.mutator import Changer, Step
@@ -38,7 +38,7 @@ def look(config: Config) -> Survivor:
     :raises StoreError: the node runs, or has nothing.
     """
     with _locked(config):
-        meta, seq = database.facts(config.data_dir)
+        meta, seq = database_open.facts(config.data_dir)
     return Survivor(meta.cluster_id, seq, meta.log_epoch)
 
 

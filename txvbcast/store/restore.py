@@ -22,7 +22,7 @@ from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import Complete, Content, Title, unpack
 from txvbcast.node.restored_log import RestoredLog
 from txvbcast.node.snapshot_format import End, Frame, Head, Packer
-from txvbcast.store import database
+from txvbcast.store import database, database_open
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, sync_directory, sync_file
 from txvbcast.store.private_files import open_private
@@ -100,7 +100,7 @@ def _write(contents: Iterator[Content], draft: Path, config: Config) -> Title:
             f"the backup is of this very cluster, {config.cluster_name}: restore it to a new one, which 'vbcast init' "
             "makes; a single node that has lost its disk needs no backup, start it with an empty data directory"
         )
-    connection, _ = database.open_for_writing(draft, config.node_id, config.cluster_id, {})
+    connection, _ = database_open.open_for_writing(draft, config.node_id, config.cluster_id, {})
     path = draft / DATABASE_NAME
     with contextlib.closing(connection), database.refusals(path):
         restoring = _Restoring(title, draft, config, connection)

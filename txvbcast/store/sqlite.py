@@ -24,7 +24,7 @@ from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.runtime import machine_id
 from txvbcast.runtime.clock import Clock, Turn
 from txvbcast.runtime.threads import start_thread
-from txvbcast.store import absence_history, database
+from txvbcast.store import absence_history, database, database_open, disk_identity, quarantine
 from txvbcast.store.base import Answer, Operation, Read, StoreFront, Write
 from txvbcast.store.checkpoints import Checkpoints
 from txvbcast.store.deleter import Deleter
@@ -109,11 +109,11 @@ class SqliteStore(StoreFront):
         with contextlib.ExitStack() as undo:
             lock = DirectoryLock.take(data_dir)
             undo.callback(lock.release)
-            database.refuse_condemned(data_dir)
+            quarantine.refuse_condemned(data_dir)
             check_store(data_dir, owner=(node_id, cluster_id))
-            writing, state = database.open_for_writing(data_dir, node_id, cluster_id, signs())
+            writing, state = database_open.open_for_writing(data_dir, node_id, cluster_id, signs())
             undo.callback(writing.close)
-            reading, path = database.open_for_reading(data_dir)
+            reading, path = database_open.open_for_reading(data_dir)
             undo.callback(reading.close)
             copying = database.open_beside(path)
             undo.callback(copying.close)
@@ -364,7 +364,7 @@ def dump(data_dir: Path) -> Iterator[Entry]:
 
     :raises StoreError: there is no log, it cannot be read, or an entry was damaged.
     """
-    connection, path = database.open_for_reading(data_dir)
+    connection, path = database_open.open_for_reading(data_dir)
     with contextlib.closing(connection):
         for piece in read_log_in_pieces(connection, path, _DUMP_BYTES):
             yield from piece
@@ -377,7 +377,7 @@ def inspect(data_dir: Path) -> dict[str, int | str]:
 
     :raises StoreError: there is no store, or it cannot be read.
     """
-    meta, last_seq = database.facts(data_dir)
+    meta, last_seq = database_open.facts(data_dir)
     return {**attrs.asdict(meta), "last_seq": last_seq}
 
 
@@ -391,7 +391,7 @@ def draw_disk_id(data_dir: Path, signs: Callable[[], Mapping[str, str]] = machin
     lock = DirectoryLock.take(data_dir)
     try:
         check_store(data_dir, may_be_rolled_back=True)
-        meta = database.draw_disk_id(data_dir / database.DATABASE_NAME, signs())
+        meta = disk_identity.draw_disk_id(data_dir / database.DATABASE_NAME, signs())
     finally:
         lock.release()
     return meta.disk_id, meta.was

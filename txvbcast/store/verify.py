@@ -15,7 +15,7 @@ import attrs
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshot_format import FRAMES, Head, Unpacker, check_order
-from txvbcast.store import absence_history, database, segments
+from txvbcast.store import absence_history, database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME, Meta
 from txvbcast.store.directory import START_ANEW
 from txvbcast.store.entries import read_log
@@ -56,15 +56,15 @@ def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rol
     """
     path = data_dir / DATABASE_NAME
     with database.corruption_errors(path):
-        database.refuse_incomplete(path)
+        database_open.refuse_incomplete(path)
         if not path.exists():
             return
         # Not read-only, because a crash during creation can leave a journal that SQLite must roll back.
         with contextlib.closing(database.connect(path, "rw")) as connection:
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a checkpoint would delete the WAL
-            has_tables = database.has_tables(connection, path)
+            has_tables = database_open.has_tables(connection, path)
             if has_tables and owner is not None:  # first: another node's directory must never be repaired
-                database.refuse_foreign(path, database.read_meta(connection, path), *owner)
+                database_open.refuse_foreign(path, database.read_meta(connection, path), *owner)
             check_wal(path)
             if has_tables:
                 _check_files(connection, path, may_be_rolled_back=may_be_rolled_back)
@@ -78,7 +78,7 @@ def verify(data_dir: Path) -> Verified:
     path = data_dir / DATABASE_NAME
     with database.corruption_errors(path):
         check_wal(path)  # first: without it a young database may look empty
-        connection, _ = database.open_for_reading(data_dir)
+        connection, _ = database_open.open_for_reading(data_dir)
         with contextlib.closing(connection):
             return _check_files(connection, path, thorough=True)
 

@@ -1,0 +1,65 @@
+"""The disk ID, which lets the cluster distinguish a node's registered disk from a copy or a restored backup of it."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Mapping
+from pathlib import Path
+
+import attrs
+
+from txvbcast.core.membership_table import renamed
+from txvbcast.store.database import FORMAT_WITH_MEMBERS, Meta, read_meta, replace_meta, rewriting
+from txvbcast.store.directory import doubt_about, signs_of
+from txvbcast.wire.messages import (
+    NEW_DISK,
+)
+
+
+def identify(meta: Meta, file: Mapping[str, str], machine: Mapping[str, str]) -> tuple[Meta, str]:
+    """Compare the fingerprints with those of the last start, and assign a new disk ID if the disk may be a copy.
+
+    :param file: the fingerprint of the database file.
+    :param machine: the fingerprint of this machine.
+    :returns: the updated ``meta``, and why the disk is untrusted, or an empty string if it is trusted.
+    """
+    known = json.loads(meta.signs)
+    doubt = doubt_about(known, file, machine)
+    if doubt:
+        return _with_fresh_disk_id(meta, {**file, **machine}), doubt
+    return attrs.evolve(_distinct_from_backups(meta), signs=json.dumps({**known, **file, **machine})), ""
+
+
+def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:
+    """Durably give the database at ``path`` a new disk ID.  Its log and its promises are kept.
+
+    :param machine: the fingerprint of this machine.
+    :raises StoreError: it is corrupt, has a newer format, or cannot be written.
+    """
+    with rewriting(path) as connection:
+        meta = _with_fresh_disk_id(read_meta(connection, path), {**signs_of(path), **machine})
+        replace_meta(connection, meta)
+    return meta
+
+
+def fresh_disk_id() -> str:
+    """Return a random ID for a disk that the log has not registered."""
+    return NEW_DISK + secrets.token_hex(16)
+
+
+def _with_fresh_disk_id(meta: Meta, signs: Mapping[str, str]) -> Meta:
+    """Assign a new ID, and raise the format: a version at feature level 1 would act as the old disk."""
+    was = renamed(meta.was, meta.disk_id)
+    raised = max(meta.format, FORMAT_WITH_MEMBERS)
+    return attrs.evolve(meta, format=raised, disk_id=fresh_disk_id(), was=was, signs=json.dumps(signs))
+
+
+def _distinct_from_backups(meta: Meta) -> Meta:
+    """Change the disk ID if a version at feature level 1 used the disk last, because older copies share that ID.
+
+    The node keeps its vote until the log registers each member's current disk.
+    """
+    if meta.format >= FORMAT_WITH_MEMBERS or meta.begun == meta.incarnation:
+        return meta
+    return attrs.evolve(meta, disk_id=secrets.token_hex(16), was=renamed(meta.was, meta.disk_id))
