@@ -9,6 +9,7 @@ import sys
 from twisted.trial import unittest
 
 from tests import child_timeouts
+from tests.tiers import extended
 
 #: Keeps one processor busy until it has had so many seconds of it.
 BUSY = """\
@@ -31,6 +32,7 @@ class PatienceTests(unittest.TestCase):
             with self.assertRaises(subprocess.TimeoutExpired):
                 child_timeouts.run(["sh", "-c", '"$@"; echo done', "sh", *command], 0.3)
 
+    @extended
     def test_to_wait_for_a_processor_does_not_count(self) -> None:
         """It gets a tenth of one, and so needs twice its bound."""
         with subprocess.Popen(busy(100), stdout=subprocess.PIPE) as other:

@@ -19,6 +19,7 @@ from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts
 from tests.blackbox import machine
+from tests.tiers import extended
 
 #: The root file system with a layer of its own above it: what is changed there is gone with the mount.
 SETUP = """\
@@ -121,6 +122,7 @@ class ManualTests(unittest.SynchronousTestCase):
         self.assertTrue(page.endswith(".SH SEE ALSO\n\\fBvbcast\\-keys\\fR(1)\n"), page)
 
 
+@extended
 class DebianTests(unittest.TestCase):
     """One package, and one that stands for the version before."""
 

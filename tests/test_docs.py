@@ -29,7 +29,8 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.adapters.recording_sink import surroundings
 from tests.cluster.load import Submission, put
-from tests.cluster.running import ClusterCase
+from tests.cluster.running import ClusterCase, tolerate_stalls, wait_for_lowest_master
+from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.http.app import HttpApi
@@ -142,6 +143,7 @@ class AdapterTests(unittest.TestCase):
         self.assertEqual(sorted(page.stem for page in (DOCS / "adapters").glob("*.md")), sorted(BUILT_IN))
         self.assertEqual([name for name in BUILT_IN if f"](adapters/{name}.md)" not in first], [])
 
+    @extended
     def test_options(self) -> None:
         """Each page has a row for each option, and no other."""
         for name in BUILT_IN:
@@ -422,6 +424,7 @@ def _told(text: str, key: str) -> list[str]:
     return found[1].split(", ") if found else []
 
 
+@extended
 class FirstStepsTests(unittest.TestCase):
     """The commands of ``README.md`` and ``docs/first-steps.md``."""
 
@@ -593,7 +596,9 @@ class HttpTests(unittest.SynchronousTestCase):
         """A cluster answers as the page says, but for numbers."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
         self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
         cluster.start()
+        wait_for_lowest_master(cluster)
         assert cluster.credentials is not None
         self.tls = cluster.credentials.context
         cluster.wait("node 1 knows how far every node is", lambda: self.knows_all(cluster[1].status()))
@@ -634,7 +639,9 @@ class ProgramTests(unittest.TestCase):
         """That cluster."""
         cluster = LocalCluster(Path(self.mktemp()).absolute() / "cluster", 3, closed=True)
         self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
         cluster.start()
+        wait_for_lowest_master(cluster)
         return cluster
 
     def run_there(self, cluster: LocalCluster, *words: str) -> str:
@@ -652,6 +659,7 @@ class ProgramTests(unittest.TestCase):
             program = program.replace(f":{port}", f":{load(cluster[node_id].config).listen.client.port}")
         self.assertEqual(self.run_there(cluster, sys.executable, "-c", program), "b'hello'\n")
 
+    @extended
     def test_etcdctl(self) -> None:
         """It hears of addresses that it can use as well."""
         if shutil.which("etcdctl") is None:

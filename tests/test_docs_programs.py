@@ -13,6 +13,7 @@ from pathlib import Path
 from tests.cluster.load import Submission, put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.test_docs import DOCS, blocks
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config.file import load
 
@@ -67,6 +68,7 @@ class ManagerCase(ClusterCase):
         return self.submit(submission)
 
 
+@extended
 class Accounts(ManagerCase):
     """What the page promises."""
 
@@ -88,6 +90,7 @@ class Accounts(ManagerCase):
         self.wait_until("all have it", lambda: self.accounts() == [{"ann": 14, "nobody": 0}] * 3)
 
 
+@extended
 class Failing(ManagerCase):
     """``commit`` raises."""
 
@@ -132,6 +135,7 @@ class Failing(ManagerCase):
                 self.assertIn(part, reason)
 
 
+@extended
 class Served(ManagerCase):
     """The same accounts, in a program of their own."""
 
@@ -159,6 +163,7 @@ class Served(ManagerCase):
         self.assertIsNone(process.poll())
 
 
+@extended
 class Asyncio(ClusterCase):
     """Both programs of the page."""
 

@@ -20,6 +20,7 @@ from packaging.requirements import Requirement
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.tiers import extended
 from txvbcast.api.etcd.proto.services import UNARY
 from txvbcast.cli.local_cluster import claim_base_port
 
@@ -49,7 +50,7 @@ def lowest_versions() -> list[str]:
     return pins
 
 
-# TIER: extended
+@extended
 class LowestVersionsTests(unittest.TestCase):
     """Installs the project into a new virtual environment, which needs a package index."""
 

@@ -1,4 +1,4 @@
-"""The house itself: plugin, packages, pins and scripts."""
+"""Packaging: the Twisted plugin, the archives, pinned dependencies and the scripts."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import shutil
 import subprocess
 import sys
 import tarfile
-import time
 import tomllib
 import zipfile
 from pathlib import Path
@@ -22,6 +21,7 @@ from twisted.plugin import getPlugins
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.tiers import extended
 
 
 def imported(path: Path) -> set[str]:
@@ -63,6 +63,7 @@ def files_below(folder: Path) -> set[str]:
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
 
 
+@extended
 class ArchiveTests(unittest.TestCase):
     """The source archive has everything, and the wheel is built from that."""
 
@@ -154,25 +155,15 @@ class LayersTests(unittest.TestCase):
 
 STUB = """\
 #!/usr/bin/env bash
-# Stands for the environment's python and for lint-imports: fails for the check that $FAILING names.
+# Stands in for the environment's python: prints the arguments of the test runner, and fails if they end in $FAILING.
 case "$*" in
-    *twisted.trial*) printf '%s\\n' "$SAID"; shift 2; printf 'for: <%s>\\n' "$@"; exit "$TRIAL_STATUS" ;;
-esac
-case "$0 $*" in
-    *"$FAILING"*) exit 1 ;;
+    "-m tests.runner"*) printf '<%s>' "$@"; echo; [ "${!#}" != "${FAILING:-}" ] ;;
 esac
 """
 
 
-#: At least one for each of the trials that run side by side.
-MODULES = (
-    "cli/test_bench", "cli/test_commands", "cluster/test_absence", "cluster/test_crashes", "cluster/test_qmp",
-    "core/test_journal", "fuzz/test_fuzz", "sim/test_swarm", "test_simple",
-)  # fmt: skip
-
-
 class ScriptTests(unittest.TestCase):
-    """scripts/test, with stubs for what it runs."""
+    """scripts/test and .ci/run, with stubs for the programs that they run."""
 
     def setUp(self) -> None:
         self.root = Path(self.mktemp()).absolute() / "a checkout"
@@ -180,120 +171,47 @@ class ScriptTests(unittest.TestCase):
         shutil.copytree(ROOT / ".ci", self.root / ".ci")
         for file in ("requirements.txt", "setup.py", "pyproject.toml"):
             shutil.copy(ROOT / file, self.root)
-        for name in MODULES:
-            module = self.root / "tests" / f"{name}.py"
-            module.parent.mkdir(parents=True, exist_ok=True)
-            module.touch()
-        (self.root / ".venv" / "bin").mkdir(parents=True)
-        for name in ("python", "lint-imports"):
-            stub = self.root / ".venv" / "bin" / name
-            stub.write_text(STUB)
-            stub.chmod(0o755)
+        stub = self.root / ".venv" / "bin" / "python"
+        stub.parent.mkdir(parents=True)
+        stub.write_text(STUB)
+        stub.chmod(0o755)
 
-    def run_script(
-        self,
-        said: str,
-        trial_status: int = 0,
-        failing: str = "nothing",
-        script: str = "scripts/test",
-        words: tuple[str, ...] = ("tests",),
-    ) -> tuple[str, int]:
-        """The whole output and the exit status."""
-        environment = {**os.environ, "SAID": said, "TRIAL_STATUS": str(trial_status), "FAILING": failing}
+    def run_script(self, *words: str, script: str = "scripts/test", failing: str = "") -> tuple[str, int]:
+        """Return the script's output and exit status."""
+        environment = {**os.environ, "FAILING": failing}
         ran = subprocess.run(
-            [str(self.root / script), *words], env=environment, cwd="/", capture_output=True, text=True, timeout=60
+            [str(self.root / script), *words], env=environment, cwd="/", capture_output=True, text=True
         )
         return ran.stdout, ran.returncode
 
-    def check(self, last: str, status: int, said: str, trial_status: int = 0, failing: str = "nothing") -> None:
-        stdout, code = self.run_script(said, trial_status, failing)
-        self.assertEqual((stdout.splitlines()[-1], code), (last, status), stdout)
+    def test_arguments_and_exit_status_are_passed_on(self) -> None:
+        self.assertEqual(self.run_script("a b"), ("<-m><tests.runner><a b>\n", 0))
+        self.assertEqual(self.run_script("a b", failing="a b")[1], 1)
 
-    def test_passed(self) -> None:
-        self.check("12 passed, 0 failed", 0, "PASSED (successes=12)")
-
-    def test_skipped(self) -> None:
-        self.check("12 passed, 0 failed, 3 skipped", 0, "PASSED (skips=3, successes=12)")
-
-    def test_failed(self) -> None:
-        self.check("40 passed, 3 failed", 1, "FAILED (failures=1, errors=2, successes=40)", 1)
-
-    def test_expected_and_not(self) -> None:
-        said = "FAILED (expectedFailures=1, unexpectedSuccesses=2, successes=40)"
-        self.check("41 passed, 2 failed", 1, said, 1)
-
-    def test_a_failing_check_counts(self) -> None:
-        for failing in ("ruff check", "ruff format", "mypy", "lint-imports"):
-            self.check("12 passed, 1 failed", 1, "PASSED (successes=12)", failing=failing)
-
-    def test_no_test(self) -> None:
-        self.check("0 passed, 1 failed", 1, "PASSED")
-
-    def test_no_closing_line(self) -> None:
-        self.check("0 passed, 1 failed", 1, "Segmentation fault", 139)
-
-    def test_status_without_a_failure(self) -> None:
-        self.check("12 passed, 1 failed", 1, "PASSED (successes=12)", 1)
-
-    def test_an_earlier_line_that_looks_alike(self) -> None:
-        self.check("12 passed, 0 failed", 0, "FAILED (failures=1)\nPASSED (successes=12)")
-
-    def test_arguments(self) -> None:
-        stdout, _ = self.run_script("PASSED (successes=1)", words=("tests.config.test_file", "a b"))
-        self.assertIn("for: <tests.config.test_file>\nfor: <a b>\n", stdout)
-
-    def test_all(self) -> None:
-        """Every module is run, each trial is shown whole, and all count."""
-        stdout, status = self.run_script("PASSED (skips=1, successes=3)", words=())
-        shown = [line[6:-1].replace(".", "/") for line in stdout.splitlines() if line.startswith("for: <tests.")]
-        self.assertEqual(sorted(shown), [f"tests/{name}" for name in MODULES])
-        self.assertEqual((stdout.splitlines()[-1], status), ("24 passed, 0 failed, 8 skipped", 0))
-
-    def test_after_a_killed_trial(self) -> None:
-        """What is left of its folder is cleared, as trial would not; what trial knows as its own stays."""
-        for lane, marker in (("sessions", "_trial_marker"), ("clusters", "other")):
-            (self.root / f"_trial_temp-{lane}").mkdir()
-            (self.root / f"_trial_temp-{lane}" / marker).touch()
-        self.run_script("PASSED (successes=1)", words=())
-        self.assertEqual([path.name for path in self.root.glob("_trial_temp-*")], ["_trial_temp-sessions"])
-
-    def test_interrupted(self) -> None:
-        """What it has started ends with it, also what does not heed the interruption."""
-        started = self.root / "started"
-        started.touch()
-        stub = self.root / ".venv" / "bin" / "python"
-        stays = f"echo $$ >>'{started}'; trap '' INT; exec sleep 1000"
-        stub.write_text(STUB.replace("printf", f'case "$*" in *test_absence) ;; *) {stays} ;; esac; printf', 1))
-        environment = {**os.environ, "FAILING": "nothing"}
-        with subprocess.Popen(
-            [str(self.root / "scripts/test")], env=environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
-        ) as script:
-            while script.poll() is None and started.read_text().count("\n") < 4:
-                time.sleep(0.02)
-            script.terminate()
-        trials = started.read_text().splitlines()
-        self.assertEqual(len(trials), 4, "three that compute, and the first of those that wait")
-        for trial in trials:
-            self.assertRaises(ProcessLookupError, os.kill, int(trial), 0)
-
-    def test_ci(self) -> None:
-        stdout, status = self.run_script("FAILED (errors=1)", 1, script=".ci/run", words=())
-        self.assertEqual((stdout.splitlines()[-1], status), ("0 passed, 8 failed", 1))
+    def test_ci_runs_both_tiers_and_fails_if_either_does(self) -> None:
+        for name in ("apt-get", "apt-cache", "mkdir"):  # the test must not change the machine
+            self.with_program(name, "exit 0")
+        stdout, status = self.run_script(script=".ci/run")
+        self.assertEqual(
+            (stdout.splitlines()[-2:], status), (["<-m><tests.runner>", "<-m><tests.runner><--extended>"], 0)
+        )
+        for failing in ("tests.runner", "--extended"):
+            self.assertEqual(self.run_script(script=".ci/run", failing=failing)[1], 1)
 
     def test_installs_only_when_something_changed(self) -> None:
         def installs() -> int:
             calls.write_text("")
-            self.run_script("PASSED (successes=1)")
+            self.run_script()
             return len(re.findall("pip .*install", calls.read_text()))
 
         calls = self.root / "calls"
         stub = self.root / ".venv" / "bin" / "python"
         stub.write_text(STUB.replace("\ncase", f"\necho \"$*\" >>'{calls}'\ncase", 1))
-        self.with_libvirt("exit 1")
+        self.with_program("pkg-config", "exit 1")
         self.assertEqual([installs(), installs()], [2, 0])
         (self.root / "requirements.txt").write_text("attrs==1\n")
         self.assertEqual([installs(), installs()], [2, 0])
-        self.with_libvirt("echo 9.8.7")
+        self.with_program("pkg-config", "echo 9.8.7")
         self.assertEqual([installs(), installs()], [3, 0])
 
     def test_the_chosen_python(self) -> None:
@@ -312,20 +230,20 @@ class ScriptTests(unittest.TestCase):
         ran = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
         self.assertEqual((ran.returncode, made.read_text()), (1, f"-m venv --clear {self.root}/.venv\n"), ran.stderr)
 
-    def with_libvirt(self, says: str) -> None:
-        """Have a ``pkg-config`` that knows of one libvirt or none."""
+    def with_program(self, name: str, script: str) -> None:
+        """Put a shell script of that name first on the PATH."""
         folder = self.root / "bin"
         folder.mkdir(exist_ok=True)
-        (folder / "pkg-config").write_text(f"#!/bin/sh\n{says}\n")
-        (folder / "pkg-config").chmod(0o755)
+        (folder / name).write_text(f"#!/bin/sh\n{script}\n")
+        (folder / name).chmod(0o755)
         self.patch(os, "environ", {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"})
 
     def test_libvirt_that_cannot_be_built(self) -> None:
         """Its tests are skipped, and nothing else."""
         stub = self.root / ".venv" / "bin" / "python"
         stub.write_text(STUB.replace("\ncase", '\ncase "$*" in *libvirt-python==9.8.7*) exit 1 ;; esac\ncase', 1))
-        self.with_libvirt("echo 9.8.7")
-        self.check("1 passed, 0 failed", 0, "PASSED (successes=1)")
+        self.with_program("pkg-config", "echo 9.8.7")
+        self.assertEqual(self.run_script(), ("<-m><tests.runner>\n", 0))
 
     def test_can_be_run(self) -> None:
         for name in ("scripts/test", "scripts/demo", ".ci/run"):

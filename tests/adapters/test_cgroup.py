@@ -16,6 +16,7 @@ from twisted.trial import unittest
 
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.blackbox.machine import is_reference
+from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, cgroup
 
 #: Until a machine that is busy has done what was asked of it.
@@ -59,6 +60,7 @@ class Group:
         self.path.rmdir()
 
 
+@extended
 class FreezerTests(unittest.TestCase):
     """A group that is frozen and thawed."""
 

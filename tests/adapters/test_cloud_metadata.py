@@ -21,6 +21,7 @@ from twisted.trial import unittest
 from tests.adapters import metadata_server as broken
 from tests.adapters.metadata_server import AzurePages, MetadataServer
 from tests.blackbox.machine import is_reference
+from tests.tiers import extended
 from txvbcast.adapters import cloud_metadata
 from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX, Answer, Appointments, Metadata, parse_time
 from txvbcast.adapters.polling import Unreachable
@@ -81,6 +82,7 @@ class MetadataTests(unittest.TestCase):
         self.assertEqual((asked.method, asked.query, asked.body), ("GET", {"api-version": "1"}, b""))
         await self.no_connection()
 
+    @extended
     async def test_ipv6(self) -> None:
         """As on machines that have nothing else."""
         try:

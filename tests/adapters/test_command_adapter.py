@@ -19,6 +19,7 @@ from zope.interface.verify import verifyObject
 
 from tests import ROOT
 from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.tiers import extended
 from txvbcast.adapters import command
 from txvbcast.adapters.child import Child
 from txvbcast.config import CHANGE_KINDS
@@ -257,6 +258,7 @@ for n in range(10**6):
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
         self.assertIn("a line of more than 65536 bytes", sink.of("lost")[0][0])
 
+    @extended
     @inlineCallbacks
     def test_does_not_listen(self) -> Any:
         """Answers are not piled up for it."""
@@ -328,6 +330,7 @@ class StopTests(Case):
         took_s = yield self.check("signal.signal(signal.SIGTERM, signal.SIG_IGN)", "300ms")
         self.assertGreaterEqual(took_s, 0.29)
 
+    @extended
     @inlineCallbacks
     def test_one_that_cannot_be_killed(self) -> Any:
         """It belongs to somebody else, as one that was run by sudo does: it is left with closed pipes."""

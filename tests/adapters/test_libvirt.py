@@ -21,6 +21,7 @@ from twisted.trial import unittest
 from tests.adapters.libvirt_daemons import libvirt, require
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.test_docs import DOCS, ROOT, blocks
+from tests.tiers import extended
 from txvbcast.adapters.polling import BACK_OFF_S_MAX
 
 UUID = "6695eb01-f6a4-8304-79aa-97f2502e193f"
@@ -41,6 +42,7 @@ if libvirt:
     WITHIN = Subject(is_host=False)
 
 
+@extended
 class LibvirtCase(unittest.TestCase):
     """Needs the module."""
 

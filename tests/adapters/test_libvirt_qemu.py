@@ -34,6 +34,7 @@ from tests.adapters.libvirt_daemons import (
 )
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
@@ -96,6 +97,7 @@ class DaemonCase(unittest.TestCase):
         return said
 
 
+@extended
 class MigrationTests(DaemonCase):
     """Guests that move, or do not get far."""
 
@@ -201,6 +203,7 @@ class MigrationTests(DaemonCase):
         self.addCleanup(lambda: lane.finish(connection.close))
 
 
+@extended
 class GuestTests(DaemonCase):
     """What else happens to guests."""
 
@@ -392,6 +395,7 @@ class OlderDaemon(Factory):
 PAIR = (("begin",), ("end", "done"))
 
 
+@extended
 class HookTests(DaemonCase, ClusterCase):
     """A real cluster, whose node 2 is told by the hook of the destination's daemon."""
 

@@ -30,6 +30,7 @@ from zope.interface.verify import verifyObject
 from tests.adapters.private_bus import Pipe, PrivateBus, Service, reply
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.blackbox.machine import is_reference
+from tests.tiers import extended
 from txvbcast.adapters import logind
 from txvbcast.adapters.dbus import Bus, member
 from txvbcast.adapters.logind import MANAGER, NAME, PROPERTIES
@@ -96,6 +97,7 @@ class FakeLogind(Service):
         super().close()
 
 
+@extended
 class Case(unittest.TestCase):
     """An adapter and its bus."""
 

@@ -23,6 +23,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.blackbox.machine import failure, is_reference, isolated
+from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, generation, pause, uevents, vmclock
 from txvbcast.adapters.pause import Clocks, Pause
 from txvbcast.adapters.polling import Unreachable
@@ -965,6 +966,7 @@ class SignalTests(ProcessCase):
         self.assertEqual(len(child.lines), 1)
 
 
+@extended
 class UeventTests(ProcessCase):
     """Uevents that the kernel sends in a network namespace of the process's own."""
 

@@ -16,6 +16,7 @@ from twisted.internet.task import deferLater
 
 from tests.adapters.qemu import Machine, QemuCase, reactor
 from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.tiers import extended
 from txvbcast.adapters.qmp import adapter as qmp
 
 #: Events by name, and the word of theirs that tells them apart.
@@ -76,6 +77,7 @@ class Watched(QemuCase):
         return first, second, await self.watch(first.address), await self.watch(second.address)
 
 
+@extended
 class Migrations(Watched):
     """Live migrations over loopback."""
 
@@ -285,6 +287,7 @@ class Migrations(Watched):
             await deferLater(reactor, 0.005)
 
 
+@extended
 class Stops(Watched):
     """What stops a guest where it is."""
 
@@ -391,6 +394,7 @@ class Stops(Watched):
         self.assertEqual(story(sink), ["connected", "begin freeze"])
 
 
+@extended
 class Hardware(Watched):
     """What comes and goes while the guest runs."""
 
@@ -458,6 +462,7 @@ class Hardware(Watched):
         self.assertEqual(story(sink), ["connected", "begin freeze"])
 
 
+@extended
 class Reconnecting(Watched):
     """QEMUs that come, go and hang."""
 

@@ -30,6 +30,7 @@ from twisted.trial import unittest
 
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import CliCase, until
+from tests.tiers import exclusive, extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
 from txvbcast.bench import absence, baselines, clusters, connections, failover, host_info, load_http, runner
@@ -70,6 +71,7 @@ POINT = {field.name for kind in (Measured, Point) for field in attrs.fields(kind
 SVG = "{http://www.w3.org/2000/svg}"
 
 
+@extended
 class TallyTests(unittest.TestCase):
     """What belongs to the window."""
 
@@ -152,6 +154,7 @@ class FedCase(unittest.TestCase):
         return asyncio.run(feeding())
 
 
+@extended
 class HttpTests(FedCase):
     """``PUT /v1/kv/KEY``."""
 
@@ -184,6 +187,7 @@ class HttpTests(FedCase):
             self.assertEqual(result.failures, {f"status-{status}": LoadFailure(1, "not an answer of a node")})
 
 
+@extended
 class NatsTests(FedCase):
     """What a server of NATS says, by hand."""
 
@@ -220,6 +224,7 @@ class NatsTests(FedCase):
         transport.abort.assert_called_once_with()
 
 
+@extended
 class EtcdTests(FedCase):
     """Frames of HTTP/2, by hand."""
 
@@ -311,6 +316,8 @@ def accepted(*ports: int) -> list[Any]:
     return [each for each in found if not ports or each.getHost().port in ports]
 
 
+@exclusive
+@extended
 class LoadTests(CliCase):
     """The load through HTTP, against an interface whose node commits everything at once."""
 
@@ -444,6 +451,7 @@ class LoadTests(CliCase):
             self.assertIn(f"the client: {says}", error.message)
 
 
+@extended
 class MachineTests(unittest.TestCase):
     """What is said of the machine."""
 
@@ -502,6 +510,7 @@ def measured(way: str = "client", rate: float = 1000.0, **changes: Any) -> Measu
     return attrs.evolve(made, **changes)
 
 
+@extended
 class ReportTests(unittest.TestCase):
     """What is made of figures."""
 
@@ -541,6 +550,7 @@ class ReportTests(unittest.TestCase):
         self.assertIn("nothing was committed", texts)
 
 
+@extended
 class TargetTests(unittest.TestCase):
     """What has to hold."""
 
@@ -626,6 +636,7 @@ def cost(how: str = "announced", who: str = "master", syncs: Sequence[Sync] = ()
     return cost_of(plan, moments, Window(7.0, 20.0), result, syncs)
 
 
+@extended
 class KillTests(unittest.TestCase):
     """What a client saw of the master's end."""
 
@@ -648,6 +659,7 @@ class KillTests(unittest.TestCase):
         self.assertEqual(rows[1:], [["1", "20.2", "0"], ["2", "1234.5", "3"]])
 
 
+@extended
 class CostTests(unittest.TestCase):
     """What an absence cost."""
 
@@ -689,6 +701,7 @@ class CostTests(unittest.TestCase):
         self.assertTrue(lines[1][2].startswith("system does not say"))
 
 
+@extended
 class CopyTests(unittest.TestCase):
     """The plain copy."""
 
@@ -705,6 +718,7 @@ class CopyTests(unittest.TestCase):
         self.assertRaises(OSError, copy_bytes_per_s, Path(self.mktemp()), 3, 10, 10)
 
 
+@extended
 class CommandTests(CliCase):
     """``vbcast bench`` with a node that is there, in this process."""
 
@@ -831,6 +845,7 @@ class CommandTests(CliCase):
         self.assertIn("127.0.0.1:1", err)
 
 
+@extended
 class LocalNodesTests(unittest.TestCase):
     """A cluster of its own, that does not come to be."""
 
@@ -864,6 +879,8 @@ class LocalNodesTests(unittest.TestCase):
         self.assertTrue((directory / "node2.yaml").exists())
 
 
+@exclusive
+@extended
 class PeerTests(unittest.TestCase):
     """Other systems, where they are installed."""
 
@@ -902,11 +919,16 @@ class PeerTests(unittest.TestCase):
         await self.counted("nats", lambda peer: baselines.nats_messages(peer.addresses[0]))
 
     async def test_does_not_start(self) -> None:
-        """What a program said is told."""
-        error = await self.assertFailure(deferToThread(baselines.running("nats", "false", 3).__enter__), Failed)
-        self.assertRegex(error.message, "nats does not start: nats 1.* ended")
+        """The error names a server that has exited, whichever is first, and shows its output."""
+        program = Path(self.mktemp()).absolute()
+        program.write_text("#!/bin/sh\necho bad option; exit 1\n")
+        program.chmod(0o755)
+        error = await self.assertFailure(deferToThread(baselines.running("nats", str(program), 3).__enter__), Failed)
+        self.assertRegex(error.message, "nats does not start: nats [123].* ended; .*bad option")
 
 
+@exclusive
+@extended
 class OurNodesTests(unittest.TestCase):
     """Nodes of ours, as processes, measured from here."""
 
@@ -989,6 +1011,8 @@ class OurNodesTests(unittest.TestCase):
         self.assertRegex(error.message, "^the client: .*2097[0-9]{3}")
 
 
+@exclusive
+@extended
 class RealTests(CliCase):
     """The whole of it, as a process with nodes of its own."""
 

@@ -11,6 +11,7 @@ from unittest import mock
 
 from twisted.trial import unittest
 
+from tests.tiers import exclusive, extended
 from txvbcast.bench import absence, disk_stalls
 from txvbcast.bench.disk_stalls import STANDSTILL_SHARE, STANDSTILL_TIMES, DiskWatch, Sync, stopped_clock
 from txvbcast.cli.exit_codes import Failed
@@ -20,6 +21,8 @@ from txvbcast.cli.local_cluster import TIMEOUT_S
 MUCH_BYTES = 8 * 1024 * 1024
 
 
+@exclusive
+@extended
 class WatchTests(unittest.TestCase):
     """What is noted of a disk."""
 
@@ -78,6 +81,7 @@ class WatchTests(unittest.TestCase):
             absence.watched(watch)
 
 
+@extended
 class StandstillTests(unittest.TestCase):
     """Which syncs count, and the clock that stops for them."""
 

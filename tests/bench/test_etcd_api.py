@@ -14,6 +14,7 @@ from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
+from tests.tiers import exclusive, extended
 from txvbcast.api.etcd.proto.messages import RangeRequest, RangeResponse
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2.frames import frame
@@ -33,6 +34,7 @@ OK = b"\0\x0bgrpc-status\x010"
 REFUSED = b"\0\x0bgrpc-status\x018\0\x0cgrpc-message\x08no space"
 
 
+@extended
 class ClientTests(unittest.TestCase):
     """Calls and streams, fed by hand."""
 
@@ -87,6 +89,7 @@ class ClientTests(unittest.TestCase):
             self.feed(opening, frame(0, 0, 1, with_prefix(b"")))
 
 
+@extended
 class TargetTests(unittest.TestCase):
     """Which figures are held against each other."""
 
@@ -111,6 +114,8 @@ def measured(system: str, call: str, rate: float) -> Measured:
     return Measured(**{**blank, "point": Point(system, ETCD, 3, "all", call, 128, 64), "committed_per_s": rate})
 
 
+@exclusive
+@extended
 class NodesTests(unittest.TestCase):
     """Nodes of ours, as processes."""
 
@@ -164,6 +169,8 @@ async def ask(nodes: LocalNodes, path: str, request: Any) -> bytes:
         return await client.call(path, request)
 
 
+@exclusive
+@extended
 class CommandTests(CliCase):
     """The whole of it, as a process with nodes of its own."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.bench.growth import Stage, grown_by
 
 
@@ -13,6 +14,7 @@ def stage(disk: int, memory: int, start_s: float | None) -> Stage:
     return Stage(transactions=1, committed_per_s=1.0, p99_ms=1.0, longest_step_ms=1.0, **facts)
 
 
+@extended
 class GrownTests(unittest.SynchronousTestCase):
     def test_from_the_first_start_on(self) -> None:
         """The most counts, not the last; starts that only go up and down have not grown."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 
 from tests.cli.test_commands import CliCase
+from tests.tiers import exclusive, extended
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.runner import OURS
 from txvbcast.bench.snapshots import NO_STATES, WITHOUT
@@ -12,6 +13,8 @@ from txvbcast.cli.exit_codes import Exit
 from txvbcast.config.file import load
 
 
+@exclusive
+@extended
 class CommandTests(CliCase):
     """With real nodes."""
 

@@ -8,8 +8,10 @@ from twisted.trial import unittest
 
 from tests.blackbox import machine, nemesis
 from tests.blackbox.machine import lack
+from tests.tiers import extended
 
 
+@extended
 class MachineTests(unittest.TestCase):
     """What is missing is skipped with its reason; on the reference machine nothing is."""
 

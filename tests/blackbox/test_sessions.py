@@ -16,7 +16,7 @@ from tests.blackbox import machine, nemesis
 from tests.blackbox.__main__ import REPORT
 from tests.blackbox.calibration import LIES
 from tests.blackbox.lab import ROOT
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, extended
 
 #: After this long a session hangs: several times what it needs on a machine that is busy with something else too.
 HANGS_S = 900.0
@@ -58,6 +58,7 @@ class SessionCase(unittest.TestCase):
         return report
 
 
+@extended
 class ProcessTests(SessionCase):
     """The process of a session."""
 
@@ -91,6 +92,7 @@ class ProcessTests(SessionCase):
         self.assertEqual((done.returncode, done.stdout), (2, "this machine cannot do it: unshare is not installed\n"))
 
 
+@extended
 class AttackTests(SessionCase):
     """What a seed does."""
 
@@ -120,6 +122,7 @@ class AttackTests(SessionCase):
         self.assertEqual(report["kinds"], {"Depose": each, "CutMaster": each})
 
 
+@extended
 class StoryTests(SessionCase):
     """Single questions."""
 

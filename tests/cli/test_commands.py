@@ -24,6 +24,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.api.fake_node import FakeAbsences, FakeNode
+from tests.tiers import extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.cli import failover, http_client, subprocesses
@@ -502,6 +503,7 @@ class Unreachable(CliCase):
             message = await self.fails(4, *words, says="it may have happened", node=url)
             self.assertEqual("--request-id" in message, words[0] in ("submit", "kv"))
 
+    @extended
     async def test_frozen_node(self) -> None:
         self.patch(http_client, "GRACE_S", 0.05)
         self.patch(http_client, "STREAM_SILENCE_S", 0.05)

@@ -24,6 +24,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cli.test_commands import Child, until
 from tests.net.samples import free_port
+from tests.tiers import extended
 from txvbcast.cli import main as cli
 from txvbcast.cli.demo import command as demo
 from txvbcast.cli.demo import load as demo_load
@@ -60,6 +61,7 @@ class DemoProcess(Child):
     process: Any
 
 
+@extended
 class RunTests(unittest.TestCase):
     """The command as a process, with real nodes."""
 

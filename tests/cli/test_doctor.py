@@ -14,7 +14,9 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.cli.test_commands import CliCase
+from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.store.samples import absence
+from tests.tiers import extended, is_marked
 from txvbcast.adapters.pause import Clocks
 from txvbcast.cli import doctor
 from txvbcast.cli.doctor import LATELY_MS, OK, PROBLEM, WARNING, Finding
@@ -465,7 +467,10 @@ class RealNode(unittest.SynchronousTestCase):
         """Start a cluster."""
         self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes)
         self.addCleanup(self.cluster.stop)
+        if not is_marked(self, "is_extended"):
+            tolerate_stalls(self.cluster)
         self.cluster.start()
+        wait_for_lowest_master(self.cluster)
 
     def hindrance(self) -> str:
         """Why there can be no master, as node 1 says."""
@@ -473,6 +478,7 @@ class RealNode(unittest.SynchronousTestCase):
         assert status is not None
         return str(status["quorum"]["hindrance"])
 
+    @extended
     def test_lost_disk(self) -> None:
         """Of two nodes one has lost its disk: the other waits and says so, until an operator gives that disk up."""
         self.start(2)

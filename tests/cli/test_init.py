@@ -13,6 +13,7 @@ from pathlib import Path
 from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
+from tests.tiers import extended
 from txvbcast.cli.init import init
 from txvbcast.cli.init_files import DEFAULT_PORT, NODES_MAX, write_cluster
 from txvbcast.cli.unit import package_unit
@@ -212,6 +213,7 @@ class SystemdTests(unittest.TestCase):
                 self.assertIn(f"\n{line}\n", text)
             self.assertRegex(text, rf'\nExecStart="?/.+/twistd"? -n vbcast --config {directory}/node{number}\.yaml\n')
 
+    @extended
     def test_of_a_package(self) -> None:
         """One for all nodes: the instance is the name of the configuration."""
         text = package_unit(Path(sys.executable).with_name("twistd"), Path("/etc/txvbcast"), "txvbcast")
@@ -231,6 +233,7 @@ class SystemdTests(unittest.TestCase):
         text = (directory / "vbcast-node1.service").read_text()
         self.assertIn('/1%%n $$HOME \\"x\\" \\\\y/node1.yaml"\n', text)
 
+    @extended
     def test_verified(self) -> None:
         if shutil.which("systemd-analyze") is None:
             raise unittest.SkipTest("systemd-analyze is not installed")

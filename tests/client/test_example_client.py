@@ -6,9 +6,11 @@ import subprocess
 import sys
 
 from tests.cluster.running import ROOT, ClusterCase
+from tests.tiers import extended
 from txvbcast.config.file import load
 
 
+@extended
 class ExampleTests(ClusterCase):
     """What docs/client.md promises of examples/."""
 

@@ -12,6 +12,7 @@ import attrs
 import msgspec
 from twisted.trial import unittest
 
+from tests.tiers import cpu_bound
 from txvbcast.client import effects
 from txvbcast.client.effects import Dial, Effect, Event, HangUp, Send, SetTimer, TellCommitted, TellFailed, Using
 from txvbcast.client.failures import Failure
@@ -1058,6 +1059,7 @@ class Part:
     number: int
 
 
+@cpu_bound
 class World(SessionCase):
     """Nodes that share a log, and answer, lose and leave as chance wants it.
 

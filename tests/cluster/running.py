@@ -19,6 +19,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
+from tests.tiers import is_marked
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
@@ -28,6 +29,8 @@ from txvbcast.wire.messages import Entry
 
 #: A cluster that is under load is looked at more rarely, so that looking costs it nothing.
 LOOK_S = 0.1
+#: The heartbeat timeout of clusters that tolerate stalls.
+LONG_TIMEOUT_S = 3
 #: What a node never writes unless it has a defect.
 _DEFECTS = ("Traceback", "#critical", "Unhandled error", "#error")
 
@@ -111,6 +114,18 @@ def common_master(nodes: Iterable[LocalNode]) -> int | None:
     return (documents[0] or {}).get("master") if is_well else None
 
 
+def tolerate_stalls(cluster: LocalCluster) -> None:
+    """Configure a long heartbeat timeout, so that a stall of the machine does not count as a node failure."""
+    for node in cluster.nodes.values():
+        with node.config.open("a") as config:
+            config.write(f"heartbeat: {{interval: 50ms, timeout: {LONG_TIMEOUT_S}s}}\n")
+
+
+def wait_for_lowest_master(cluster: LocalCluster) -> None:
+    """Wait for the handback to the lowest node. Another node may have won the first election."""
+    cluster.wait("the lowest node is master", lambda: common_master(cluster.nodes.values()) == min(cluster.nodes))
+
+
 def endpoint(node: LocalNode) -> str:
     """Where a node listens for clients, as their library has it."""
     address = load_config(node.config).listen.client
@@ -167,6 +182,8 @@ class ClusterCase(unittest.TestCase):
         """
         directory = Path(self.mktemp()).absolute() / folder
         self.cluster = LocalCluster(directory, nodes, host=host, program=program, closed=self.closed)
+        if not is_marked(self, "is_extended"):  # the result must not depend on the machine's speed
+            tolerate_stalls(self.cluster)
         self.addCleanup(self.cluster.stop)
         self.addCleanup(self.check_cluster)  # the last that is added is the first that is done
         return self.cluster

@@ -10,6 +10,7 @@ from twisted.logger import Logger
 
 from tests.cluster.load import Load
 from tests.cluster.running import ClusterCase
+from tests.tiers import exclusive, extended
 
 log = Logger()
 
@@ -36,6 +37,8 @@ class Gaps:
         return f"longest gap between commits: {absence_ms:.0f} ms, without an absence {quiet_ms:.0f} ms"
 
 
+@exclusive
+@extended
 class Announced(ClusterCase):
     """The master says that it will be away, is stopped, and comes back."""
 
@@ -94,6 +97,8 @@ class Announced(ClusterCase):
         self.check_absence(2)
 
 
+@exclusive
+@extended
 class Unannounced(ClusterCase):
     """The master is gone from one moment to the next."""
 

@@ -12,6 +12,7 @@ from typing import Any
 import yaml
 
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 
 TIMEOUT_S = 30.0
@@ -78,6 +79,7 @@ class Told(AdaptersCase):
         (past,) = self.cluster[3].api.get("/v1/inactive/history").field("absences", list)
         self.assertEqual((past["source"], past["outcome"], past["basis"]), ("command", "done", "platform"))
 
+    @extended
     def test_program_that_ends(self) -> None:
         """It is started again; meanwhile the node is as it was, and says what is missing."""
         self.make()
@@ -88,6 +90,7 @@ class Told(AdaptersCase):
         self.assertEqual(self.standing(3), "normal")
 
 
+@extended
 class ThirdParty(AdaptersCase):
     """An operator of node 2 speaks of node 3."""
 
@@ -116,6 +119,7 @@ class ThirdParty(AdaptersCase):
         self.assertEqual((gone["node_id"], gone["source"]), (3, "node 2: operator"))
 
 
+@extended
 class Turns(AdaptersCase):
     """Two operators at once."""
 

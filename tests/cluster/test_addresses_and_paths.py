@@ -8,9 +8,11 @@ import attrs
 
 from tests.cluster.running import ClusterCase
 from tests.net.samples import no_ipv6
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalCluster
 
 
+@extended
 class Addresses(ClusterCase):
     """The loopback by its other names."""
 
@@ -39,6 +41,7 @@ class Addresses(ClusterCase):
         self.check_absence("localhost")
 
 
+@extended
 class Folders(ClusterCase):
     """Names of folders."""
 
@@ -59,6 +62,7 @@ class Folders(ClusterCase):
         self.run_cluster()
 
 
+@extended
 class Ports(ClusterCase):
     """Several clusters on one machine."""
 

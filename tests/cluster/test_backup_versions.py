@@ -11,6 +11,7 @@ from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode
 from tests.cluster.test_backups import BackupsCase
 from tests.cluster.test_upgrade import WITH_MEMBERS, unpack_earlier
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.store.verify import verify
 from txvbcast.wire.messages import LEVEL
@@ -19,6 +20,7 @@ from txvbcast.wire.messages import LEVEL
 LEVEL_7 = "af7ca40"
 
 
+@extended
 class EarlierVersionTests(BackupsCase):
     def setUp(self) -> None:
         self.code = Path(self.mktemp()).absolute()

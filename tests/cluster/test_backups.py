@@ -17,6 +17,7 @@ from twisted.trial import unittest
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, load_on
 from tests.node.test_backup_format import pieces, title
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
@@ -63,6 +64,7 @@ class BackupsCase(unittest.TestCase):
         return {item["key"]: (item["value"], item["version"]) for item in items}
 
 
+@extended
 class Restored(BackupsCase):
     """What a new cluster has."""
 
@@ -107,6 +109,7 @@ class Restored(BackupsCase):
             self.assertEqual((answer["seq"], answer["index"]), places[name])
 
 
+@extended
 class WhileOthersWrite(BackupsCase):
     """A backup that takes long."""
 
@@ -163,6 +166,7 @@ def flipped(path: Path, random: Random, count: int) -> Iterator[int]:
                 yield place
 
 
+@extended
 class Damaged(BackupsCase):
     """A bit that is flipped anywhere."""
 
@@ -218,6 +222,7 @@ class Damaged(BackupsCase):
         return inspect(data_dir), list(dump(data_dir)), frames
 
 
+@extended
 class RestoredTwice(BackupsCase):
     """Several nodes of one cluster, as on machines that know nothing of each other."""
 

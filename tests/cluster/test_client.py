@@ -18,6 +18,7 @@ from typing import Any
 import attrs
 
 from tests.cluster.running import ClusterCase, Place, endpoint, environment_of_clients, live_transactions
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import inspect
 
@@ -178,6 +179,7 @@ def _is_so(report: Report, version: int | None, places: list[Place]) -> bool:
     return version is None
 
 
+@extended
 class Gone(ClientsCase):
     """The node in use is gone without a word."""
 
@@ -245,9 +247,11 @@ class Announced(ClientsCase):
         late = [each for child in self.children for each in child.reports() if each.sent_s > moved_s]
         self.assertNotIn(node_id, {report.node_id for report in late})
 
+    @extended
     def test_absent_follower(self) -> None:
         self.check_absent(2)
 
+    @extended
     def test_absent_master(self) -> None:
         self.check_absent(1)
 
@@ -264,6 +268,7 @@ class Announced(ClientsCase):
         self.assert_none_failed()
         self.assertEqual(self.nodes_used(), [{1}, {1}])
 
+    @extended
     def test_stopped(self) -> None:
         """By SIGTERM, as an operator would."""
         cluster = self.start()

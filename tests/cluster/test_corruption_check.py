@@ -8,6 +8,7 @@ from click.testing import CliRunner, Result
 
 from tests.cluster.running import load_on
 from tests.cluster.test_backups import BackupsCase
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.main import root
@@ -34,6 +35,7 @@ class CorruptionCheckTests(BackupsCase):
         self.assertEqual(node.process.wait(60), 1)
         self.assertIn("must not be used any more", node.log.read_text())
 
+    @extended
     def test_outvoted_master_answers_the_command_and_stops(self) -> None:
         cluster = self.started(3, defective=1)
         with load_on(cluster, cluster.nodes.values()) as load:
@@ -48,6 +50,7 @@ class CorruptionCheckTests(BackupsCase):
         cluster.wait("another node is master", lambda: cluster[2].status()["master"] in (2, 3))
         self.assertEqual(self.command(cluster[2], "check-corruption").return_value, Exit.UNKNOWN)
 
+    @extended
     def test_periodic_check_stops_an_outvoted_follower(self) -> None:
         cluster = self.started(3, defective=3, interval="500ms")
         cluster[1].api.send("PUT", "/v1/kv/bad", body=b"right")

@@ -12,6 +12,7 @@ from collections import Counter
 from pathlib import Path
 
 from tests.cluster.closed_loop import ClosedLoopCase
+from tests.tiers import exclusive, extended
 from txvbcast.cli.local_cluster import LocalNode
 
 PROFILED = Path(__file__).parent / "profiled_node.py"
@@ -24,6 +25,8 @@ CALLS_MAX = {"broadcast": 1.5, "2pc": 6.5}
 SHOWN = 25
 
 
+@exclusive
+@extended
 class CallsTests(ClosedLoopCase):
     """Three nodes, 1024 puts of 128 bytes outstanding through the client port of the master."""
 

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase, Place, live_transactions
 from tests.cluster.stalled_disk import standing_disk
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config import HEARTBEAT_PRESETS
 from txvbcast.store.sqlite import dump, inspect
@@ -22,6 +23,7 @@ def last_seq(node: LocalNode) -> int:
     return int(inspect(node.data_dir)["last_seq"])
 
 
+@extended
 class Ordered(ClusterCase):
     """The master dies after ORDER and before COMMITTED."""
 
@@ -95,6 +97,7 @@ class Ordered(ClusterCase):
         self.assertEqual([self.outcome(node_id, again.request_id) for node_id in cluster.nodes], [again.place] * 3)
 
 
+@extended
 class Refusing(ClusterCase):
     """The master is killed, and its machine refuses connections."""
 
@@ -118,6 +121,7 @@ class Refusing(ClusterCase):
         self.wait_home()
 
 
+@extended
 class Everybody(ClusterCase):
     """All nodes end."""
 

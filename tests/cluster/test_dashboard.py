@@ -14,6 +14,7 @@ from twisted.trial import unittest
 from tests.cluster import dashboard_screenshot
 from tests.cluster.browser import chromium
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.cli.main import root
 
 NAME = "<script>document.title='harm'</script>"
@@ -48,6 +49,7 @@ class PageCase(ClusterCase):
         return [message for message in found if "net::ERR_" not in message]
 
 
+@extended
 class OpenTests(PageCase):
     """A cluster without TLS, in which a node has a name that would do harm if it were no text."""
 
@@ -115,6 +117,7 @@ class OpenTests(PageCase):
         self.wait_home()
 
 
+@extended
 class ClosedTests(PageCase):
     """A cluster with TLS and users."""
 
@@ -142,6 +145,7 @@ class ClosedTests(PageCase):
         self.wait_home()
 
 
+@extended
 class PictureTests(unittest.TestCase):
     """That of the docs."""
 

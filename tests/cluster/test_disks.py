@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tests.cluster.load import UNREACHABLE, put
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
@@ -89,6 +90,7 @@ class DisksCase(ClusterCase):
             self.assertIn(f"node {node_id} has {what}: it gets what it lacks, then its vote", reasons)
 
 
+@extended
 class Wiped(DisksCase):
     """Data directories that are lost."""
 
@@ -145,6 +147,7 @@ class Wiped(DisksCase):
         self.wait_whole()
 
 
+@extended
 class Copied(DisksCase):
     """Data directories that are there twice, or were."""
 
@@ -205,6 +208,7 @@ class Copied(DisksCase):
             self.assert_all_committed(load)
 
 
+@extended
 class Everybody(DisksCase):
     """All disks at once."""
 

@@ -8,6 +8,7 @@ import sys
 
 from tests.cluster.load import put
 from tests.cluster.test_disks import DisksCase, overwrite
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import dump
 
@@ -46,6 +47,7 @@ class DivergenceCase(DisksCase):
         self.wait_whole()
 
 
+@extended
 class RollbackTests(DivergenceCase):
     def test_node_with_the_lost_history_stops_and_the_others_report_it(self):
         cluster = self.start()
@@ -84,6 +86,7 @@ class GivenUpDiskTests(DivergenceCase):
         self.rejoin_empty(1)
 
 
+@extended
 class PermitTests(DivergenceCase):
     def test_wiped_node_bootstraps_again_only_with_a_new_permit(self):
         node = self.start(1)[1]

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
 from tests.cluster.test_upgrade import UpgradeCase
+from tests.tiers import extended
 from txvbcast.cli.cert import cert
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.local_cluster import LocalNode
@@ -68,6 +69,7 @@ class ClosingCase(ClusterCase):
         return document["security"]["mode"], document["security"]["plain_members"]
 
 
+@extended
 class Closing(ClosingCase):
     """All nodes know TLS."""
 
@@ -124,6 +126,7 @@ class WhileOneIsAway(ClosingCase):
         self.restart(3)
 
 
+@extended
 class AmongProgramsOfBefore(UpgradeCase, ClosingCase):
     """The others have a program that does not know TLS."""
 

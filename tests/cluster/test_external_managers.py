@@ -13,6 +13,7 @@ import attrs
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase, endpoint, environment_of_clients, live_transactions
+from tests.tiers import extended
 
 CHILD = Path(__file__).parent / "external_manager_child.py"
 MANAGERS = """
@@ -107,6 +108,7 @@ class ServingCase(ClusterCase):
             self.assertEqual(program.performed(), logged)
 
 
+@extended
 class Performing(ServingCase):
     """Exactly once, in order."""
 
@@ -177,6 +179,7 @@ class Voting(ServingCase):
         self.wait_until("it is back", lambda: self.vote("yes", "2pc")[0] == COMMITTED)
         self.wait_for_all(*programs)
 
+    @extended
     def test_waited_for(self) -> None:
         """A vote waits for a program that comes soon."""
         self.start_serving("wait")

@@ -18,6 +18,7 @@ import msgspec
 from tests.cluster.running import ROOT, ClusterCase
 from tests.cluster.test_disks import clone_of
 from tests.net.samples import free_port, identity
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.config import Address, Config
 from txvbcast.config.file import load
@@ -160,6 +161,7 @@ class Strangers(StrangersCase):
         self.assert_all_committed(clients)
         self.check_unnoticed()
 
+    @extended
     def test_garbage(self) -> None:
         """Bytes that make no sense, at both kinds of port, and connections that say nothing or stop half-way."""
         self.start_watched()
@@ -192,6 +194,7 @@ class Strangers(StrangersCase):
                 self.assertIn(reason, said)
 
 
+@extended
 class SecondProcess(StrangersCase):
     """A node that is started where one runs already."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.wire.messages import Mode
 
 #: Longer than this test may take.
@@ -40,6 +41,7 @@ class Announced(ClusterCase):
             load.wait_committed(100)
         self.assert_all_committed(load)
 
+    @extended
     def test_follower(self) -> None:
         """Another node than the master."""
         self.start()

@@ -13,7 +13,8 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests.cluster import frequent_snapshots_node
-from tests.cluster.running import ProgramNode, common_master, load_on
+from tests.cluster.running import ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Exit
 from txvbcast.cli.init_files import PORTS_PER_NODE, write_cluster
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
@@ -34,7 +35,9 @@ class MembersCase(unittest.TestCase):
         """One at rest, which ends with the test."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
         self.addCleanup(cluster.stop)
+        tolerate_stalls(cluster)
         cluster.start()
+        wait_for_lowest_master(cluster)
         return cluster
 
     def vbcast(self, *words: object, code: int = Exit.DONE) -> dict[str, Any]:
@@ -87,6 +90,7 @@ class MembersCase(unittest.TestCase):
 
 
 class Exchanged(MembersCase):
+    @extended
     def test_every_machine_under_load(self) -> None:
         """All three nodes are exchanged one after the other; no transaction of the others' clients fails."""
         cluster = self.start()
@@ -141,6 +145,7 @@ class Closed(MembersCase):
         cluster.wait_settled()
         self.assertEqual({each["security"]["mode"] for each in map(self.status, cluster.nodes.values())}, {"tls"})
 
+    @extended
     def test_before_the_first_master(self) -> None:
         """A cluster that begins is given the time to find one."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 2, closed=True)
@@ -166,6 +171,20 @@ class Witnesses(MembersCase):
             words = (frequent_snapshots_node.__file__, node.config.name, str(STATE_BYTES))
             cluster.nodes[k] = ProgramNode(**facts, words=words)
 
+    def test_master_and_witness_commit_when_the_other_member_is_dead(self) -> None:
+        cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
+        self.addCleanup(cluster.stop)
+        witness = cluster[3].config
+        witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
+        tolerate_stalls(cluster)
+        cluster.start()
+        wait_for_lowest_master(cluster)
+        cluster[2].kill()
+        cluster[1].api.send("PUT", "/v1/kv/key", body=b"value")
+        self.assertEqual(cluster[1].api.get("/v1/kv/key").content, b"value")
+        self.assertEqual([member["witness"] for member in self.status(cluster[1])["members"]], [False, False, True])
+
+    @extended
     def test_last_one_left(self) -> None:
         """It keeps no more log than the others, and has all that they had."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
@@ -173,7 +192,9 @@ class Witnesses(MembersCase):
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
         self.small_states(cluster)
+        tolerate_stalls(cluster)
         cluster.start()
+        wait_for_lowest_master(cluster)
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
         with load_on(cluster, [cluster[1], cluster[2]], 400.0) as clients:
             cluster.wait("the witness has dropped a part of its log", lambda: self.begin(cluster[3]) > 0)
@@ -205,6 +226,7 @@ class Witnesses(MembersCase):
         return status is not None and any(member["linked"] for member in status["members"] if member["node_id"] == peer)
 
 
+@extended
 class Forced(MembersCase):
     def test_one_survivor(self) -> None:
         """It goes on with what it has as another cluster, which nodes can join, and says so for ever."""

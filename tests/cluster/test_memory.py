@@ -6,6 +6,7 @@ import base64
 import os
 
 from tests.cluster.closed_loop import ClosedLoopCase
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 
 MISSED = 160
@@ -19,6 +20,7 @@ def peak_bytes(node: LocalNode) -> int:
     return peak * 1024
 
 
+@extended
 class LongAbsenceTests(ClosedLoopCase):
     """Three nodes, one of which misses 40 MiB."""
 

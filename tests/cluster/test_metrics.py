@@ -10,12 +10,14 @@ from pathlib import Path
 from typing import Any
 
 import yaml
+from prometheus_client.parser import text_string_to_metric_families
 
 from tests import ROOT
 from tests.api.http.test_metrics import BOARD, EXAMPLES, PAGE
 from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
 from tests.test_docs import blocks
+from tests.tiers import extended
 from txvbcast.api.http.metrics import FIGURES
 
 #: Metrics that have nothing to tell while all is well, or that need a program that serves.
@@ -32,6 +34,21 @@ def queries() -> dict[str, str]:
     return found
 
 
+class EndpointTests(ClusterCase):
+    """The monitoring endpoints of real nodes, read without Prometheus or a browser."""
+
+    def test_node_serves_its_metrics_and_the_dashboard(self) -> None:
+        cluster = self.start(2)
+        with self.load(1) as load:
+            load.wait_committed(5)
+        metrics = text_string_to_metric_families(cluster[1].api.get("/metrics").content.decode())
+        samples = [sample for family in metrics for sample in family.samples]
+        applied = [sample.value for sample in samples if sample.name == "txvbcast_transactions_performed_total"]
+        self.assertGreaterEqual(sum(applied), 5)
+        self.assertIn(b"<html", cluster[1].api.get("/").content)
+
+
+@extended
 class PrometheusTests(ClusterCase):
     """As ``docs/metrics.md`` says."""
 

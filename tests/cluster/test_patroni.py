@@ -16,7 +16,7 @@ import psycopg
 
 from tests.cluster.databases import EXAMPLE, Database, switch_over
 from tests.cluster.running import ClusterCase
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, extended
 from txvbcast.security.cert_dir import Directory
 
 #: More than once the time after which Patroni gives a leader up.
@@ -27,6 +27,7 @@ AT_WORK = {"leader": "running", "replica": "streaming"}
 EXPECTED = "60s"
 
 
+@extended
 class MachinesTests(ClusterCase):
     """Servers on machines 1 and 2, nodes on three."""
 

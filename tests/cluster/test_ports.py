@@ -11,6 +11,7 @@ from unittest import SkipTest, mock
 
 from tests.blackbox import machine
 from tests.cluster.running import ClusterCase, endpoint
+from tests.tiers import extended
 from txvbcast.api.fd_limits import allow_open_files
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
@@ -40,6 +41,7 @@ def first_message(connection: socket.socket) -> ClientMessage:
     raise ConnectionError("the node has ended the connection without a word")
 
 
+@extended
 class CrowdTests(ClusterCase):
     """Three nodes, whose clients begin with what counts here."""
 
@@ -69,6 +71,7 @@ class CrowdTests(ClusterCase):
                 self.assertEqual(len(message.nodes), 3)
 
 
+@extended
 class PortsTests(ClusterCase):
     """Three nodes."""
 

@@ -11,12 +11,14 @@ from twisted.logger import Logger
 from tests.adapters.qemu import QemuCase, Wanderer, reactor
 from tests.cluster.load import Load
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 
 log = Logger()
 
 MIGRATIONS = 20
 
 
+@extended
 class Migrations(ClusterCase, QemuCase):
     """The whole way: QEMU, adapter, node, cluster."""
 

@@ -13,6 +13,7 @@ from typing import Any
 
 from tests.cluster.running import ClusterCase, endpoint
 from tests.net.samples import LOOPBACK, free_port
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
@@ -47,6 +48,7 @@ class RefusalsCase(ClusterCase):
         self.wait_until(f"node {node_id} says: {what}", lambda: what in self.lines(node_id))
 
 
+@extended
 class Nodes(RefusalsCase):
     """Node 3 comes back with other files than its own."""
 
@@ -132,6 +134,7 @@ class Relay:
         self._socket.close()
 
 
+@extended
 class Datagrams(RefusalsCase):
     """Somebody is on the way of node 3's datagrams."""
 
@@ -201,6 +204,7 @@ class Programs(RefusalsCase):
             self.assertEqual((kind, what in why, "'vbcast user grant" in why), ("forbidden", True, True), why)
             self.assertIn(f"refused: {why}", self.lines(1))
 
+    @extended
     def test_without_tls(self) -> None:
         """They hear what they need, and the operator from where they came, once."""
         cluster = self.start()

@@ -15,8 +15,10 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from tests.test_repair import flip_payload, lose_database
 from tests.test_tap import TWISTD
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode
 from txvbcast.cli.main import root
 from txvbcast.store.corrupt_files import list_set_aside
@@ -32,7 +34,9 @@ class RepairCase(unittest.TestCase):
         self.addCleanup(cluster.stop)
         for node in cluster.nodes.values():
             node.config.write_text(f"{node.config.read_text()}\n{settings}\n")
+        tolerate_stalls(cluster)
         cluster.start()
+        wait_for_lowest_master(cluster)
         return cluster
 
     def put(self, key: str, value: bytes) -> None:
@@ -82,6 +86,7 @@ class DaemonTests(RepairCase):
             self.assertIn("of corrupt files aside", self.vbcast(node, command))
         self.assertIn(folder.path.name, self.vbcast(node, "--json", "doctor"))
 
+    @extended
     def test_daemon_without_a_master_exits_with_status_1(self) -> None:
         node = self.start(1)[1]
         node.kill()
@@ -93,6 +98,7 @@ class DaemonTests(RepairCase):
         self.assertEqual((list_set_aside(node.data_dir), node.config.with_suffix(".pid").exists()), ((), False))
 
 
+@extended
 class RunTimeTests(RepairCase):
     def test_master_that_reads_a_corrupt_entry_repairs_itself_without_exiting(self) -> None:
         cluster = self.start(5)
@@ -105,6 +111,7 @@ class RunTimeTests(RepairCase):
         self.assert_same_keys(10)
 
 
+@extended
 class SnapshotTests(RepairCase):
     """Nodes replace a corrupt snapshot, or drop entries that it covers, without a repair."""
 

@@ -13,6 +13,7 @@ from twisted.internet.defer import gatherResults
 from twisted.internet.utils import getProcessValue
 
 from tests.cluster.embedded import EmbeddedClusterCase, EmbeddedNode, settle, stop, until
+from tests.tiers import extended
 from txvbcast.errors import SubmissionError
 from txvbcast.wire import kv, users
 from txvbcast.wire import kv_operations as ops
@@ -225,12 +226,14 @@ class RestoreTests(RoundTripCase):
         await stop(new)
         await self.restore(backup, "newest")
 
+    @extended
     async def test_state_is_equal_after_restore_without_a_snapshot(self) -> None:
         await self.check_round_trip(1, with_snapshot=False)
 
     async def test_state_is_equal_after_restore_with_a_snapshot(self) -> None:
         await self.check_round_trip(2, with_snapshot=True)
 
+    @extended
     async def test_fencing_tokens_rise_with_each_restore_of_the_same_backup(self) -> None:
         nodes = await self.run_workload(3, with_snapshot=False)
         backup = await self.back_up(nodes)
@@ -252,6 +255,7 @@ class ForceQuorumTests(RoundTripCase):
         revision = await self.check_recovered([self.paths[1]], survivor, forced_us)
         self.assertGreater(await self.fencing_token(survivor[0]), revision)
 
+    @extended
     async def test_state_is_equal_after_force_quorum_without_a_snapshot(self) -> None:
         await self.check_round_trip(4, with_snapshot=False)
 

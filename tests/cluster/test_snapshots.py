@@ -9,6 +9,7 @@ from random import Random
 from tests.cluster.load import Load
 from tests.cluster.running import ProgramNode, load_on
 from tests.cluster.test_backups import BackupsCase
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.store.sqlite import inspect
 
@@ -50,6 +51,7 @@ class StatesCase(BackupsCase):
             self.assertNotIn("#critical", node.log.read_text(errors="replace"))
 
 
+@extended
 class Killed(StatesCase):
     def test_any_node_at_any_time(self) -> None:
         """Making a state, dropping the log, sending a state, taking it: each can be cut off anywhere."""
@@ -68,6 +70,7 @@ class Killed(StatesCase):
 
 
 class Sent(StatesCase):
+    @extended
     def test_cut_off(self) -> None:
         """Who is sent a state has the old one or the new one, whenever it is killed."""
         chance = Random(SEED)
@@ -101,6 +104,7 @@ class Sent(StatesCase):
         self.check(cluster, load)
 
 
+@extended
 class Differing(StatesCase):
     def test_defective_node(self) -> None:
         """A node that has made something else of the log than the others stops, and does not start again with that."""

@@ -9,9 +9,11 @@ import shutil
 from tests.cluster.load import COMMITTED, Submission, put
 from tests.cluster.running import ClusterCase
 from tests.cluster.stalled_disk import standing_disk
+from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 
 
+@extended
 class StorageTests(ClusterCase):
     """What operators see, and what clients notice."""
 

@@ -14,6 +14,7 @@ from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowest_master
 from tests.test_docs import code, rows
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
@@ -46,7 +47,9 @@ class SupportTests(unittest.TestCase):
         for node in self.cluster.nodes.values():
             with node.config.open("a") as file:
                 file.write(PLUGINS)
+        tolerate_stalls(self.cluster)
         self.cluster.start()
+        wait_for_lowest_master(self.cluster)
         self.file = self.cluster.directory / "support.tar.gz"
 
     def run_vbcast(self, *words: str, code: int = 0, typed: str = "") -> Result:
@@ -101,5 +104,5 @@ class SupportTests(unittest.TestCase):
         self.assertIn('"kind": "node_inactive"', files["node1/events.jsonl"])
         settings: dict[str, Any] = json.loads(files["node2/settings.json"])
         self.assertEqual(settings["hooks"][0]["command"], [sys.executable, *["(left out)"] * 3])
-        self.assertEqual(settings["protocol"]["heartbeat"]["timeout_s"], 0.4)
+        self.assertEqual(settings["protocol"]["heartbeat"]["timeout_s"], LONG_TIMEOUT_S)
         self.assertEqual(len(json.loads(files["node1/history.json"])["absences"]), 1)

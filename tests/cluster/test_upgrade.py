@@ -18,6 +18,7 @@ from twisted.trial import unittest
 from tests.blackbox.machine import is_reference
 from tests.cluster.load import put
 from tests.cluster.running import ROOT, ClusterCase
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
@@ -70,6 +71,7 @@ class UpgradeCase(ClusterCase):
         return [row.level for row in found[-1]] if found else []
 
 
+@extended
 class Upgrade(UpgradeCase):
     """A cluster that gets new programs while it runs."""
 
@@ -107,6 +109,7 @@ class Upgrade(UpgradeCase):
         shutil.rmtree(node.data_dir)
 
 
+@extended
 class UsersAfterUpgrade(ClusterCase):
     """A cluster of level 4 gets users."""
 
@@ -144,6 +147,7 @@ class UsersAfterUpgrade(ClusterCase):
         return self.cluster[node_id].api.get("/v1/users").document()["users"]
 
 
+@extended
 class HistoryAfterUpgrade(ClusterCase):
     """A cluster of level 6 that makes states all the time."""
 
@@ -189,6 +193,7 @@ class UpgradeFromLevel7(HistoryAfterUpgrade):
     commit = WITHOUT_CHAIN
 
 
+@extended
 class DisksFromBefore(UpgradeCase):
     """Data directories that the earlier program has left, in a cluster that was upgraded since."""
 

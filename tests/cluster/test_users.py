@@ -13,6 +13,7 @@ from unittest import mock
 from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Exit, Failed
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
@@ -96,6 +97,7 @@ class UsersTests(ClusterCase):
         self.vbcast(3, "user", "remove", "eve")
         self.vbcast(1, "user", "remove", "admin", code=Exit.REFUSED)
 
+    @extended
     def test_own_password(self) -> None:
         """Who shows the present one sets it, and may do nothing else by that."""
         cluster = self.start(1)

@@ -14,6 +14,7 @@ from tests import ROOT
 from tests.cluster import notes_node
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase
+from tests.tiers import extended
 from txvbcast.wire.messages import Entry
 
 COUNTER = ROOT / "examples" / "counter.py"
@@ -135,6 +136,7 @@ class Votes(ClusterCase):
         submission.rm, submission.payload, submission.mode = "notes", json.dumps(lists).encode(), mode
         return submission
 
+    @extended
     def test_some_of_many_refused(self) -> None:
         """Transactions that share a flight are accepted and refused one by one."""
         for mode in ("2pc", "3pc"):
@@ -205,5 +207,6 @@ class Votes(ClusterCase):
     def test_coordinator_killed(self) -> None:
         self.check_coordinator_killed(2)
 
+    @extended
     def test_coordinator_killed_that_was_master(self) -> None:
         self.check_coordinator_killed(1)

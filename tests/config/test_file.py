@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import attrs
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.config import (
     DEFAULT_RESOURCE_MANAGERS,
     HEARTBEAT_PRESETS,

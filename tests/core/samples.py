@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, TypeVar
 
 import msgspec
-from hypothesis import HealthCheck, settings
 
+from tests.properties import settings
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
@@ -27,7 +27,7 @@ E3_3 = epochs.pair(3, 3)
 
 def examples(count: int = 100, **more: Any) -> settings:
     """How many examples a property is tried on; a slow machine is not a failure."""
-    return settings(max_examples=count, deadline=None, suppress_health_check=[HealthCheck.too_slow], **more)
+    return settings(max_examples=count, **more)
 
 
 def config(node_id: int = 1, nodes: int = 3, **parts: Any) -> ProtocolConfig:

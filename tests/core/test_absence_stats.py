@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import attrs
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.store.samples import absence
 from txvbcast.core.absence_stats import OTHERS, PAIRS_MAX, Counters, Prediction, predictions
 from txvbcast.core.estimator import PAST_MAX

@@ -6,11 +6,12 @@ import math
 from collections import deque
 from typing import Any
 
-from hypothesis import assume, given
+from hypothesis import assume
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.core.estimator import FIXED_S, LEAST_S, PASSES_MAX, PAST_MAX, PAST_MIN, Estimate, estimate
 from txvbcast.interfaces import FACTS

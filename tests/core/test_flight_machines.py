@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import context, effects, examples, flight, journal, only, to_self
+from tests.properties import given
 from txvbcast.config import LimitsConfig
 from txvbcast.core.context import TURN
 from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Submissions

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import context, effects, examples
 from tests.node.test_driver import DriverCase
+from tests.properties import given
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.core import slices
 from txvbcast.core.effects import (

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import attrs
-from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 from twisted.trial import unittest
@@ -25,6 +24,7 @@ from tests.core.samples import (
     stored,
     to_self,
 )
+from tests.properties import given
 from txvbcast.core import journal as journal_module
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import ForgetResults, Persist, Send

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.config import HeartbeatConfig
 from txvbcast.core.liveness import LATENESS_DECAY, STOPPED_AFTER_TIMEOUTS, TICKS_PER_HEARTBEAT, Liveness
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
@@ -19,6 +18,7 @@ from tests.core.samples import (
     signals,
     standing,
 )
+from tests.properties import given
 from txvbcast.core.context import NEWS, TURN
 from txvbcast.core.effects import Persist, Send, SetTimer
 from txvbcast.core.master_term import NEWS_BYTES_MAX, NEWS_S, MasterTerm, accepted_part, fits

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import attrs
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples, standing
+from tests.properties import given
 from txvbcast.core.membership_table import (
     NO_DISK,
     LeaveStep,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import context, effects, examples, only, signals, standing
+from tests.properties import given
 from txvbcast.core.effects import Notify
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.core.standing import OwnLife, Peer

@@ -13,6 +13,7 @@ from twisted.trial import unittest
 
 from tests.blackbox.machine import is_reference, isolated
 from tests.test_tap import ROOT, TWISTD
+from tests.tiers import extended
 from txvbcast.cli.init_files import write_cluster
 
 JOURNALD = Path("/lib/systemd/systemd-journald")
@@ -31,6 +32,7 @@ journalctl --directory=/run/log/journal --identifier=node --output=json
 """
 
 
+@extended
 class JournalTests(unittest.SynchronousTestCase):
     """A node whose data directory is none: it logs, tells what is wrong, and ends."""
 

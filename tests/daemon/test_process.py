@@ -23,6 +23,7 @@ from twisted.internet.task import Clock
 from twisted.trial import unittest
 
 from tests.test_tap import ROOT, TWISTD
+from tests.tiers import extended
 from txvbcast.cli.exit_codes import Failed
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import write_cluster
@@ -104,6 +105,7 @@ class ProcessTests(unittest.TestCase):
             self.assertEqual(process.wait(TIMEOUT_S), 0)
         self.assertIn("node 1 has stopped", self.printed())
 
+    @extended
     def test_stopped_with_hooks(self) -> None:
         """They are run for every event up to the last, and leave nothing behind."""
         told, endless = self.directory / "told", self.directory / "endless"
@@ -320,6 +322,7 @@ class ProcessTests(unittest.TestCase):
         self.addCleanup(subprocess.run, ["umount", "-l", str(directory)], check=True)
         (directory / "bootstrap-permit").touch()  # the mount hides the one that was there
 
+    @extended
     def test_full_disk(self) -> None:
         """The process stays, and goes on with what it had as soon as there is room."""
         self.small_disk()
@@ -335,6 +338,7 @@ class ProcessTests(unittest.TestCase):
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
 
+    @extended
     def test_stopped_while_the_disk_is_full(self) -> None:
         self.small_disk()
         with self.running() as process:

@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import child_timeouts, fuzz
 from tests.fuzz import CORPUS, TARGETS, client_frames, corpus_selection, datagrams, frames, http2, runner, samples
 from tests.fuzz.mutants import DEFECTS, Defect
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, cpu_bound, extended
 from tests.wire.samples import CLUSTER_ID
 from txvbcast.config import schema
 from txvbcast.wire.client_messages import CLIENT_OPCODES
@@ -141,6 +141,8 @@ class MutationTests(unittest.TestCase):
         return other
 
 
+@cpu_bound
+@extended
 class FuzzCase(unittest.TestCase):
     """A test that needs the fuzzer."""
 

@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from itertools import islice
 from sys import getrefcount
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.interfaces import Run
 from txvbcast.kv import dirty_keys
 from txvbcast.kv.manager import KeyValueManager

@@ -6,13 +6,13 @@ from string import ascii_lowercase
 
 import attrs
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_state_machine_as_test
 from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast import plugins as finder
 from txvbcast.config import PluginConfig
 from txvbcast.errors import ConfigError

@@ -5,11 +5,11 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.interfaces import Run
 from txvbcast.kv import sorted_keys
 from txvbcast.kv.manager import KeyValueManager

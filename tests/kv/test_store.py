@@ -6,11 +6,11 @@ import gc
 from collections.abc import Sequence
 
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.interfaces import Run
 from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager

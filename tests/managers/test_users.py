@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import entry, examples, flight
+from tests.properties import given
 from txvbcast.core.compacted_prefix import Prefix
 from txvbcast.core.master_term import accepted_part
 from txvbcast.interfaces import Tx

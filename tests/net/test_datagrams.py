@@ -15,6 +15,7 @@ from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest
 
 from tests.net.samples import CLUSTER, LOOPBACK, NetCase, Notes, config, identity, members, no_ipv6
+from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net import datagrams, listening
@@ -56,6 +57,7 @@ class Sending(NetCase):
     async def test_ipv4(self) -> None:
         await self.assert_exchange(LOOPBACK, LOOPBACK)
 
+    @extended
     async def test_ipv6(self) -> None:
         missing = no_ipv6()
         if missing is not None:
@@ -65,6 +67,7 @@ class Sending(NetCase):
     async def test_host_names(self) -> None:
         await self.assert_exchange("localhost", LOOPBACK)
 
+    @extended
     async def test_a_socket_of_every_address_reaches_ipv4(self) -> None:
         missing = no_ipv6()
         if missing is not None:

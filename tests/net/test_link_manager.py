@@ -30,6 +30,7 @@ from tests.net.samples import (
     no_ipv6,
     reactor,
 )
+from tests.tiers import extended
 from txvbcast.config import HEARTBEAT_PRESETS, Address
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import ConfigError, LocalProtocolError
@@ -149,6 +150,7 @@ class Together(NetCase):
         self.assertEqual(network.links(), {2: False})
         self.assertFalse(network._links._will_flush)
 
+    @extended
     async def test_ipv6(self) -> None:
         missing = no_ipv6()
         if missing is not None:

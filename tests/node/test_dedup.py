@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from hypothesis import given, settings
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
+from tests.properties import given, settings
 from txvbcast.errors import Committed
 from txvbcast.node import dedup
 from txvbcast.node.dedup import RequestWindow

@@ -7,7 +7,6 @@ from typing import Any
 
 import attrs
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, fail, succeed
 from twisted.logger import capturedLogs
@@ -16,6 +15,7 @@ from zope.interface.verify import verifyObject
 
 from tests.cluster.ledger import BatchLedger, Item, Ledger, flight_with, item
 from tests.core.samples import entry, examples, flight, standing
+from tests.properties import given
 from txvbcast.core.master_term import accepted_part
 from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any
 from unittest import mock
 
-from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 from twisted.internet import task
@@ -16,6 +15,7 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.core.samples import E1_1, E2_2, examples, flight
+from tests.properties import given
 from txvbcast.core.compacted_prefix import Prefix, Seen
 from txvbcast.core.effects import Persist, ReadState
 from txvbcast.core.inputs import Input, StateKept, StateRead, StateTaken

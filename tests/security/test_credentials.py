@@ -9,11 +9,11 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, OTHER_KEY, node, user
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import Authority, new_key

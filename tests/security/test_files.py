@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives.serialization import (
     NoEncryption,
     PrivateFormat,
 )
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.security.samples import AUTHORITY, KEY, OTHER_KEY, node
 from txvbcast.errors import ConfigError
 from txvbcast.security import files

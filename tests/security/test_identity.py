@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
-from hypothesis import given
 from hypothesis import strategies as st
 from OpenSSL import crypto
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.security.samples import AUTHORITY, CLUSTER, KEY, NOW, OTHER_AUTHORITY, node, user
 from txvbcast.config.validation import NAME_CHARS_MAX
 from txvbcast.security.identity import USER_BYTES_MAX, Node, User, cluster_of, parse_uri, principal_of, uri_of

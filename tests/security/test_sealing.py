@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError
 from txvbcast.security import sealing
 from txvbcast.security.sealing import HEADER_BYTES, KEYS_MAX, OVERHEAD_BYTES, SEALED_BYTES_MAX, WINDOW, Seals

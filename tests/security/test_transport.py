@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
-from hypothesis import given
 from hypothesis import strategies as st
 from OpenSSL import SSL
 from twisted.internet import reactor as _reactor
@@ -17,6 +16,7 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.security.test_contexts import ONE, OTHER, TWO, shown
 from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.contexts import NodeTLS, PortTLS, ProgramTLS, keying_material, peer_of

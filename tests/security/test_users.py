@@ -6,12 +6,12 @@ from collections.abc import Callable
 from hashlib import sha256
 from typing import Any
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.internet.defer import Deferred, succeed
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.errors import Forbidden, Overloaded
 from txvbcast.security import passwords, sessions
 from txvbcast.security.access import LOCAL, NOBODY, OPEN, Right, Trust, Unknown, Visitor

@@ -20,6 +20,7 @@ from twisted.python.failure import Failure
 from twisted.trial import unittest
 
 from tests import ROOT, child_timeouts
+from tests.tiers import extended
 from txvbcast.sim import __main__ as command
 from txvbcast.sim import campaign
 from txvbcast.sim.checks import Violation
@@ -84,6 +85,7 @@ class CommandCase(unittest.SynchronousTestCase):
 class OneRunTests(CommandCase):
     """``--seed``."""
 
+    @extended
     def test_same_seed_same_run(self) -> None:
         """In two processes that hash strings differently, and in this one."""
         for seed in SEEDS:
@@ -266,6 +268,7 @@ def violate(seed: int, soak: bool) -> campaign.Result:
     return campaign.Result(seed, soak, "wrong", "hash")
 
 
+@extended
 class CampaignTests(CommandCase):
     """Many seeds in several processes."""
 

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 from twisted.trial import unittest
 
 from tests import ROOT
+from tests.tiers import cpu_bound, extended
 from txvbcast.sim import __main__ as command
 from txvbcast.sim.cost import MASTER, OTHER, SIZES, QuietCluster, beat_messages, flight_messages, table
 from txvbcast.wire.messages import Mode
@@ -68,6 +69,8 @@ class FormulaTests(unittest.SynchronousTestCase):
         self.assertLessEqual(traffic.sent.total(), lonely.sent)
 
 
+@cpu_bound
+@extended
 class PageTests(unittest.SynchronousTestCase):
     """docs/cluster-size.md."""
 

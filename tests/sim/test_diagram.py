@@ -8,11 +8,12 @@ from collections import Counter
 from itertools import combinations, pairwise
 
 import attrs
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
+from tests.tiers import extended
 from tests.wire.samples import EPOCH, TYPICAL
 from txvbcast.sim import campaign, diagram
 from txvbcast.sim import trace as trace_module
@@ -75,6 +76,7 @@ def content(element: ET.Element) -> str:
 class TraceTests(unittest.SynchronousTestCase):
     """What is kept of a run."""
 
+    @extended
     def test_the_run_is_the_same(self) -> None:
         """To be watched changes nothing."""
         trace = Trace()

@@ -22,7 +22,7 @@ from twisted.trial.unittest import TestCase
 from tests.core.samples import config, stored
 from tests.sim.mutants import PLANTED, Planted, candidate_keeps_own_log, relist
 from tests.sim.test_swarm import say, seeds_of_commit
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay
@@ -65,6 +65,8 @@ def search(scope: str, states_max: int) -> Result:
     return Search(SCOPES[scope]).run(states_max, float("inf"))
 
 
+@cpu_bound
+@extended
 class PlantedTest(TestCase):
     """What is wrong is found, by a short trace, and the trace replays with production drivers."""
 
@@ -99,6 +101,8 @@ def _add_planted_tests() -> None:
 _add_planted_tests()
 
 
+@cpu_bound
+@extended
 class FaithfulTest(TestCase):
     """The search's shortcuts change nothing: it does what drivers do that live on."""
 
@@ -160,6 +164,8 @@ def explored(scope: str, states_max: int, hash_seed: str = "0") -> Deferred[str]
     return heard.addCallback(check)
 
 
+@cpu_bound
+@extended
 class MillionTest(TestCase):
     """The protocol survives all of its small scopes, and the beginning of the larger ones."""
 

@@ -17,6 +17,7 @@ from twisted.logger import globalLogBeginner
 from twisted.trial import unittest
 
 from tests.sim.mutants import GROUNDS, PLANTED, listed, relist
+from tests.tiers import cpu_bound, extended
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.swarm import Swarm
 
@@ -97,6 +98,8 @@ def _told(find: Find) -> str:
     return f"{PLANTED[find.name].ground}: {by} after {seeds} seed{'s' if seeds != 1 else ''}"
 
 
+@cpu_bound
+@extended
 class PlantedTests(unittest.SynchronousTestCase):
     """Of each wrong version."""
 

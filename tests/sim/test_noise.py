@@ -7,6 +7,7 @@ from random import Random
 from click.testing import CliRunner
 from twisted.trial import unittest
 
+from tests.tiers import cpu_bound, extended
 from txvbcast.config import HeartbeatConfig
 from txvbcast.sim import __main__ as command
 from txvbcast.sim.noise import ALARMS, Noise, NoiseResult, NoisyCluster
@@ -21,9 +22,11 @@ def noisy(seconds: float = NOISE_S, timeout_s: float = 0.8, seed: int = 1, nodes
     return NoisyCluster(seed, nodes, HeartbeatConfig(timeout_s=timeout_s)).run(seconds)
 
 
+@cpu_bound
 class NoiseTests(unittest.SynchronousTestCase):
     """The default timeout is enough, and less would not be."""
 
+    @extended
     def test_no_false_alarm(self) -> None:
         """Nobody fails, nobody else becomes master, and every client hears that its transaction is committed."""
         result = noisy()
@@ -31,6 +34,7 @@ class NoiseTests(unittest.SynchronousTestCase):
         self.assertEqual(set(result.outcomes), {"committed"})
         self.assertGreater(result.outcomes["committed"], NOISE_S)
 
+    @extended
     def test_noise_is_loud(self) -> None:
         """The run above is not a quiet one: there are stalls of the worst length, and silences well above them."""
         noise, result = Noise(), noisy()

@@ -8,6 +8,7 @@ import attrs
 from twisted.trial import unittest
 
 from tests.sim.mutants import QUIET
+from tests.tiers import extended
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
 from txvbcast.core.journal import LIFE_BITS
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
@@ -215,6 +216,7 @@ class ClosedLoop(Watcher):
 class HandoverTests(unittest.SynchronousTestCase):
     """Mastership changes hands under load."""
 
+    @extended
     def test_nobody_waits_for_a_tick(self) -> None:
         """The clients of any node have their next answer after some messages, not when timers are looked at."""
         for mode in Mode:
@@ -235,6 +237,7 @@ class HandoverTests(unittest.SynchronousTestCase):
             waited_s = [self._waited_s(seed, mode) for seed in range(20)]
             self.assertLess(max(waited_s), TICK_S / 4, mode)
 
+    @extended
     def test_announced_absence(self) -> None:
         """A member that says so leaves, is away, and comes back without the others' clients waiting for a tick."""
         for mode in Mode:

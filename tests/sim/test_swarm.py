@@ -16,7 +16,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.sim.mutants import GROUNDS, QUIET
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.core.coverage import CoverageMark
 from txvbcast.sim.campaign import CampaignResult, Result, run
 from txvbcast.sim.coverage import Reached, ReachWatcher
@@ -29,6 +29,8 @@ SEEDS, SOAKS = 1100, 30
 #: How many every test goes through, besides one long run.  They follow from the commit, so that each change is tried on
 #: others.
 FEW_SEEDS = 70
+#: The seeds of the default tier.
+FIXED_SEEDS = range(6)
 #: Seeds that together have reached every rare situation, one a line.
 REACHING = Path(__file__).with_name("reaching.txt")
 #: So many seeds more are tried at a time if those do not reach everything any more: the protocol has changed.
@@ -57,11 +59,13 @@ RARE_MAX = 400
 HOURS = 20 if THOROUGH else 0.75
 
 
+@cpu_bound
 class SwarmTests(unittest.SynchronousTestCase):
     """Whatever the faults: what clients heard is what happened, and afterwards all goes on."""
 
     timeout = 3600  # trial's own is two minutes; how fast this machine is decides nothing
 
+    @extended
     def test_campaign(self) -> None:
         """Nothing is violated, and every rare situation is met by some run."""
         soaks = self.campaign(range(SOAKS) if THOROUGH else [seeds_of_commit()[0] % SOAKS], soak=True)
@@ -121,6 +125,11 @@ class SwarmTests(unittest.SynchronousTestCase):
                 yield watcher.reached
                 if mark in watcher.reached:
                     break
+
+    def test_fixed_seeds_violate_no_invariant(self) -> None:
+        results = run(FIXED_SEEDS).results
+        self.assertEqual([describe(result) for result in results if result.violation], [])
+        self.assertEqual(len(results), len(FIXED_SEEDS))
 
     def test_every_fault_is_drawn(self) -> None:
         """So many seeds have among them every kind of fault and every number of nodes."""

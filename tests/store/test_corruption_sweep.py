@@ -17,7 +17,7 @@ from twisted.internet.defer import ensureDeferred
 from twisted.trial import unittest
 
 from tests.store.workload import Contents, Image, Workload, put_image, reopen, take_image
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, cpu_bound, extended
 from txvbcast.errors import CorruptStore
 from txvbcast.store import checkpoints, database, mutator, progress, segments
 from txvbcast.store.database import DATABASE_NAME
@@ -77,6 +77,8 @@ class SweepCase(unittest.TestCase):
         return Workload(Path(self.mktemp()).absolute(), random, LEVELS[seed % len(LEVELS)])
 
 
+@cpu_bound
+@extended
 class CorruptionSweepTests(SweepCase):
     """Run a workload, crash or stop, corrupt one file in one way, and reopen."""
 
@@ -161,6 +163,7 @@ def torn(before: Image, after: Image, random: Random) -> Image | None:
     return {**after, name: mixed[: random.choice((len(new), random.randint(min(len(old), len(new)), len(new))))]}
 
 
+@cpu_bound
 class CrashSweepTests(SweepCase):
     """Lose power before, during and after each write of a workload, including its starts, stops and upgrades."""
 

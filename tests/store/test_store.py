@@ -27,6 +27,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, SYNCS, absence, entries, entry, make_format_1, members_entry
+from tests.tiers import extended
 from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import PastAbsence, StoredState
@@ -1482,7 +1483,7 @@ class Child:
 class SqliteProcessTests(SqliteCase):
     """The real store in processes that are killed, and on disks that fail."""
 
-    timeout = 60
+    timeout = 300
     level = 1
     #: The file that entries go to, the call that makes them durable, and the words for a full disk and a failed call.
     file, sync, full, failed = database.DATABASE_NAME, "fdatasync", "full", "disk I/O error (SQLITE_IOERR_FSYNC)"
@@ -1545,6 +1546,7 @@ class SqliteProcessTests(SqliteCase):
         self.assertGreater(len(child.acked), 10)
         await self.check_log(child.acked)
 
+    @extended
     async def test_disk_full(self) -> None:
         """There is no room left; once there is, the node starts with all that was acknowledged."""
         if not _root_can_mount():
@@ -1578,6 +1580,7 @@ class SqliteProcessTests(SqliteCase):
             found += [name for name, pattern in names.items() if re.search(pattern, line)]
         return found
 
+    @extended
     async def test_synced_before_acknowledged(self) -> None:
         """Between two acknowledgements of one write each the disk was asked, and had answered."""
         child = self.child("1", "--count", "20", under=self.traced())
@@ -1589,6 +1592,7 @@ class SqliteProcessTests(SqliteCase):
                 self.assertIn("sync", self.events()[before:place])
                 before = place + 1
 
+    @extended
     async def test_sync_fails(self) -> None:
         """A failed fsync is the end: no acknowledgement and no other fsync, by closing neither."""
         await self.fill(1)
@@ -1601,6 +1605,7 @@ class SqliteProcessTests(SqliteCase):
         self.assertEqual(events[events.index("failed sync") :], ["failed sync"])
         await self.check_log(child.acked)
 
+    @extended
     async def test_killed_at_each_sync(self) -> None:
         """Killed at the first, second, ... fsync of its first life, a node can begin anew."""
         reached = 0

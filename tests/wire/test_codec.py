@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Any
 
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.wire import samples as samples
 from tests.wire.describe import UNIONS
 from tests.wire.samples import framed
@@ -26,7 +26,7 @@ from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.codec import CorruptEntry, FrameDecoder, decode_entry, encode_entry, encode_frame
 from txvbcast.wire.limits import DETAIL_CHARS_MAX, FRAME_BYTES_MAX
 
-QUICK = examples(150, derandomize=True, database=None)
+QUICK = examples(150)
 STORED = samples.TYPICAL["Stored"]
 NUMBERS = {cls: number for number, cls in m.OPCODES.items()}
 

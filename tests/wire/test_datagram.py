@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import msgspec
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples
+from tests.properties import given
 from tests.wire import samples as samples
 from tests.wire.samples import CLUSTER_ID, enveloped
 from txvbcast.errors import LocalProtocolError, RemoteProtocolError
@@ -15,7 +15,7 @@ from txvbcast.wire import messages as m
 from txvbcast.wire.datagram import HEADER_BYTES, decode_datagram, encode_datagram
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX
 
-QUICK = examples(150, derandomize=True, database=None)
+QUICK = examples(150)
 REPLY = samples.TYPICAL["HeartbeatReply"]
 BODY = msgspec.msgpack.encode(REPLY)
 INACTIVE = m.Inactive(

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from itertools import chain
 
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial import unittest
 
 from tests.core.samples import examples, flight
+from tests.properties import given
 from txvbcast.core.master_term import accepted_part
 from txvbcast.wire.labels import NOBODY, Request, cut, label_of_one, labels_of, neighbours, requests
 from txvbcast.wire.messages import U64_MAX, Label

@@ -103,10 +103,10 @@ def _end(process: subprocess.Popen[bytes]) -> None:
 def _wait_for_leader(cluster: PeerCluster, directory: Path) -> None:
     until_s = time.monotonic() + TIMEOUT_S
     while cluster.leader() is None:
-        ended = [each.name for each in cluster.servers if each.process.poll() is not None]
+        ended = {k: each.name for k, each in enumerate(cluster.servers, 1) if each.process.poll() is not None}
         if ended or time.monotonic() > until_s:
-            log = (directory / "1.log").read_text(errors="replace")[-500:]
-            what = f"{', '.join(ended)} ended" if ended else f"no leader within {TIMEOUT_S:.0f} s"
+            log = (directory / f"{min(ended, default=1)}.log").read_text(errors="replace")[-500:]
+            what = f"{', '.join(ended.values())} ended" if ended else f"no leader within {TIMEOUT_S:.0f} s"
             raise Failed("unreachable", f"{cluster.name} does not start: {what}; the end of a log: {log}")
         time.sleep(LOOK_S)
 

@@ -16,6 +16,7 @@ from tests.api.fake_node import FakeNode
 from tests.api.http.test_app import HttpCase, Raw, until
 from tests.api.http.test_users import UsersCase, allow
 from tests.cluster.browser import chromium
+from tests.tiers import extended
 from txvbcast.api.dashboard import live, timeline
 from txvbcast.api.dashboard.viewer_tokens import Pages
 from txvbcast.api.http import dashboard_stream
@@ -345,6 +346,7 @@ import('/page/now.js').then(({ news }) => {
 """
 
 
+@extended
 class BrowserTests(PageCase):
     """What the page makes of it, in Chromium; nodes without a cluster say what real ones seldom say."""
 

@@ -13,7 +13,7 @@ from tests.api.etcd.compare import LENGTH, WAYS, compare, side_by_side
 from tests.api.etcd.requests import Ago, AwaitExpiry, Call, LeaseOf, OpenWatch, Request
 from tests.api.etcd.servers import etcd, txvbcast
 from tests.sim.test_swarm import say, seeds_of_commit
-from tests.thorough import THOROUGH
+from tests.tiers import THOROUGH, extended
 
 #: How many requests are sent in each way.
 REQUESTS: Final = 50_000 if THOROUGH else 5_000
@@ -89,6 +89,7 @@ MANY: Final = (
 )
 
 
+@extended
 class BesideEtcdTests(unittest.SynchronousTestCase):
     """One etcd, and one cluster of ours."""
 

@@ -16,6 +16,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.api.etcd.servers import etcd
 from tests.api.fake_node import FakeNode
+from tests.tiers import extended
 from txvbcast.api.etcd.backend import Node
 from txvbcast.api.etcd.proto.messages import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
@@ -212,6 +213,7 @@ AS_ROOT: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
+@extended
 class BesideEtcdTests(SynchronousTestCase):
     """The same requests to both."""
 

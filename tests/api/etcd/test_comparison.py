@@ -22,6 +22,7 @@ from tests.api.etcd.report import describe, report
 from tests.api.etcd.requests import Call, OpenWatch, Request
 from tests.api.etcd.servers import etcd
 from tests.api.etcd.side import Side
+from tests.tiers import extended
 
 #: Each change is found within so many sequences.
 SEEDS: Final = range(1, 100)
@@ -128,6 +129,7 @@ class ChangedSide(Side):
             self._connection = self._changing
 
 
+@extended
 class FindingTests(unittest.SynchronousTestCase):
     """One etcd as it is, and one with a change."""
 

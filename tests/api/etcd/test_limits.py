@@ -9,6 +9,7 @@ from twisted.trial import unittest
 
 from tests.api.etcd.compare import WAYS
 from tests.api.etcd.servers import etcd_address
+from tests.cluster.running import tolerate_stalls, wait_for_lowest_master
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.config import LimitsConfig
 
@@ -26,7 +27,9 @@ class LimitsTests(unittest.SynchronousTestCase):
         self.addCleanup(self.cluster.stop)
         earlier = self.cluster[3].config
         earlier.write_text(f"{earlier.read_text()}\nlimits: {{payload: 1MiB, flight_bytes: 1MiB}}\n")
+        tolerate_stalls(self.cluster)
         self.cluster.start()
+        wait_for_lowest_master(self.cluster)
 
     def ask(self, node_id: int, way: str, path: str, body: dict[str, Any]) -> tuple[Any, Any]:
         """The status of the answer, and the answer."""

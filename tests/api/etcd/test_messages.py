@@ -15,6 +15,7 @@ from google.protobuf.descriptor_pb2 import DescriptorProto, FileDescriptorProto
 from google.protobuf.message import DecodeError
 from twisted.trial.unittest import TestCase
 
+from tests.tiers import extended
 from txvbcast.api.etcd.proto import messages
 from txvbcast.api.etcd.proto.messages import (
     Compare,
@@ -83,6 +84,7 @@ def facts_of_files(files: Iterable[FileDescriptorProto]) -> Facts:
     return found
 
 
+@extended
 class SchemaTests(TestCase):
     """The table against etcd itself."""
 

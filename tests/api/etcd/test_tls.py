@@ -20,6 +20,7 @@ from tests.api.grpc.in_memory_port import Services, put
 from tests.blackbox.machine import is_reference
 from tests.security.certified import TOKEN, Users, directory, shown
 from tests.security.samples import CLUSTER
+from tests.tiers import extended
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.etcd.proto.services import UNARY
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
@@ -79,6 +80,7 @@ class TlsCase(unittest.TestCase):
         return str(files.ca), str(files.certificate), str(files.key)
 
 
+@extended
 class EtcdctlTests(TlsCase):
     """etcd's own command line."""
 
@@ -138,6 +140,7 @@ class GrpcTests(TlsCase):
         self.assertIn("try again in", self.said)
 
 
+@extended
 class CurlTests(TlsCase):
     """JSON, by both versions of HTTP."""
 

@@ -12,6 +12,7 @@ from twisted.trial import unittest
 
 from tests.api.etcd.compare import WAYS
 from tests.api.etcd.servers import etcd, txvbcast
+from tests.tiers import extended
 
 KEY: Final = {"key": "YQ=="}
 READ: Final = {"request_range": KEY}
@@ -51,6 +52,7 @@ def answer(address: str, way: str, path: str, body: Mapping[str, Any]) -> tuple[
         return found.status, {name: value for name, value in found.document.items() if name != "header"}
 
 
+@extended
 class WithoutLeaderTests(unittest.SynchronousTestCase):
     """Of three members one is left, on either side."""
 

@@ -21,6 +21,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.prometheus import need_prometheus
+from tests.tiers import extended
 from txvbcast.api.http.metrics import FIGURES, Metrics
 from txvbcast.core.absence_stats import OTHERS
 from txvbcast.node.metrics import FAILURES, Figures
@@ -170,6 +171,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         _, begin, rest = PAGE.read_text().partition(BEGIN)
         self.assertEqual(rest.partition(END)[0].strip(), table(), "TXVBCAST_REWRITE_DOCS=1 writes it anew")
 
+    @extended
     def test_words(self) -> None:
         """Prometheus' own tool finds nothing wrong with names, units and help."""
         need_prometheus()
@@ -190,11 +192,13 @@ class ExampleTests(unittest.SynchronousTestCase):
         done = subprocess.run(["promtool", *words], cwd=EXAMPLES, capture_output=True, text=True)
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
+    @extended
     def test_alerts(self) -> None:
         """They fire when they should, and else not."""
         self.promtool("check", "rules", "alerts.yml")
         self.promtool("test", "rules", "alerts_test.yml")
 
+    @extended
     def test_configuration(self) -> None:
         """It is one, though its token is not there yet."""
         self.promtool("check", "config", "--syntax-only", "prometheus.yml")

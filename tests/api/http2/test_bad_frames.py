@@ -8,13 +8,13 @@ from typing import Any
 
 from hpack import Encoder
 from hyperframe.frame import Frame, GoAwayFrame, RstStreamFrame
-from hypothesis import given
 from hypothesis import strategies as st
 from twisted.trial.unittest import TestCase
 
 from tests.api.grpc import in_memory_port
 from tests.api.grpc.in_memory_port import Side, put
 from tests.core.samples import examples
+from tests.properties import given
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import frames
 from txvbcast.api.http2.flood_limits import OVERHEAD_MAX

@@ -1,0 +1,93 @@
+"""Find the tests of a tier and group them into jobs."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+from unittest import TestSuite
+
+import attrs
+from twisted.trial.runner import ErrorHolder, TestLoader
+
+from tests.tiers import is_marked
+
+#: This package is too slow for one process. Each module is a job, and these jobs run last, to keep all slots busy.
+_SPLIT_PACKAGE: Final = "tests.cluster."
+
+
+class Priority(enum.Enum):
+    """How a job shares the machine with other jobs."""
+
+    EXCLUSIVE = "exclusive"
+    NORMAL = "normal"
+    CPU_BOUND = "cpu-bound"
+
+
+@attrs.frozen
+class Job:
+    """Tests that one process runs in order.
+
+    :ivar tests: the IDs of the tests, by the name that loads them.
+    """
+
+    name: str
+    priority: Priority
+    tests: dict[str, list[str]] = attrs.field(factory=dict)
+
+    @property
+    def size(self) -> int:
+        return sum(map(len, self.tests.values()))
+
+
+def all_modules(root: Path) -> list[str]:
+    """Return the names of all test modules below ``root``."""
+    paths = sorted((root / "tests").rglob("test_*.py"))
+    return [".".join(path.relative_to(root).with_suffix("").parts) for path in paths]
+
+
+def load(name: str) -> Iterator[Any]:
+    """Yield the tests of a package, module, class or method. A name that cannot be loaded yields a failing test."""
+    return _flatten(TestLoader().loadByName(name, recurse=True))
+
+
+def _flatten(test: Any) -> Iterator[Any]:
+    if isinstance(test, TestSuite):
+        for each in test:
+            yield from _flatten(each)
+    else:
+        yield test
+
+
+def plan(names: Sequence[str], extended: bool | None) -> list[Job]:
+    """Group the named tests into one job per package and priority.
+
+    The tests in each process are the same in every run, so the state that they share cannot vary with timing.
+
+    :param extended: True or False selects that tier; None selects both.
+    """
+    jobs: dict[tuple[str, Priority], Job] = {}
+    seen: set[str] = set()
+    for name in names:
+        for test in load(name):
+            is_selected = isinstance(test, ErrorHolder) or extended in (None, is_marked(test, "is_extended"))
+            if not is_selected or test.id() in seen:
+                continue
+            seen.add(test.id())
+            key = _group(test, name), _priority(test)
+            jobs.setdefault(key, Job(*key)).tests.setdefault(name, []).append(test.id())
+    return sorted(jobs.values(), key=lambda job: job.name.startswith(_SPLIT_PACKAGE))
+
+
+def _group(test: Any, name: str) -> str:
+    module = type(test).__module__
+    if not module.startswith("tests."):
+        return name
+    return module if module.startswith(_SPLIT_PACKAGE) else module.rpartition(".")[0]
+
+
+def _priority(test: Any) -> Priority:
+    if is_marked(test, "is_exclusive"):
+        return Priority.EXCLUSIVE
+    return Priority.CPU_BOUND if is_marked(test, "is_cpu_bound") else Priority.NORMAL

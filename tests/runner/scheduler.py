@@ -1,0 +1,82 @@
+"""Run tasks in parallel and print the progress."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from tests.runner.plan import Priority
+from tests.runner.tasks import Process, Result, Task
+
+_POLL_INTERVAL_S: Final = 0.05
+#: A progress line is printed after this much silence.
+_SILENCE_S: Final = 60.0
+#: How long interrupted tasks may clean up before they are killed.
+_CLEANUP_S: Final = 5.0
+
+
+class Scheduler:
+    """Runs the exclusive tasks one at a time, and then all others side by side.
+
+    :param scratch: a directory for the tasks' output.
+    :param slots: the number of tasks of normal priority that run at once.
+    """
+
+    def __init__(self, tasks: Sequence[Task], scratch: Path, slots: int) -> None:
+        self._slots = {Priority.EXCLUSIVE: 1, Priority.NORMAL: slots, Priority.CPU_BOUND: 2}
+        self._waiting = list(tasks)
+        self._running: dict[Task, Process] = {}
+        self._scratch = scratch
+        self._total = sum(task.size for task in tasks)
+        self._finished = 0
+        self._printed_s = time.monotonic()
+
+    def run(self) -> Iterator[tuple[Task, list[Result]]]:
+        """Yield each task with its results as it finishes. If the run is interrupted, stop all processes."""
+        try:
+            while self._waiting or self._running:
+                self._start_tasks()
+                time.sleep(_POLL_INTERVAL_S)
+                for task in [task for task, process in self._running.items() if process.popen.poll() is not None]:
+                    yield task, self._finish(task)
+                if time.monotonic() - self._printed_s > _SILENCE_S:
+                    self._print("running " + ", ".join(task.name for task in self._running))
+        finally:
+            self._stop()
+
+    def _start_tasks(self) -> None:
+        is_exclusive = any(task.priority is Priority.EXCLUSIVE for task in (*self._waiting, *self._running))
+        for task in list(self._waiting):
+            busy = sum(other.priority is task.priority for other in self._running)
+            if is_exclusive == (task.priority is Priority.EXCLUSIVE) and busy < self._slots[task.priority]:
+                self._waiting.remove(task)
+                output = self._scratch / f"{len(self._waiting)}.log"
+                self._running[task] = Process.start(task.command(), task.priority, output)
+
+    def _finish(self, task: Task) -> list[Result]:
+        process = self._running.pop(task)
+        results = task.results(process)
+        self._finished += task.size
+        failed = sum(result.outcome == "failed" for result in results)
+        outcome = f"{failed} FAILED" if failed else "ok"
+        self._print(f"{task.name}: {outcome} ({time.monotonic() - process.began_s:.0f} s)")
+        return results
+
+    def _print(self, text: str) -> None:
+        done = self._finished + sum(task.progress() for task in self._running)
+        print(f"[{done:>{len(str(self._total))}}/{self._total}] {text}", flush=True)
+        self._printed_s = time.monotonic()
+
+    def _stop(self) -> None:
+        processes = self._running.values()
+        for process in processes:
+            process.signal_group(signal.SIGINT)
+        until_s = time.monotonic() + _CLEANUP_S
+        while time.monotonic() < until_s and any(process.popen.poll() is None for process in processes):
+            time.sleep(_POLL_INTERVAL_S)
+        for process in processes:
+            process.signal_group(signal.SIGKILL)
+            process.popen.wait()

@@ -1,0 +1,146 @@
+"""The child processes of a test run, and their results."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shlex
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from tests import ROOT
+from tests.runner.plan import Job, Priority
+
+#: The number of output lines that are shown for a process that failed.
+_TAIL_LINES: Final = 60
+
+
+@attrs.frozen
+class Result:
+    """The outcome of a test or check: "passed", "skipped" or "failed".
+
+    :ivar detail: the traceback, or the reason for the skip.
+    :ivar rerun: the command that runs it again.
+    """
+
+    name: str
+    outcome: str
+    detail: str = ""
+    rerun: str = ""
+    wall_s: float = 0.0
+    cpu_s: float = 0.0
+
+
+@attrs.define(eq=False)
+class Process:
+    """A command that runs in a process group of its own, so that its children can be stopped with it."""
+
+    popen: subprocess.Popen[bytes]
+    output: Path
+    began_s: float = attrs.field(factory=time.monotonic)
+
+    @classmethod
+    def start(cls, command: Sequence[str], priority: Priority, output: Path) -> Process:
+        niceness = ("nice", "-n", "19") if priority is Priority.CPU_BOUND else ()
+        with output.open("wb") as file:
+            popen = subprocess.Popen(
+                [*niceness, *command], stdin=subprocess.DEVNULL, stdout=file, stderr=file, process_group=0
+            )
+        return cls(popen, output)
+
+    def signal_group(self, number: signal.Signals) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.popen.pid, number)
+
+    def tail(self) -> str:
+        return "\n".join(self.output.read_text(errors="replace").splitlines()[-_TAIL_LINES:])
+
+
+@attrs.frozen(eq=False)
+class Check:
+    """A linter or type checker from the virtual environment. It only counts if it fails."""
+
+    name: str
+    words: tuple[str, ...]
+    priority = Priority.CPU_BOUND
+    size = 0
+
+    def command(self) -> list[str]:
+        return [str(ROOT / ".venv" / "bin" / self.words[0]), *self.words[1:]]
+
+    def progress(self) -> int:
+        return 0
+
+    def results(self, process: Process) -> list[Result]:
+        if process.popen.returncode == 0:
+            return []
+        return [Result(self.name, "failed", process.tail(), f".venv/bin/{shlex.join(self.words)}")]
+
+
+@attrs.frozen(eq=False)
+class Trial:
+    """A job that a worker process runs.
+
+    :ivar files: the path, without a suffix, of the files that are exchanged with the worker.
+    :ivar directory: trial's temporary directory.
+    """
+
+    job: Job
+    files: Path
+    directory: Path
+
+    @property
+    def name(self) -> str:
+        return self.job.name + ("" if self.priority is Priority.NORMAL else f" ({self.priority.value})")
+
+    @property
+    def priority(self) -> Priority:
+        return self.job.priority
+
+    @property
+    def size(self) -> int:
+        return self.job.size
+
+    def command(self) -> list[str]:
+        tests, results = self.files.with_suffix(".json"), self.files.with_suffix(".jsonl")
+        tests.write_text(json.dumps(self.job.tests))
+        results.touch()
+        return [sys.executable, "-m", "tests.runner.worker", str(tests), str(results), str(self.directory)]
+
+    def progress(self) -> int:
+        """Return the number of tests that have finished."""
+        return len({line["test"] for line in self._lines() if line["outcome"] != "started"})
+
+    def results(self, process: Process) -> list[Result]:
+        """Return one result per test, and a failure if the worker crashed or left tests out."""
+        found: dict[str, Result] = {}
+        running = None
+        for line in self._lines():
+            name, outcome, detail = line["test"], line["outcome"], line["detail"]
+            running = name if outcome == "started" else None
+            if name in found and found[name].outcome == "failed":  # a cleanup can fail after its test has failed
+                outcome, detail = "failed", found[name].detail + detail
+            if running is None:
+                found[name] = Result(name, outcome, detail, f"scripts/test {name}", line["wall_s"], line["cpu_s"])
+        results = list(found.values())
+        status, missing = process.popen.returncode, self.size - len(found)
+        if missing > 0 or status != 0 and all(result.outcome != "failed" for result in results):
+            detail = f"{process.tail()}\nThe test process exited with status {status}; {missing} tests did not finish."
+            name = running or self.job.name
+            results.append(Result(name, "failed", detail, f"scripts/test {name}"))
+        return results
+
+    def _lines(self) -> list[dict]:
+        *complete, _ = self.files.with_suffix(".jsonl").read_text().split("\n")
+        return [json.loads(line) for line in complete]
+
+
+Task = Check | Trial

@@ -1,0 +1,180 @@
+"""The test runner, run on a small project of its own."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import textwrap
+import time
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests import ROOT
+
+HEADER = """\
+import os, signal, time
+from pathlib import Path
+from twisted.trial import unittest
+from tests import ROOT
+from tests.tiers import THOROUGH, cpu_bound, exclusive, extended
+"""
+
+#: Stands in for ruff, mypy and lint-imports, and fails if its command line contains $FAILING.
+CHECKER = """\
+#!/bin/sh
+case "$0 $*" in *"$FAILING"*) echo "a complaint"; exit 1 ;; esac
+"""
+
+TIERS = """
+class Default(unittest.TestCase):
+    def test_quick(self): pass
+    @extended
+    def test_slow(self): self.assertEqual(THOROUGH, os.environ["EXPECT_THOROUGH"] == "yes")
+
+@extended
+class Base(unittest.TestCase): pass
+
+class Inherited(Base):
+    def test_slow(self): pass
+"""
+
+
+class RunnerTests(unittest.TestCase):
+    def setUp(self) -> None:
+        self.root = Path(self.mktemp()).absolute() / "a checkout"
+        ignore = shutil.ignore_patterns("test_*")
+        shutil.copytree(ROOT / "tests" / "runner", self.root / "tests" / "runner", ignore=ignore)
+        for name in ("__init__.py", "tiers.py"):
+            shutil.copy(ROOT / "tests" / name, self.root / "tests")
+        checkers = self.root / ".venv" / "bin"
+        checkers.mkdir(parents=True)
+        for name in ("ruff", "mypy", "lint-imports"):
+            (checkers / name).write_text(CHECKER)
+            (checkers / name).chmod(0o755)
+        self.environment = {**os.environ, "FAILING": "no check", "EXPECT_THOROUGH": "no"}
+        self.environment.pop("TXVBCAST_THOROUGH", None)
+
+    def add_module(self, name: str, source: str) -> None:
+        path = self.root / "tests" / f"{name}.py"
+        path.parent.mkdir(exist_ok=True)
+        (path.parent / "__init__.py").touch()
+        path.write_text(HEADER + textwrap.dedent(source))
+
+    def start(self, *words: str) -> subprocess.Popen[str]:
+        command = [sys.executable, "-m", "tests.runner", *words]
+        return subprocess.Popen(command, cwd=self.root, env=self.environment, stdout=subprocess.PIPE, text=True)
+
+    def expect(self, last_line: str, status: int, *words: str) -> str:
+        """Run the runner, check its last line and exit status, and return its output."""
+        with self.start(*words) as runner:
+            output, _ = runner.communicate()
+        self.assertEqual((output.splitlines()[-1], runner.returncode), (last_line, status), output)
+        return output
+
+    def test_options_select_the_tier(self) -> None:
+        self.add_module("test_tiers", TIERS)
+        self.expect("1 passed, 0 failed", 0)
+        self.expect("2 passed, 0 failed", 0, "--extended")
+        self.environment["EXPECT_THOROUGH"] = "yes"
+        self.expect("3 passed, 0 failed", 0, "--thorough")
+        self.assertEqual(list(self.root.glob("_trial_temp*")), [])
+
+    def test_named_tests_run_whatever_their_tier(self) -> None:
+        self.add_module("test_tiers", TIERS)
+        self.expect("2 passed, 0 failed", 0, "tests.test_tiers.Default", "tests.test_tiers.Default.test_slow")
+
+    def test_each_outcome_is_counted_and_each_failure_has_its_rerun_command(self) -> None:
+        self.add_module(
+            "test_outcomes",
+            """
+            class T(unittest.TestCase):
+                def test_passes(self): pass
+                def test_skips(self): raise unittest.SkipTest("no tape drive")
+                def test_fails_twice(self):
+                    self.addCleanup([].pop)
+                    self.fail("first failure")
+                def test_logs_an_error(self):
+                    from twisted.python import log
+                    log.err(ValueError("logged"))
+                def test_expected_failure(self): self.fail()
+                def test_unexpected_success(self): pass
+                test_expected_failure.todo = test_unexpected_success.todo = "later"
+            """,
+        )
+        output = self.expect("2 passed, 3 failed, 1 skipped", 1)
+        for text in ("first failure", "pop from empty list", "logged", "skipped 1: no tape drive"):
+            self.assertIn(text, output)
+        self.assertIn("\n  scripts/test tests.test_outcomes.T.test_fails_twice\n", output)
+        self.assertNotIn("test_passes", output)
+        self.assertEqual(len(list(self.root.glob("_trial_temp*"))), 1, "the files of a failed job are kept")
+
+    def test_failed_checks_count_as_failures(self) -> None:
+        self.add_module("test_tiers", TIERS)
+        self.environment["FAILING"] = "/.venv/bin/"
+        output = self.expect("1 passed, 4 failed", 1)
+        self.assertIn("=== FAILED: types\na complaint\n", output)
+        for command in ("ruff check .", "ruff format --check .", "mypy --strict txvbcast", "lint-imports --no-logo"):
+            self.assertIn(f"\n  .venv/bin/{command}\n", output)
+
+    def test_crashed_worker_is_a_failure_of_the_running_test(self) -> None:
+        self.add_module(
+            "test_crash",
+            """
+            class T(unittest.TestCase):
+                def test_a(self): pass
+                def test_b(self): os._exit(0)
+                def test_c(self): pass
+            """,
+        )
+        output = self.expect("1 passed, 1 failed", 1)
+        self.assertIn("2 tests did not finish", output)
+        self.assertIn("\n  scripts/test tests.test_crash.T.test_b\n", output)
+
+    def test_module_that_cannot_be_imported_fails_in_both_tiers(self) -> None:
+        self.add_module("test_tiers", TIERS)
+        self.add_module("test_broken", "import no_such_module")
+        self.assertIn("No module named 'no_such_module'", self.expect("1 passed, 1 failed", 1))
+        self.expect("2 passed, 1 failed", 1, "--extended")
+
+    def test_empty_selection_fails(self) -> None:
+        self.expect("0 passed, 1 failed", 1)
+
+    def test_exclusive_tests_finish_before_others_start(self) -> None:
+        self.add_module(
+            "one/test_priorities",
+            """
+            class T(unittest.TestCase):
+                def test_normal(self): self.assertTrue((ROOT / "done").exists())
+                @cpu_bound
+                def test_cpu_bound(self): self.assertEqual(((ROOT / "done").exists(), os.nice(0)), (True, 19))
+                @exclusive
+                def test_exclusive(self):
+                    self.assertEqual(len(list(ROOT.glob("_trial_temp*/"))), 1)
+                    (ROOT / "done").touch()
+            """,
+        )
+        self.expect("3 passed, 0 failed", 0)
+
+    def test_interruption_kills_a_worker_that_ignores_it(self) -> None:
+        self.add_module(
+            "test_stubborn",
+            """
+            class T(unittest.SynchronousTestCase):
+                def test_hangs(self):
+                    signal.signal(signal.SIGINT, signal.SIG_IGN)
+                    Path("pid").write_text(str(os.getpid()))
+                    Path("pid").rename(ROOT / "pid")
+                    time.sleep(600)
+            """,
+        )
+        with self.start() as runner:
+            while runner.poll() is None and not (self.root / "pid").exists():
+                time.sleep(0.02)
+            runner.send_signal(signal.SIGTERM)
+            runner.communicate()
+        self.assertEqual(runner.returncode, 130)
+        self.assertRaises(ProcessLookupError, os.kill, int((self.root / "pid").read_text()), 0)

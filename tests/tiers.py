@@ -1,0 +1,39 @@
+"""Decorators that tell ``scripts/test`` when and how to run a test class or method (docs/testing.md)."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final, TypeVar
+
+#: True under ``scripts/test --thorough``: long searches run in full instead of in part.
+THOROUGH: Final = os.environ.get("TXVBCAST_THOROUGH") == "1"
+
+_T = TypeVar("_T")
+
+
+def extended(test: _T) -> _T:
+    """Move a test to ``scripts/test --extended``.
+
+    A test belongs there if it is slow, needs root or a system package, or if its result can depend on the commit ID
+    or on the machine's speed.
+    """
+    test.is_extended = True
+    return test
+
+
+def exclusive(test: _T) -> _T:
+    """Run a test while no other test runs, because it measures time."""
+    test.is_exclusive = True
+    return test
+
+
+def cpu_bound(test: _T) -> _T:
+    """Run a test at the lowest priority, so that it does not starve the nodes of other tests."""
+    test.is_cpu_bound = True
+    return test
+
+
+def is_marked(test: Any, mark: str) -> bool:
+    """Return whether a running or loaded test has an attribute such as "is_extended", on its class or its method."""
+    method = getattr(test, test.id().rpartition(".")[2], None)
+    return hasattr(test, mark) or hasattr(method, mark)
