@@ -25,6 +25,7 @@ from txvbcast.cli.session import DURATION, Session, node_command, printable, tex
 from txvbcast.cli.submit import new_request_id
 from txvbcast.cli.subprocesses import CommandRun
 from txvbcast.config.units import format_duration
+from txvbcast.runtime.threads import wait_interruptibly
 
 
 @attrs.frozen
@@ -107,7 +108,7 @@ class Lock:
 
         threading.Thread(target=follow, daemon=True).start()
         self._lease.when_lost(over.set)
-        over.wait(left_s)
+        wait_interruptibly(over, left_s)
 
 
 @click.command(context_settings={"allow_interspersed_args": False})
