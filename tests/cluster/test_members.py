@@ -182,7 +182,7 @@ class Witnesses(MembersCase):
         cluster[2].kill()
         cluster[1].api.send("PUT", "/v1/kv/key", body=b"value")
         self.assertEqual(cluster[1].api.get("/v1/kv/key").content, b"value")
-        self.assertEqual([member["witness"] for member in self.status(cluster[1])["members"]], [False, False, True])
+        self.assertEqual([member["witness"] for member in cluster[1].status()["members"]], [False, False, True])
 
     @extended
     def test_last_one_left(self) -> None:
