@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Final
 
 #: How often it is looked how long a child has waited.
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
 
 def run(command: Sequence[str], seconds: float, **options: Any) -> subprocess.CompletedProcess[Any]:
@@ -55,7 +55,7 @@ def _watch(pid: int, seconds: float, over: threading.Event) -> None:
     end_s = time.monotonic() + seconds
     before: dict[int, float] = {}
     while time.monotonic() < end_s:
-        if over.wait(LOOK_S):
+        if over.wait(POLL_INTERVAL_S):
             return
         waited = {member: _waited_s(member) for member in _family(pid)}
         end_s += max(max(waited_s - before.get(member, 0.0), 0.0) for member, waited_s in waited.items())

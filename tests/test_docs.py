@@ -38,7 +38,7 @@ from txvbcast.api.http.problems import KINDS
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.native import permissions
 from txvbcast.api.native.kv import WATCHES_MAX
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import LocalCluster, claim_base_port
 from txvbcast.cli.main import COMMANDS, root
 from txvbcast.config import CHANGE_KINDS, EVENT_KINDS, LOG_PARTS, Config, HookConfig
@@ -55,7 +55,7 @@ from txvbcast.managers import users
 from txvbcast.node import hook_process, hooks
 from txvbcast.security import passwords
 from txvbcast.security.permissions import BUILT_IN as BUILT_IN_ROLES
-from txvbcast.security.requirements import Need
+from txvbcast.security.requirements import Requirement
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import OPERATIONS_MAX
 
@@ -316,7 +316,7 @@ def rights_page() -> str:
     return "\n".join(lines) + "\n"
 
 
-def _routes() -> list[tuple[tuple[str, str], Need]]:
+def _routes() -> list[tuple[tuple[str, str], Requirement]]:
     return sorted(HttpApi.route.needs.items(), key=lambda each: each[0][1])
 
 
@@ -517,7 +517,7 @@ class OperatingTests(unittest.TestCase):
     def test_exit_codes(self) -> None:
         """Each has its row."""
         table = rows((DOCS / "operating.md").read_text(), "## Exit codes")
-        self.assertEqual([int(row[0]) for row in table], [code.value for code in Exit])
+        self.assertEqual([int(row[0]) for row in table], [code.value for code in ExitCode])
 
 
 class DependencyTests(unittest.TestCase):

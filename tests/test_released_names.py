@@ -9,7 +9,8 @@ from twisted.trial import unittest
 from zope.interface import implementer
 from zope.interface.verify import verifyClass
 
-from txvbcast import errors, interfaces
+from txvbcast import client, errors, interfaces
+from txvbcast.adapters.sink import ChangeSink
 from txvbcast.client import blocking, connect
 from txvbcast.interfaces import Go, IChangeAdapter, Surroundings
 
@@ -61,6 +62,8 @@ class NameTests(unittest.TestCase):
         """They are the same things, so that ``isinstance`` and ``except`` hold."""
         self.assertIs(interfaces.Go, interfaces.Clearance)
         self.assertIs(interfaces.Surroundings, interfaces.AdapterContext)
+        self.assertIs(client.ChangesLost, client.HistoryCompacted)
+        self.assertIs(ChangeSink.under_way, ChangeSink.in_progress)
         self.assertIs(errors.MustNotGoOn, errors.NodeFenced)
         for module, names in ((interfaces, ("Go", "Surroundings")), (errors, ("MustNotGoOn",))):
             self.assertLessEqual(set(names), set(module.__all__))

@@ -175,7 +175,7 @@ class NotRepairedTests(RepairCase):
         await self.start_with_data()
         data_dir = await self.stop(2)
         lose_database(data_dir)
-        quarantine.condemn(data_dir, "its history differs")
+        quarantine.quarantine(data_dir, "its history differs")
         self.assertIn("its history differs", str(self.assertRaises(StoreError, self.restart, 2)))
         self.assertFalse(corrupt_files.was_repaired(data_dir))
 

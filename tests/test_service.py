@@ -29,8 +29,8 @@ from txvbcast.config import Config, HookConfig, SecurityConfig
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
 from txvbcast.node import hooks
-from txvbcast.security.cert_dir import Directory
-from txvbcast.security.identity import Node
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.security.identity import NodeIdentity
 from txvbcast.wire.client_messages import (
     ClientHello,
     Committed,
@@ -47,7 +47,7 @@ from txvbcast.wire.messages import Mode
 
 reactor: Any = default_reactor
 
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 @implementer(IResourceManager)
@@ -123,7 +123,7 @@ class EmbeddedCase(unittest.TestCase):
     async def until(self, condition: Any) -> None:
         """Wait for a condition; the test's own timeout bounds it."""
         while not condition():
-            await deferLater(reactor, LOOK_S)
+            await deferLater(reactor, POLL_INTERVAL_S)
 
     def settled(self) -> bool:
         """Whether every node takes every node for normal, under one master."""
@@ -196,11 +196,11 @@ class Secured(EmbeddedCase):
 
     async def test_status(self) -> None:
         """It says how others may connect, who comes in plain, and how long the certificate is valid."""
-        there, now = Directory(Path(self.mktemp())), datetime.datetime.now(datetime.UTC)
+        there, now = CertDirectory(Path(self.mktemp())), datetime.datetime.now(datetime.UTC)
         there.path.mkdir()
         there.found("embedded", self.configs[0].cluster_id, now)
         for place, config in enumerate(self.configs[:2]):
-            files = there.add_node(Node(config.cluster_id, config.node_id), now, [])
+            files = there.add_node(NodeIdentity(config.cluster_id, config.node_id), now, [])
             self.configs[place] = attrs.evolve(config, security=SecurityConfig(files.ca, files.certificate, files.key))
         await self.start()
         documents: list[Any] = [service.status()["security"] for service in self.services]

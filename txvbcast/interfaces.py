@@ -325,12 +325,15 @@ class IChangeSink(Interface):
     def end(source_id: str, outcome: str, sequence: int | None = None) -> None:
         """It is over: ``done``, ``cancelled`` or ``failed``."""
 
-    def under_way() -> tuple[str, ...]:
+    def in_progress() -> tuple[str, ...]:
         """The ``source_id`` of each change that this sink has begun and not ended, oldest first.
 
         After a new connection an adapter asks its platform for the present state, ends what is over,
         and begins what it has missed.
         """
+
+    def under_way() -> tuple[str, ...]:
+        """The former name of :meth:`in_progress`."""
 
     def connected(where: str) -> None:
         """The platform can be heard; ``where`` names it for people."""

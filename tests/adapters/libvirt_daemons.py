@@ -34,7 +34,7 @@ except ModuleNotFoundError:
 
 #: How long anything of a daemon may take before it is given up.
 TIMEOUT_S = 60.0
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 VBCAST = str(Path(sys.executable).with_name("vbcast"))
 #: Namespaces of its own, in which this user is not root but has root's rights, until they are dropped.
@@ -168,7 +168,7 @@ class Daemon:
         while not condition():
             if time.monotonic() > until_s or self.process is None or self.process.poll() is not None:
                 raise TimeoutError(f"not in time: {what}; see {self.directory}")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
 
     @contextmanager
     def connection(self) -> Iterator[Any]:

@@ -30,7 +30,7 @@ from twisted.trial import unittest
 
 from tests.adapters.qemu_guest import Guest, GuestMissing, guest
 from tests.blackbox.machine import is_reference
-from txvbcast.adapters.qmp.protocol import QMP, Event
+from txvbcast.adapters.qmp.protocol import QMP, QmpEvent
 
 reactor = cast(Any, _reactor)
 
@@ -123,7 +123,7 @@ class Machine:
         self.folder = folder
         self.socket = folder / f"{name}.watched"
         self.address = f"unix:{self.socket}"
-        self.events: list[Event] = []
+        self.events: list[QmpEvent] = []
         self.ended = False
         self._waiting = _Waiting()
         self._control: QMP | None = None
@@ -170,7 +170,7 @@ class Machine:
         reactor.callLater(0, self._waiting.look)
         return self._control
 
-    def _hear(self, event: Event) -> None:
+    def _hear(self, event: QmpEvent) -> None:
         self.events.append(event)
         self._waiting.look()
 
@@ -208,7 +208,7 @@ class Machine:
         """Fires when an event with ``data`` among its own has come so often."""
         return self.until(lambda: len(self.of(name, **data)) >= times, f"{name} {data}")
 
-    def of(self, name: str, **data: object) -> list[Event]:
+    def of(self, name: str, **data: object) -> list[QmpEvent]:
         """The events of a name, with ``data`` among their own."""
         return [each for each in self.events if each.name == name and data.items() <= each.data.items()]
 

@@ -26,7 +26,7 @@ class RecordingSink:
         self.kinds: tuple[str, ...] = CHANGE_KINDS
         self.calls: list[tuple[Any, ...]] = []
         self.begun: dict[str, Deferred[Clearance]] = {}
-        self._under_way: list[str] = []
+        self._in_progress: list[str] = []
         self._waiting: list[tuple[Callable[[], bool], Deferred[None]]] = []
 
     def begin(
@@ -41,8 +41,8 @@ class RecordingSink:
     ) -> Deferred[Clearance]:
         """A change begins."""
         go: Deferred[Clearance] = Deferred()
-        if source_id not in self._under_way:
-            self._under_way.append(source_id)
+        if source_id not in self._in_progress:
+            self._in_progress.append(source_id)
         self.begun[source_id] = go
         extra = {"hold_s": hold_s, "member": member}
         self._add("begin", kind, dict(facts), source_id, holdable, {k: v for k, v in extra.items() if v is not None})
@@ -54,13 +54,15 @@ class RecordingSink:
 
     def end(self, source_id: str, outcome: str, sequence: int | None = None) -> None:
         """It is over."""
-        if source_id in self._under_way:
-            self._under_way.remove(source_id)
+        if source_id in self._in_progress:
+            self._in_progress.remove(source_id)
         self._add("end", source_id, outcome)
 
-    def under_way(self) -> tuple[str, ...]:
+    def in_progress(self) -> tuple[str, ...]:
         """Begun and not ended."""
-        return tuple(self._under_way)
+        return tuple(self._in_progress)
+
+    under_way = in_progress
 
     def connected(self, where: str) -> None:
         """The platform is heard."""

@@ -199,7 +199,7 @@ class ScheduledTests(AwsCase):
         for state, outcome in (("completed", "done"), ("canceled", "cancelled")):
             listed = event(state, "system-maintenance", in_s=-5.0)
             self.pages.events = [listed]
-            await self.sink.until(lambda state=state: state in self.sink.under_way())
+            await self.sink.until(lambda state=state: state in self.sink.in_progress())
             self.pages.history = [{**listed, "State": state}]
             await self.sink.until_said("end")
             self.assertIn((state, outcome), self.sink.of("end"))
@@ -409,7 +409,7 @@ class FaultsTests(AwsCase):
                 self.server.break_down(fault, path)
                 name = f"{path} {fault.__name__}"
                 self.pages.events = [event(name)]
-                await self.sink.until(lambda name=name: name in self.sink.under_way())
+                await self.sink.until(lambda name=name: name in self.sink.in_progress())
 
     async def test_rebalance_page(self) -> None:
         await self.running()
@@ -426,7 +426,7 @@ class FaultsTests(AwsCase):
         self.server.mend()
         await self.sink.until_said("begin", 2)
         self.assertEqual(self.sink.of("end"), [("A", "done")])
-        self.assertEqual(self.sink.under_way(), ("B",))
+        self.assertEqual(self.sink.in_progress(), ("B",))
 
     async def test_hung(self) -> None:
         await self.running(timeout="50ms")

@@ -14,7 +14,7 @@ from tests.adapters.metadata_server import AzurePages, CloudTestCase, azure_even
 from tests.adapters.recording_sink import surroundings
 from tests.adapters.test_sink import RecordingNode
 from txvbcast.adapters import BUILT_IN, azure, polling
-from txvbcast.adapters.sink import Sink
+from txvbcast.adapters.sink import ChangeSink
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import Clearance, IChangeAdapter
 
@@ -271,7 +271,7 @@ class EventsTests(AzureCase):
         while said < len(self.sink.of("update")):
             said = len(self.sink.of("update"))
             await self.polled(50)
-        self.assertEqual(self.sink.under_way(), ("C7061BAC",))
+        self.assertEqual(self.sink.in_progress(), ("C7061BAC",))
 
     async def test_put_off_while_held(self) -> None:
         """It is held until the new time."""
@@ -536,7 +536,7 @@ class NodeTests(AzureCase):
         super().setUp()
         self.node = RecordingNode()
         adapter = self.make()
-        adapter.start(Sink(self.node, "azure", azure.Azure.kinds, reactor.seconds))
+        adapter.start(ChangeSink(self.node, "azure", azure.AzureAdapter.kinds, reactor.seconds))
         self.addCleanup(adapter.stop)
 
     async def test_document_that_goes_back(self) -> None:
@@ -624,7 +624,7 @@ class FaultsTests(AzureCase):
         self.server.mend()
         await self.sink.until_said("begin", 2)
         self.assertEqual(self.sink.of("end"), [("C7061BAC", "done")])
-        self.assertEqual(self.sink.under_way(), ("B",))
+        self.assertEqual(self.sink.in_progress(), ("B",))
 
     async def test_hung(self) -> None:
         await self.running(timeout="50ms")

@@ -82,7 +82,7 @@ class FreezerTests(unittest.TestCase):
         self.addCleanup(self.group.remove)
         self.sink = RecordingSink()
 
-    def begin(self, **options: object) -> cgroup.Cgroup:
+    def begin(self, **options: object) -> cgroup.CgroupAdapter:
         """An adapter that runs until the test ends."""
         adapter = cgroup.make({"path": str(self.group.path), **options}, surroundings(reactor))
         self.addCleanup(adapter.stop)
@@ -97,7 +97,7 @@ class FreezerTests(unittest.TestCase):
         for round_ in range(1, 4):
             self.group.freeze()
             await self.sink.until_said("begin", round_)
-            self.assertEqual(self.sink.under_way(), (path,))
+            self.assertEqual(self.sink.in_progress(), (path,))
             self.group.freeze(False)
             await self.sink.until_said("end", round_)
         self.assertEqual(self.sink.of("begin"), [("freeze", {}, path, False, {})] * 3)
@@ -161,9 +161,9 @@ class FreezerTests(unittest.TestCase):
             await adapter._look()
             self.assertEqual(self.sink.of("connected")[-1], (f"{scope}/cgroup.events",))
             (scope / "cgroup.freeze").write_text("1")
-            await self.sink.until(lambda: self.sink.under_way() == ("web-1",))
+            await self.sink.until(lambda: self.sink.in_progress() == ("web-1",))
             (scope / "cgroup.freeze").write_text("0")
-            await self.sink.until(lambda: self.sink.under_way() == ())
+            await self.sink.until(lambda: self.sink.in_progress() == ())
             lost = len(self.sink.of("lost"))
             scope.rmdir()
             await self.sink.until_said("lost", lost + 1)
@@ -181,13 +181,13 @@ class FreezerTests(unittest.TestCase):
         second.mkdir()
         (first / "cgroup.freeze").write_text("1")
         await self.sink.until_said("begin")
-        self.assertEqual(self.sink.under_way(), (pattern,))
+        self.assertEqual(self.sink.in_progress(), (pattern,))
         adapter._close()
         with self.assertRaisesRegex(
-            cgroup.Unreachable, "more than one control group is like .*/qemu-12-.*, .*/qemu-3-"
+            cgroup.PlatformUnreachable, "more than one control group is like .*/qemu-12-.*, .*/qemu-3-"
         ):
             await adapter._look()
-        self.assertEqual(self.sink.under_way(), (pattern,))
+        self.assertEqual(self.sink.in_progress(), (pattern,))
         first.rmdir()
         await adapter._look()
         self.assertEqual(self.sink.of("end"), [(pattern, "done")])
@@ -209,7 +209,7 @@ class FreezerTests(unittest.TestCase):
         await self.sink.until_said("begin")
         adapter._close()
         path, adapter._path = adapter._path, f"{'x' * 300}"
-        with self.assertRaises(cgroup.Unreachable):
+        with self.assertRaises(cgroup.PlatformUnreachable):
             await adapter._look()
         self.assertEqual(self.sink.of("end"), [])
         adapter._path = path
@@ -280,7 +280,7 @@ class StrangeTests(unittest.TestCase):
             events = object.__new__(cgroup._Events)
             events.path, events._file = adapter._path, os.open(self.folder / "content", os.O_RDONLY)
             try:
-                with self.assertRaisesRegex(cgroup.Unreachable, "says nothing of 'frozen'"):
+                with self.assertRaisesRegex(cgroup.PlatformUnreachable, "says nothing of 'frozen'"):
                     events.frozen()
             finally:
                 os.close(events._file)
@@ -299,14 +299,14 @@ class StrangeTests(unittest.TestCase):
             self.assertEqual(cgroup.guest_group(str(self.folder), guest), f"{self.folder}/{group}")
         for name in ("machine-vm2.scope", "machine-qemu-1-vm2.scope", r"machine-qemu\x2dvm2.scope", "vm2"):
             (self.folder / name).mkdir()
-        with self.assertRaisesRegex(cgroup.Gone, "has no group of a guest 'vm2' now"):
+        with self.assertRaisesRegex(cgroup.CgroupGone, "has no group of a guest 'vm2' now"):
             cgroup.guest_group(str(self.folder), "vm2")
         (self.folder / r"machine-qemu\x2d2\x2dvm1.scope").mkdir()
         with self.assertRaisesRegex(
-            cgroup.Unreachable, "more than one control group may be of guest 'vm1': .*machine-"
+            cgroup.PlatformUnreachable, "more than one control group may be of guest 'vm1': .*machine-"
         ):
             cgroup.guest_group(str(self.folder), "vm1")
-        with self.assertRaisesRegex(cgroup.Gone, "cannot be read: there is no such group now"):
+        with self.assertRaisesRegex(cgroup.CgroupGone, "cannot be read: there is no such group now"):
             cgroup.guest_group(str(self.folder / "none"), "vm1")
 
     def test_options(self) -> None:

@@ -23,8 +23,8 @@ from tests.adapters.metadata_server import AzurePages, MetadataServer
 from tests.blackbox.machine import is_reference
 from tests.tiers import extended
 from txvbcast.adapters import cloud_metadata
-from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX, Answer, Appointments, Metadata, parse_time
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.cloud_metadata import BODY_BYTES_MAX, Appointments, MetadataClient, MetadataResponse, parse_time
+from txvbcast.adapters.polling import PlatformUnreachable
 
 
 class Form(msgspec.Struct):
@@ -49,19 +49,19 @@ class MetadataTests(unittest.TestCase):
     def setUp(self) -> None:
         self.server = MetadataServer(AzurePages())
         self.addCleanup(self.server.close)
-        self.metadata = Metadata(reactor, self.server.endpoint + "/", self.timeout_s, "Azure")
+        self.metadata = MetadataClient(reactor, self.server.endpoint + "/", self.timeout_s, "Azure")
 
-    async def ask(self, **how: Any) -> Answer:
+    async def ask(self, **how: Any) -> MetadataResponse:
         """The machine's page."""
         return await self.metadata.ask("GET", "/metadata/instance", {"Metadata": "true"}, {"api-version": "1"}, **how)
 
-    async def problem(self, fault: broken.Fault, **how: Any) -> Unreachable:
+    async def problem(self, fault: broken.Fault, **how: Any) -> PlatformUnreachable:
         """What is said of a fault, which must leave no connection behind."""
         self.server.break_down(fault)
         try:
             answer = await self.ask(**how)
-            answer.document(Form)
-        except Unreachable as error:
+            answer.to_json(Form)
+        except PlatformUnreachable as error:
             await self.no_connection()
             self.assertIn(f"GET {self.server.endpoint}/metadata/instance", str(error))
             return error
@@ -92,7 +92,7 @@ class MetadataTests(unittest.TestCase):
                 raise
             raise unittest.SkipTest(f"this machine has no IPv6: {error}") from error
         self.addCleanup(server.close)
-        self.metadata = Metadata(reactor, server.endpoint, self.timeout_s, "Azure")
+        self.metadata = MetadataClient(reactor, server.endpoint, self.timeout_s, "Azure")
         self.assertEqual((await self.ask()).status, 200)
         self.assertEqual(server.asked[0].header("Host"), server.endpoint.removeprefix("http://"))
 
@@ -108,7 +108,7 @@ class MetadataTests(unittest.TestCase):
 
     async def test_length_not_told(self) -> None:
         self.server.break_down(broken.until_closed)
-        self.assertEqual((await self.ask()).document(Form), Form(["a"]))
+        self.assertEqual((await self.ask()).to_json(Form), Form(["a"]))
 
     async def test_nobody_accepts(self) -> None:
         """A question that may take long is no reason to wait long for a connection."""
@@ -118,8 +118,8 @@ class MetadataTests(unittest.TestCase):
                 client = clients.enter_context(socket.socket())
                 client.setblocking(False)
                 client.connect_ex(("127.0.0.1", port))
-            self.metadata = Metadata(reactor, f"http://127.0.0.1:{port}", 0.05, "Azure")
-            with self.assertRaises(Unreachable) as caught:
+            self.metadata = MetadataClient(reactor, f"http://127.0.0.1:{port}", 0.05, "Azure")
+            with self.assertRaises(PlatformUnreachable) as caught:
                 await self.ask(timeout_s=60.0)
         self.assertIn("timeout", str(caught.exception))
 
@@ -129,8 +129,8 @@ class MetadataTests(unittest.TestCase):
         """The connection ends before the question is out."""
         reset = reactor.listenTCP(0, Factory.forProtocol(Resetting), interface="127.0.0.1")
         self.addCleanup(reset.stopListening)
-        self.metadata = Metadata(reactor, f"http://127.0.0.1:{reset.getHost().port}", self.timeout_s, "Azure")
-        with self.assertRaises(Unreachable) as caught:
+        self.metadata = MetadataClient(reactor, f"http://127.0.0.1:{reset.getHost().port}", self.timeout_s, "Azure")
+        with self.assertRaises(PlatformUnreachable) as caught:
             await self.metadata.ask("POST", "/x", {}, document="x" * (4 << 20))
         self.assertIn("may it reach its metadata service?", str(caught.exception))
 
@@ -160,8 +160,8 @@ class MetadataTests(unittest.TestCase):
         self.assertIn("refused", str(error))
 
     async def test_no_such_host(self) -> None:
-        self.metadata = Metadata(reactor, "http://no.such.host.invalid", self.timeout_s, "Azure")
-        with self.assertRaises(Unreachable) as caught:
+        self.metadata = MetadataClient(reactor, "http://no.such.host.invalid", self.timeout_s, "Azure")
+        with self.assertRaises(PlatformUnreachable) as caught:
             await self.ask()
         self.assertIn("http://no.such.host.invalid/metadata/instance: ", str(caught.exception))
 
@@ -188,7 +188,7 @@ class MetadataTests(unittest.TestCase):
     async def test_no_text(self) -> None:
         self.server.break_down(broken.binary)
         answer = await self.ask()
-        self.assertRaises(Unreachable, answer.text)
+        self.assertRaises(PlatformUnreachable, answer.text)
 
     async def test_too_long(self) -> None:
         error = await self.problem(broken.huge)
@@ -226,7 +226,9 @@ class BodyTests(unittest.SynchronousTestCase):
         for _ in range(3):
             body.dataReceived(b"x" * BODY_BYTES_MAX)
         body.connectionLost()
-        self.assertIn("GET /x answered more than 1MiB", str(self.failureResultOf(body.whole, Unreachable).value))
+        self.assertIn(
+            "GET /x answered more than 1MiB", str(self.failureResultOf(body.whole, PlatformUnreachable).value)
+        )
         self.assertTrue(transport.disconnecting)
 
 

@@ -21,7 +21,7 @@ from tests import ROOT
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.tiers import extended
 from txvbcast.adapters import command
-from txvbcast.adapters.child import Child
+from txvbcast.adapters.child import ChildProcess
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.interfaces import Clearance, IChangeAdapter
 
@@ -361,7 +361,7 @@ class ChildTests(Case):
     def test_read_on_after_the_kill(self) -> Any:
         """What is about to be closed is not read, although its end is there to be read."""
         said: list[bytes] = []
-        child = Child(reactor, [sys.executable, "-S", "-c", "print(1)"], said.append)
+        child = ChildProcess(reactor, [sys.executable, "-S", "-c", "print(1)"], said.append)
         child.start()
         child.pause()
         pid = child.transport.pid

@@ -168,7 +168,7 @@ class EventsTests(GceCase):
         self.sink.end(self.sink.of("begin")[0][2], "overdue")
         self.pages.wake()
         await self.sink.until_said("begin", 2)
-        self.assertEqual(len(self.sink.under_way()), 1)
+        self.assertEqual(len(self.sink.in_progress()), 1)
 
     async def test_window(self) -> None:
         """Some machines are told days ahead when it may begin at the earliest."""
@@ -347,7 +347,7 @@ class FaultsTests(GceCase):
         self.start()
         await self.server.until_asked(3, EVENT)
         self.assertEqual({asked.query["last_etag"] for asked in self.asked()}, {"0"})
-        self.assertEqual(len(self.sink.under_way()), 1)
+        self.assertEqual(len(self.sink.in_progress()), 1)
 
     async def test_strange_etag(self) -> None:
         self.server.break_down(broken.says("NONE", Metadata_Flavor="Google", ETag="a&b=\xff " + "c" * 1000), EVENT)

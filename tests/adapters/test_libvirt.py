@@ -31,9 +31,9 @@ LIFECYCLE = "LIFECYCLE"
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
-    from txvbcast.adapters.libvirt.connection import Connection, Event, Guest
+    from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState, LibvirtConnection
     from txvbcast.adapters.libvirt.settings import Subject, read_settings
-    from txvbcast.adapters.libvirt.threads import EVENTS_MAX, EventThread, Lane, Mailbox
+    from txvbcast.adapters.libvirt.threads import EVENTS_MAX, EventQueue, EventThread, Lane
     from txvbcast.adapters.libvirt.tracker import LOOK_GUESTS_MAX, ChangeTracker
     from txvbcast.adapters.libvirt.translation import device_kind, job_facts, job_kind
 
@@ -216,12 +216,12 @@ class AdapterCase(LibvirtCase):
         return said
 
     def mail(self, made: ChangeTracker, event: str, *facts: object) -> None:
-        made.on_event(Event(event, UUID, "web1", facts))
+        made.on_event(DomainEvent(event, UUID, "web1", facts))
 
-    def guest(self, **facts: Any) -> Guest:
-        return Guest(**{"uuid": UUID, "name": "web1", "vcpus": 1, "job": {}, **facts})
+    def guest(self, **facts: Any) -> GuestState:
+        return GuestState(**{"uuid": UUID, "name": "web1", "vcpus": 1, "job": {}, **facts})
 
-    def look(self, made: ChangeTracker, *guests: Guest) -> list[tuple[Any, ...]]:
+    def look(self, made: ChangeTracker, *guests: GuestState) -> list[tuple[Any, ...]]:
         """All guests that run, as they are now."""
         made.on_guest_list(guests, ())
         for guest in guests:
@@ -511,7 +511,7 @@ class LookTests(AdapterCase):
     def test_many_guests(self) -> None:
         """A look asks for the state of so many at most, and of all in turn; of those in a change always."""
         made = self.make()
-        guests = [Guest(f"{number}", f"g{number}") for number in range(40)]
+        guests = [GuestState(f"{number}", f"g{number}") for number in range(40)]
         self.sink.begin("migrate_out", {}, "migrate_out 39", holdable=False)
         asked = [{guest.uuid for guest in made.choose(guests)} for _ in range(3)]
         self.assertTrue(all(len(each) <= LOOK_GUESTS_MAX + 1 and "39" in each for each in asked))
@@ -553,17 +553,17 @@ class DomainTests(LibvirtCase):
 
     def test_post_copy(self) -> None:
         """Only the reason for its pause tells one that has failed, because libvirt keeps its job."""
-        connection, job = Connection("", 1.0, Mailbox(None, print)), {"type": 2, "operation": 5}
+        connection, job = LibvirtConnection("", 1.0, EventQueue(None, print)), {"type": 2, "operation": 5}
         for reason, left_behind in ((12, False), (13, True)):
             connection._domains = {UUID: FakeDomain(reason)}
-            seen = connection.look(Guest(UUID, "web1"))
+            seen = connection.look(GuestState(UUID, "web1"))
             self.assertEqual((seen.paused, seen.left_behind, seen.job), (True, left_behind, job))
 
     def test_saved_meanwhile(self) -> None:
         """A job that is over does not look as if nothing had happened: what it has led to is seen, too."""
-        connection = Connection("", 1.0, Mailbox(None, print))
+        connection = LibvirtConnection("", 1.0, EventQueue(None, print))
         connection._domains = {UUID: SavedDomain(0)}
-        seen = connection.look(Guest(UUID, "web1"))
+        seen = connection.look(GuestState(UUID, "web1"))
         self.assertEqual((seen.paused, seen.job), (True, {}))
 
 
@@ -749,7 +749,7 @@ class ThreadTests(LibvirtCase):
             def callFromThread(self, function: Callable[[], None]) -> None:
                 calls.append(function)
 
-        mailbox = Mailbox(Turns(), heard.append)
+        mailbox = EventQueue(Turns(), heard.append)
         for number in range(EVENTS_MAX + 10):
             mailbox.put(number)
         self.assertEqual(len(calls), 1)

@@ -38,8 +38,8 @@ from tests.tiers import extended
 
 if libvirt:
     from txvbcast.adapters.libvirt import adapter
-    from txvbcast.adapters.libvirt.connection import Connection, Event
-    from txvbcast.adapters.libvirt.threads import Lane, Mailbox, event_thread
+    from txvbcast.adapters.libvirt.connection import DomainEvent, LibvirtConnection
+    from txvbcast.adapters.libvirt.threads import EventQueue, Lane, event_thread
 
 
 class DaemonCase(unittest.TestCase):
@@ -193,12 +193,12 @@ class MigrationTests(DaemonCase):
     def record(self, letter: str, daemon: Daemon, order: list[tuple[str, str, tuple[Any, ...]]]) -> None:
         """Write a daemon's events down."""
 
-        def on_mail(mail: Event) -> None:
+        def on_mail(mail: DomainEvent) -> None:
             order.append((letter, mail.event, mail.facts))
 
         event_thread.acquire()
         self.addCleanup(event_thread.release)
-        connection, lane = Connection(daemon.uri, 5.0, Mailbox(reactor, on_mail)), Lane(reactor)
+        connection, lane = LibvirtConnection(daemon.uri, 5.0, EventQueue(reactor, on_mail)), Lane(reactor)
         lane.call(connection.open)
         self.addCleanup(lambda: lane.finish(connection.close))
 
@@ -213,7 +213,7 @@ class GuestTests(DaemonCase):
         await self.do(self.source, lambda guest: guest.attachDevice(DIMM))
         # The event comes first, with the next look the size: of the same change, if it has not settled meanwhile.
         await sink.until(lambda: self.deltas(sink, "memory_delta_bytes") == [128 * 2**20])
-        await sink.until(lambda: sink.under_way() == ())
+        await sink.until(lambda: sink.in_progress() == ())
         # libvirt has no event for this one
         await self.do(self.source, lambda guest: guest.setVcpus(2))
         await sink.until(lambda: ("end", "vcpu", "done") in self.of_guest(sink))
@@ -255,7 +255,7 @@ class GuestTests(DaemonCase):
         jobs: list[dict[str, int]] = [{}]
         while jobs[-1].get("type") != libvirt.VIR_DOMAIN_JOB_COMPLETED:
             await self.do(self.source, lambda guest: jobs.append(guest.jobStats(0)))
-        await sink.until(lambda: sink.under_way() == ())
+        await sink.until(lambda: sink.in_progress() == ())
         said = self.of_guest(sink)
         await deferLater(reactor, 0.5)  # some looks
         self.assertEqual(self.of_guest(sink), said)

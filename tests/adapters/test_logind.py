@@ -34,7 +34,7 @@ from tests.tiers import extended
 from txvbcast.adapters import logind
 from txvbcast.adapters.dbus import Bus, member
 from txvbcast.adapters.logind import MANAGER, NAME, PROPERTIES
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.interfaces import Clearance, IChangeAdapter
 
 DELAY_MAX_US = 5_000_000
@@ -643,7 +643,7 @@ class ParserTests(unittest.TestCase):
         signals: list[str] = []
         problems: list[str] = []
         bus = Bus(lambda message: signals.append(member(message)[1]), problems.append)
-        bus.ready.addErrback(lambda failure: failure.trap(Unreachable))
+        bus.ready.addErrback(lambda failure: failure.trap(PlatformUnreachable))
         transport = StringTransport()
         bus.makeConnection(transport)
         for line in (b"OK 1234\r\n", b"AGREE_UNIX_FD\r\n"):
@@ -704,7 +704,7 @@ class ParserTests(unittest.TestCase):
         self.assertEqual(signals, ["Test"])
         heard: list[Message] = []
         bus = Bus(lambda message: (heard.append(message), bus.close("enough"))[0], lambda problem: None)
-        bus.ready.addErrback(lambda failure: failure.trap(Unreachable))
+        bus.ready.addErrback(lambda failure: failure.trap(PlatformUnreachable))
         bus.makeConnection(StringTransport())
         for data in (b"OK 1234\r\n", b"AGREE_UNIX_FD\r\n", self.signal() * 2):
             bus.dataReceived(data)

@@ -25,8 +25,8 @@ from tests.adapters.recording_sink import RecordingSink, surroundings
 from tests.blackbox.machine import failure, is_reference, isolated
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, generation, pause, uevents, vmclock
-from txvbcast.adapters.pause import Clocks, Pause
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.pause import Clocks, PauseAdapter
+from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.runtime import machine_id as machines
 
 #: How long a process is stopped, and what is told at the least.
@@ -107,7 +107,7 @@ class PauseCase(unittest.TestCase):
         self.addCleanup(hypervisor.close)
         return hypervisor
 
-    def make(self, **options: object) -> Pause:
+    def make(self, **options: object) -> PauseAdapter:
         """An adapter with this test's clocks."""
         quiet = {"uevents": False, "proc_stat": str(self.folder / "stat"), "vmclock": str(self.folder / "vmclock0")}
         if not (self.folder / "vmclock0").exists() and "vmclock" not in options:
@@ -118,13 +118,13 @@ class PauseCase(unittest.TestCase):
         self.addCleanup(adapter.stop)
         return adapter
 
-    def begin(self, **options: object) -> Pause:
+    def begin(self, **options: object) -> PauseAdapter:
         """One that runs; the node stops before the next begins."""
         adapter = self.make(**options)
         adapter.start(self.sink)
         return adapter
 
-    def again(self, **options: object) -> Pause:
+    def again(self, **options: object) -> PauseAdapter:
         """The next run of the node."""
         self.sink = RecordingSink()
         return self.begin(**options)
@@ -554,7 +554,7 @@ class GenerationTests(PauseCase):
 
     def test_read_error(self) -> None:
         """The kernel opens this file and does not read it."""
-        with self.assertRaisesRegex(Unreachable, "/proc/self/mem cannot be read: Input/output error"):
+        with self.assertRaisesRegex(PlatformUnreachable, "/proc/self/mem cannot be read: Input/output error"):
             generation.read_file("/proc/self/mem")
 
     def test_record_not_written(self) -> None:
@@ -663,7 +663,7 @@ class MachineTests(PauseCase):
 class StoppingSink(RecordingSink):
     """Stands for a node that stops as soon as it hears of a sign."""
 
-    adapter: Pause
+    adapter: PauseAdapter
 
     def _add(self, *call: Any) -> None:
         super()._add(*call)
@@ -759,15 +759,15 @@ class PageTests(PauseCase):
         machine.update(disruption=3, generation=4)
         for size_bytes, expected in ((0x20, None), (0x6F, None), (0x70, 4), (0x1000, 4)):
             machine.put("<I", 4, size_bytes)
-            page = vmclock.Page(str(machine.path))
+            page = vmclock.VmclockPage(str(machine.path))
             self.addCleanup(page.close)
-            self.assertEqual(page.read(), vmclock.Reading(3, expected))
+            self.assertEqual(page.read(), vmclock.VmclockReading(3, expected))
 
     def test_read_while_it_is_written(self) -> None:
         """Two numbers that are always written together are never seen apart; the count passes its end meanwhile."""
         machine = self.machine()
         machine.put("<I", 0x0C, 0xFFFF_FF00)
-        page = vmclock.Page(str(machine.path))
+        page = vmclock.VmclockPage(str(machine.path))
         self.addCleanup(page.close)
         script = (
             "import sys; from tests.adapters.test_pause import Hypervisor; machine = Hypervisor(sys.argv[1])\n"
@@ -776,12 +776,12 @@ class PageTests(PauseCase):
         writer = subprocess.Popen((sys.executable, "-c", script, str(machine.path)), cwd=ROOT)
         self.addCleanup(writer.wait)
         self.addCleanup(writer.kill)
-        read: set[vmclock.Reading] = set()
+        read: set[vmclock.VmclockReading] = set()
         until_s = time.monotonic() + 40
         while len(read) < 5000 and time.monotonic() < until_s:
             try:
                 read.add(page.read())
-            except Unreachable:
+            except PlatformUnreachable:
                 continue  # the writer was put aside in the middle
         self.assertGreaterEqual(len(read), 5000)
         self.assertEqual([reading for reading in read if reading.disruption != reading.generation], [])
@@ -802,7 +802,7 @@ class OptionsTests(PauseCase):
         adapter = BUILT_IN["pause"].make({}, surroundings(Clock()))
         self.assertEqual(
             adapter._settings,
-            pause.Settings(0.1, 1.0, 0.5, 10, "/proc/stat", True, False, "/dev/vmclock0", False, ()),
+            pause.PauseSettings(0.1, 1.0, 0.5, 10, "/proc/stat", True, False, "/dev/vmclock0", False, ()),
         )
         self.assertEqual(adapter.kinds, ())
         self.assertIsNone(adapter.stop())

@@ -7,7 +7,7 @@ from twisted.internet.task import Clock
 from twisted.trial import unittest
 
 from txvbcast.adapters import polling
-from txvbcast.adapters.polling import BACK_OFF_S_MAX, RETRY_AFTER_S_MAX, Poller, Unreachable
+from txvbcast.adapters.polling import BACK_OFF_S_MAX, RETRY_AFTER_S_MAX, PlatformUnreachable, Poller
 
 
 class PollerTests(unittest.TestCase):
@@ -56,13 +56,13 @@ class PollerTests(unittest.TestCase):
         """It grows up to its bound, and begins anew after an answer."""
         waits = []
         for _ in range(7):
-            self.fail(Unreachable("no"))
+            self.fail(PlatformUnreachable("no"))
             waits.append(self.waited_s())
         self.assertEqual(waits, [1.0, 2.0, 4.0, 8.0, BACK_OFF_S_MAX, BACK_OFF_S_MAX, BACK_OFF_S_MAX])
         self.assertEqual(self.problems, ["no"] * 7)
         self.polls[-1].callback(None)
         self.waited_s()
-        self.fail(Unreachable("no"))
+        self.fail(PlatformUnreachable("no"))
         self.assertEqual(self.waited_s(), 1.0)
 
     def test_when_the_platform_says(self) -> None:
@@ -72,7 +72,7 @@ class PollerTests(unittest.TestCase):
             (1e9, RETRY_AFTER_S_MAX),
             (float("inf"), RETRY_AFTER_S_MAX),
         ):
-            self.fail(Unreachable("later", wish_s))
+            self.fail(PlatformUnreachable("later", wish_s))
             self.assertEqual(self.waited_s(), expected_s)
 
     def test_too_slow(self) -> None:
@@ -125,7 +125,7 @@ class PollerTests(unittest.TestCase):
         """Whoever is told of a problem may stop it."""
         poller = Poller(self.clock, self.poll, 2.0, 5.0, lambda _problem: poller.stop())
         poller.start()
-        self.fail(Unreachable("no"))
+        self.fail(PlatformUnreachable("no"))
         self.poller.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 

@@ -20,8 +20,8 @@ from zope.interface.verify import verifyObject
 from tests.adapters.recording_sink import RecordingSink, surroundings
 from txvbcast.adapters import BUILT_IN, polling
 from txvbcast.adapters.qmp import adapter as qmp
-from txvbcast.adapters.qmp.machine import Balloon, Job, Look, Machine, MemorySize, Migration, RunState
-from txvbcast.adapters.qmp.protocol import LINE_BYTES_MAX, Event
+from txvbcast.adapters.qmp.machine import Balloon, Job, Machine, MemorySize, Migration, PollResult, RunState
+from txvbcast.adapters.qmp.protocol import LINE_BYTES_MAX, QmpEvent
 from txvbcast.interfaces import Clearance, IChangeAdapter
 
 reactor: Any = _reactor
@@ -156,10 +156,10 @@ class QmpCase(unittest.TestCase):
         self.port = reactor.listenUNIX(str(self.path), self.qemu)
         self.addCleanup(lambda: self.port.stopListening())
 
-    def adapter(self, **options: Any) -> qmp.Adapter:
+    def adapter(self, **options: Any) -> qmp.QmpAdapter:
         """One with ``options``, started; stopped at the end of the test."""
         adapter = qmp.make({"socket": self.address, "timeout": "250ms", **options}, surroundings(reactor))
-        assert isinstance(adapter, qmp.Adapter)
+        assert isinstance(adapter, qmp.QmpAdapter)
         self.addCleanup(lambda: maybeDeferred(adapter.stop))
         adapter.start(self.sink)
         return adapter
@@ -536,7 +536,7 @@ class MachineTests(unittest.TestCase):
     def setUp(self) -> None:
         """A machine that runs, and has never done anything else."""
         self.machine = Machine(plugs=True, settle_s=2.0)
-        self.under_way: set[str] = set()
+        self.in_progress: set[str] = set()
         self.said: list[str] = []
         self.see()
 
@@ -544,28 +544,28 @@ class MachineTests(unittest.TestCase):
         """A look."""
         memory = MemorySize(base_memory=1 << 30)
         look = {"run_state": RunState(run_state), "migration": Migration(migration), "memory": memory, **more}
-        self.machine.see(Look(**look))
+        self.machine.see(PollResult(**look))
         self.note(0.0)
 
     def hear(self, *events: str, now_s: float = 0.0) -> None:
         """Events, each a name, or the status of a migration."""
         for name in events:
-            event = Event(name, {}, 0) if name.isupper() else Event("MIGRATION", {"status": name}, 0)
+            event = QmpEvent(name, {}, 0) if name.isupper() else QmpEvent("MIGRATION", {"status": name}, 0)
             self.assertTrue(self.machine.hear(event, now_s))
             self.note(now_s)
 
     def hear_slot(self, source: int, status: int, now_s: float = 0.0, slot: str = "1", device: str = "cpu1") -> None:
         """What a guest does with a CPU."""
         info = {"slot": slot, "slot-type": "CPU", "source": source, "status": status, "device": device}
-        self.machine.hear(Event("ACPI_DEVICE_OST", {"info": info}, 0), now_s)
+        self.machine.hear(QmpEvent("ACPI_DEVICE_OST", {"info": info}, 0), now_s)
         self.note(now_s)
 
     def note(self, now_s: float) -> None:
         """What has begun and what has ended."""
         changes = self.machine.changes(now_s)
-        self.said += [f"begin {name}" for name in changes if name not in self.under_way]
-        self.said += [f"end {name} {self.machine.outcome(name)}" for name in sorted(self.under_way - changes.keys())]
-        self.under_way = set(changes)
+        self.said += [f"begin {name}" for name in changes if name not in self.in_progress]
+        self.said += [f"end {name} {self.machine.outcome(name)}" for name in sorted(self.in_progress - changes.keys())]
+        self.in_progress = set(changes)
 
     def test_post_copy_that_is_recovered(self) -> None:
         self.see("inmigrate")
@@ -610,12 +610,12 @@ class MachineTests(unittest.TestCase):
         expected |= {"prelaunch": "", "postmigrate": "", "inmigrate": "", "guest-panicked": "", "colo": ""}
         for run_state, change in expected.items():
             self.see(run_state)
-            self.assertEqual(self.under_way, {change} - {""}, run_state)
+            self.assertEqual(self.in_progress, {change} - {""}, run_state)
 
     def test_a_job_of_no_known_kind_may_be_a_snapshot(self) -> None:
         """Until QEMU answers, which it does when a snapshot is done."""
         for status in ("created", "running"):
-            self.machine.hear(Event("JOB_STATUS_CHANGE", {"id": "copy", "status": status}, 0), 0.0)
+            self.machine.hear(QmpEvent("JOB_STATUS_CHANGE", {"id": "copy", "status": status}, 0), 0.0)
         self.hear("STOP")
         self.see("paused", jobs=[Job("copy", "running", "backup")])
         self.hear("RESUME")
@@ -625,18 +625,18 @@ class MachineTests(unittest.TestCase):
         for status in ("running", "aborting", "concluded"):
             if status == "aborting":
                 self.hear("STOP")
-            self.machine.hear(Event("JOB_STATUS_CHANGE", {"id": "save", "status": status}, 0), 0.0)
+            self.machine.hear(QmpEvent("JOB_STATUS_CHANGE", {"id": "save", "status": status}, 0), 0.0)
         self.note(0.0)
         self.assertEqual(self.said, ["begin job:save", "begin freeze", "end job:save failed"])
 
     def test_migrations_within_a_snapshot_are_none(self) -> None:
-        self.machine.hear(Event("JOB_STATUS_CHANGE", {"id": "save", "status": "running"}, 0), 0.0)
+        self.machine.hear(QmpEvent("JOB_STATUS_CHANGE", {"id": "save", "status": "running"}, 0), 0.0)
         self.hear("STOP", "setup", "completed", "RESUME")
         self.assertEqual(self.said, ["begin job:save", "end job:save done"])
 
     def test_a_snapshot_whose_end_was_missed(self) -> None:
         """What comes afterwards is not a part of it."""
-        self.machine.hear(Event("JOB_STATUS_CHANGE", {"id": "save", "status": "running"}, 0), 0.0)
+        self.machine.hear(QmpEvent("JOB_STATUS_CHANGE", {"id": "save", "status": "running"}, 0), 0.0)
         self.hear("STOP")
         self.see("running")
         self.hear("setup")
@@ -644,12 +644,12 @@ class MachineTests(unittest.TestCase):
 
     def test_no_end_of_jobs(self) -> None:
         for number in range(1000):
-            event = Event("JOB_STATUS_CHANGE", {"id": f"{number}{'x' * 1000}", "status": "running"}, 0)
+            event = QmpEvent("JOB_STATUS_CHANGE", {"id": f"{number}{'x' * 1000}", "status": "running"}, 0)
             self.machine.hear(event, 0.0)
         self.see(jobs=[Job(f"{number}", "running", "snapshot-save") for number in range(1000)])
         self.assertLessEqual(len(self.machine._jobs), 100)
         self.hear("STOP")
-        self.assertLessEqual(max(map(len, self.under_way)), 110)
+        self.assertLessEqual(max(map(len, self.in_progress)), 110)
 
     def test_hardware_settles(self) -> None:
         self.hear_slot(source=1, status=0, now_s=10.0)
@@ -684,7 +684,7 @@ class MachineTests(unittest.TestCase):
     def test_hardware_that_is_gone(self) -> None:
         """It is told of by its own name as well; that is not a second change."""
         self.hear_slot(source=3, status=132)
-        self.machine.hear(Event("DEVICE_DELETED", {"device": "cpu1", "path": "/machine/peripheral/cpu1"}, 0), 0.0)
+        self.machine.hear(QmpEvent("DEVICE_DELETED", {"device": "cpu1", "path": "/machine/peripheral/cpu1"}, 0), 0.0)
         self.note(0.0)
         self.hear_slot(source=3, status=0)
         self.assertEqual(self.said, ["begin slot:CPU:1", "end slot:CPU:1 done"])
@@ -692,15 +692,15 @@ class MachineTests(unittest.TestCase):
     def test_no_end_of_hardware(self) -> None:
         for number in range(1000):
             self.hear_slot(source=3, status=132, slot=f"{number}")
-        self.assertEqual(len(self.under_way), 100)
+        self.assertEqual(len(self.in_progress), 100)
 
     def test_other_slots_and_sizes(self) -> None:
         info = {"slot": "1", "slot-type": "PCI", "source": 1, "status": 0}
-        self.machine.hear(Event("ACPI_DEVICE_OST", {"info": info}, 0), 0.0)
+        self.machine.hear(QmpEvent("ACPI_DEVICE_OST", {"info": info}, 0), 0.0)
         self.note(0.0)
         self.assertEqual(self.said, [])
         size = {"id": "vmem0", "size": 1 << 20, "qom-path": "/machine/peripheral/vmem0"}
-        self.machine.hear(Event("MEMORY_DEVICE_SIZE_CHANGE", size, 0), 0.0)
+        self.machine.hear(QmpEvent("MEMORY_DEVICE_SIZE_CHANGE", size, 0), 0.0)
         self.note(0.0)
         self.assertEqual(self.said, ["begin size:vmem0"])
 
@@ -708,7 +708,7 @@ class MachineTests(unittest.TestCase):
         """One change, however short the time to settle is: QEMU tells of the steps once a second."""
         self.machine = Machine(plugs=True, settle_s=0.1)
         for second in range(5):
-            self.machine.hear(Event("BALLOON_CHANGE", {"actual": (900 - second) << 20}, 0), float(second))
+            self.machine.hear(QmpEvent("BALLOON_CHANGE", {"actual": (900 - second) << 20}, 0), float(second))
             self.note(float(second))
             self.note(second + 0.99)
         self.assertEqual(self.said, ["begin balloon"])
@@ -718,8 +718,8 @@ class MachineTests(unittest.TestCase):
     def test_a_balloon_that_was_there_before(self) -> None:
         """What it changes counts from what it held."""
         self.see(balloon=Balloon(actual=600 << 20))
-        self.machine.hear(Event("BALLOON_CHANGE", {"actual": 500 << 20}, 0), 0.0)
+        self.machine.hear(QmpEvent("BALLOON_CHANGE", {"actual": 500 << 20}, 0), 0.0)
         self.see(balloon=Balloon(actual=450 << 20))
-        self.machine.hear(Event("BALLOON_CHANGE", {"actual": 400 << 20}, 0), 0.0)
+        self.machine.hear(QmpEvent("BALLOON_CHANGE", {"actual": 400 << 20}, 0), 0.0)
         (change,) = self.machine.changes(0.0).values()
         self.assertEqual(change.facts, {"memory_bytes": 400 << 20, "memory_delta_bytes": -(200 << 20)})

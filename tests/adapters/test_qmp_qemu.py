@@ -53,7 +53,7 @@ class Watched(QemuCase):
     async def watch(self, address: str, **options: Any) -> RecordingSink:
         """What an adapter says that knows the state of the machine at ``address``."""
         adapter = qmp.make({"socket": address, **options}, surroundings(reactor))
-        assert isinstance(adapter, qmp.Adapter)
+        assert isinstance(adapter, qmp.QmpAdapter)
         sink = RecordingSink()
         self.addCleanup(lambda: maybeDeferred(adapter.stop))
         adapter.start(sink)

@@ -11,7 +11,7 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from txvbcast.adapters import sink as sinks
-from txvbcast.adapters.sink import Sink
+from txvbcast.adapters.sink import ChangeSink
 from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.deferrable_changes import Notice
 
@@ -85,7 +85,7 @@ class SinkTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.node = RecordingNode()
         self.clock = Clock()
-        self.sink = Sink(self.node, "qmp", ("freeze", "migrate_out"), self.clock.seconds)
+        self.sink = ChangeSink(self.node, "qmp", ("freeze", "migrate_out"), self.clock.seconds)
 
     def begin(self, source_id: str = "job", kind: str = "freeze", **more: Any) -> Deferred[Clearance]:
         """A change begins, with what does not matter left out."""
@@ -107,7 +107,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertNoResult(go)
         self.node.held[0].waiting[0].callback(Clearance(True))
         self.assertEqual(self.successResultOf(go), Clearance(True))
-        self.assertEqual(self.sink.under_way(), ("job",))
+        self.assertEqual(self.sink.in_progress(), ("job",))
 
     def test_kind_not_configured(self) -> None:
         """The platform may go: nobody waits for it."""
@@ -145,7 +145,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.begin("a", sequence=9)
         self.begin("b", sequence=1)
         self.assertEqual(len(self.node.held), 2)
-        self.assertEqual(self.sink.under_way(), ("a", "b"))
+        self.assertEqual(self.sink.in_progress(), ("a", "b"))
 
     def test_begun_after_the_end(self) -> None:
         """Another change of the same name, and the youngest; a repeat of the old beginning is none."""
@@ -157,14 +157,14 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(len(self.node.held), 2)
         self.begin("a", sequence=3)
         self.assertEqual(len(self.node.held), 3)
-        self.assertEqual(self.sink.under_way(), ("b", "a"))
+        self.assertEqual(self.sink.in_progress(), ("b", "a"))
 
     def test_ended_as(self) -> None:
         for outcome in ("done", "cancelled", "failed"):
             self.begin(outcome)
             self.sink.end(outcome, outcome)
         self.assertEqual([held.outcomes for held in self.node.held], [["done"], ["cancelled"], ["failed"]])
-        self.assertEqual(self.sink.under_way(), ())
+        self.assertEqual(self.sink.in_progress(), ())
         self.assertEqual(self.sink.counters, {"begun": 3, "ended": 3})
 
     def test_too_late(self) -> None:
@@ -202,7 +202,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(self.node.calls[-1][-1], {"adapter": "qmp", "source_id": "job"})
         self.assertEqual((self.node.held[0].facts, self.node.held[0].outcomes), ([], []))
         self.assertEqual(self.sink.counters, {"begun": 1, "contradicted": 9})
-        self.assertEqual(self.sink.under_way(), ("job",))
+        self.assertEqual(self.sink.in_progress(), ("job",))
 
     def test_contradictions_are_bounded(self) -> None:
         self.begin()
@@ -219,7 +219,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(
             self.told("adapter_refused"), ["adapter qmp tells of a change that is passed over: there is no node 9"]
         )
-        self.assertEqual((self.sink.under_way(), self.sink.counters), ((), {"passed_over": 3}))
+        self.assertEqual((self.sink.in_progress(), self.sink.counters), ((), {"passed_over": 3}))
 
     def test_too_many(self) -> None:
         """One more is taken when one is over, and the oldest that is over is forgotten for it."""
@@ -234,14 +234,14 @@ class SinkTests(unittest.SynchronousTestCase):
         self.sink.end("c", "done")
         self.begin("d")
         self.begin("c", sequence=1)
-        self.assertEqual(self.sink.under_way(), ("a", "d", "c"))
+        self.assertEqual(self.sink.in_progress(), ("a", "d", "c"))
         self.assertEqual(self.successResultOf(self.begin("e")), Clearance(False))
         self.assertEqual(len(self.told("adapter_full")), 2)
 
     def test_platform(self) -> None:
         """Said once, and since when; another problem is news."""
         self.clock.advance(2)
-        self.assertEqual((self.sink.document()["state"], self.sink.document()["since_ms"]), ("starting", 2000))
+        self.assertEqual((self.sink.to_json()["state"], self.sink.to_json()["since_ms"]), ("starting", 2000))
         for _ in range(2):
             self.sink.connected("/run/qmp.sock")
         self.clock.advance(1)
@@ -259,7 +259,7 @@ class SinkTests(unittest.SynchronousTestCase):
             ],
         )
         self.assertEqual(
-            self.sink.document(),
+            self.sink.to_json(),
             {
                 "adapter": "qmp",
                 "state": "lost",
@@ -288,7 +288,7 @@ class SinkTests(unittest.SynchronousTestCase):
                 ("stop_for", "it is broken"),
             ],
         )
-        self.assertEqual(self.sink.document()["counters"], {"doubted": 1, "paused": 2})
+        self.assertEqual(self.sink.to_json()["counters"], {"doubted": 1, "paused": 2})
 
     def test_closed(self) -> None:
         """Nothing reaches the node any more; what is under way stays so."""
@@ -306,4 +306,4 @@ class SinkTests(unittest.SynchronousTestCase):
         self.sink.stop_node("it is broken")
         self.assertEqual(self.node.calls, [])
         self.assertEqual((self.node.held[0].facts, self.node.held[0].outcomes), ([], []))
-        self.assertEqual((self.sink.under_way(), self.sink.state), (("job",), "starting"))
+        self.assertEqual((self.sink.in_progress(), self.sink.state), (("job",), "starting"))

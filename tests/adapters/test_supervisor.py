@@ -18,7 +18,7 @@ from tests.adapters.test_sink import RecordingNode
 from txvbcast import plugins
 from txvbcast.adapters import BUILT_IN, BuiltIn, pause
 from txvbcast.adapters import supervisor as module
-from txvbcast.adapters.supervisor import Adapters
+from txvbcast.adapters.supervisor import AdapterSupervisor
 from txvbcast.config import PluginConfig
 from txvbcast.errors import ConfigError
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory, IChangeSink
@@ -84,9 +84,9 @@ class AdaptersTests(unittest.SynchronousTestCase):
         self.given = surroundings(self.clock)
         self.node = RecordingNode()
 
-    def started(self, *items: PluginConfig) -> Adapters:
+    def started(self, *items: PluginConfig) -> AdapterSupervisor:
         """Adapters for these items, running."""
-        adapters = Adapters(items, self.given)
+        adapters = AdapterSupervisor(items, self.given)
         adapters.start(self.node, self.clock.seconds)
         return adapters
 
@@ -127,12 +127,12 @@ class AdaptersTests(unittest.SynchronousTestCase):
             (wanted(instead=object()), "adapters[1]: plugin 'told' does not make an IChangeAdapter: "),
         ):
             with self.assertRaises(ConfigError) as caught:
-                Adapters([wanted(), item], self.given)
+                AdapterSupervisor([wanted(), item], self.given)
             self.assertIn(text, str(caught.exception))
 
     def test_one_cannot_start(self) -> None:
         """It is lost, with the reason; the others run."""
-        adapters = Adapters([wanted(), wanted()], self.given)
+        adapters = AdapterSupervisor([wanted(), wanted()], self.given)
         self.factory.made[0].on_start = lambda sink: [][1]
         adapters.start(self.node, self.clock.seconds)
         self.assertEqual(len(self.flushLoggedErrors(IndexError)), 1)
@@ -172,14 +172,14 @@ class AdaptersTests(unittest.SynchronousTestCase):
 
     def test_stopped_before_the_start(self) -> None:
         """As when the node fails between the two."""
-        adapters = Adapters([wanted()], self.given)
+        adapters = AdapterSupervisor([wanted()], self.given)
         self.successResultOf(Deferred.fromCoroutine(adapters.stop()))
         adapters.start(self.node, self.clock.seconds)
         self.assertEqual((self.factory.made[0].sinks, self.factory.made[0].stops), ([], 0))
 
     def test_stopped_by_the_first(self) -> None:
         """What it says at its start stops the node: the others never start."""
-        adapters = Adapters([wanted(), wanted()], self.given)
+        adapters = AdapterSupervisor([wanted(), wanted()], self.given)
         self.factory.made[0].on_start = lambda sink: sink.stop_node("it is a clone")
         self.patch(self.node, "stop_for", lambda reason: Deferred.fromCoroutine(adapters.stop()))
         adapters.start(self.node, self.clock.seconds)
@@ -196,7 +196,7 @@ class PauseTests(unittest.SynchronousTestCase):
 
     def names(self, *items: PluginConfig) -> list[object]:
         """Of the adapters that a node with these items has."""
-        adapters = Adapters(items, self.given)
+        adapters = AdapterSupervisor(items, self.given)
         adapters.start(RecordingNode(), self.given.reactor.seconds)
         self.successResultOf(Deferred.fromCoroutine(adapters.stop()))
         return [document["adapter"] for document in adapters.documents()]
@@ -210,14 +210,14 @@ class PauseTests(unittest.SynchronousTestCase):
         """With the options that are given, and no second time."""
         self.assertEqual(self.names(wanted("pause", uevents=False)), ["pause"])
         with self.assertRaisesRegex(ConfigError, r"adapters\[0\]: options of plugin 'pause': interval: "):
-            Adapters([wanted("pause", interval="1ms")], self.given)
+            AdapterSupervisor([wanted("pause", interval="1ms")], self.given)
 
     def test_another_system(self) -> None:
         """It is left out without a word; one that is configured is missed."""
         self.patch(pause, "is_supported", lambda: False)
         self.assertEqual(self.names(), [])
         with self.assertRaisesRegex(ConfigError, "it needs the clocks of Linux"):
-            Adapters([wanted("pause")], self.given)
+            AdapterSupervisor([wanted("pause")], self.given)
 
 
 class BuiltInTests(unittest.SynchronousTestCase):

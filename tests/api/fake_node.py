@@ -17,8 +17,8 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.absence_records import past_document
 from txvbcast.node.deferrable_changes import Notice
-from txvbcast.node.metrics import Figures
-from txvbcast.node.submissions import Sink
+from txvbcast.node.metrics import NodeMetrics
+from txvbcast.node.submissions import OutcomeSink
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import Users
 from txvbcast.wire.kv import put_payload
@@ -39,7 +39,7 @@ class FakeAbsences:
             raise ValueError(f"node {member} is not a member; the members are: 1, 2, 3")
         return member or 1
 
-    def _under_way(self, change_id: int) -> dict[str, Any]:
+    def _in_progress(self, change_id: int) -> dict[str, Any]:
         for record in self.records:
             if record["change_id"] == change_id and record["outcome"] is None:
                 return record
@@ -67,15 +67,15 @@ class FakeAbsences:
 
     def update(self, change_id: int, expected_s: float | None) -> None:
         assert expected_s is not None
-        self._under_way(change_id)["expected_ms"] = round(expected_s * 1000)
+        self._in_progress(change_id)["expected_ms"] = round(expected_s * 1000)
 
     def end(self, change_id: int, outcome: str = "done") -> None:
-        self._under_way(change_id).update(outcome=outcome, actual_ms=7)
+        self._in_progress(change_id).update(outcome=outcome, actual_ms=7)
 
     def documents(self) -> list[dict[str, Any]]:
         return self.records
 
-    def under_way(self) -> list[dict[str, Any]]:
+    def in_progress(self) -> list[dict[str, Any]]:
         return [record for record in self.records if record["outcome"] is None]
 
     def refusal(self, member: int | None = None, expected_s: float | None = None) -> str:
@@ -159,7 +159,7 @@ class FakeNode:
         self.config = ProtocolConfig(1, ())
         self.leases = FakeLeases(self.kv)
         self.events = FakeEvents()
-        self.figures = Figures()
+        self.figures = NodeMetrics()
         self.applied = 0
         self.failure: Exception | None = None
         self.holding: list[Deferred[Any]] | None = None
@@ -173,7 +173,7 @@ class FakeNode:
         self.past: list[PastAbsence] = []
         self.margin = 1.5
         self.tickets = 0
-        self.held: dict[int, Sink] | None = None
+        self.held: dict[int, OutcomeSink] | None = None
         self.forgotten: list[int] = []
         self.adapters: list[dict[str, Any]] = []
         self.hooks: list[dict[str, Any]] = []
@@ -181,7 +181,7 @@ class FakeNode:
         self.accounts = UsersManager(self.users)
         self.accounts.on_level(USERS_LEVEL, 1)
         self.older = ""
-        self.figures = Figures()
+        self.figures = NodeMetrics()
 
     def begin_revisions(self) -> None:
         """Every member runs a version that knows of them."""
@@ -221,8 +221,8 @@ class FakeNode:
             self.outcomes[request_id] = committed
         return succeed(committed)
 
-    def hand_in(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
+    def submit_validated(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
     ) -> int:
         self.asked.append((payloads, labels, mode, timeout_s))
         (rm,) = {label.rm for label in labels}

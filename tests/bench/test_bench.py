@@ -34,21 +34,21 @@ from tests.tiers import exclusive, extended
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http2.frames import frame
 from txvbcast.bench import absence, baselines, clusters, connections, failover, host_info, load_http, runner
-from txvbcast.bench.absence import Cost, Gaps, Moments, Plan, cost_of, measure_absence, show_costs
-from txvbcast.bench.clusters import LocalNodes, Peer
-from txvbcast.bench.connections import Connection, Connections
+from txvbcast.bench.absence import AbsenceCost, AbsencePlan, Gaps, Moments, cost_of, measure_absence, show_costs
+from txvbcast.bench.clusters import Baseline, LocalNodes
+from txvbcast.bench.connections import LoadConnection, LoadConnections
 from txvbcast.bench.copy_baseline import compare, copy_bytes_per_s
 from txvbcast.bench.disk_stalls import Sync
 from txvbcast.bench.failover import Kill, kill_of, measure_kill, show_kills
 from txvbcast.bench.floods import Floods, measure_floods
 from txvbcast.bench.load import (
     KEYS_PER_SLOT,
+    LoadCounter,
     LoadFailed,
     LoadFailure,
     LoadResult,
     LoadSpec,
-    Tally,
-    Window,
+    MeasurementWindow,
     merged,
     spread,
 )
@@ -57,17 +57,17 @@ from txvbcast.bench.load_http import HttpConnection, http_requests
 from txvbcast.bench.load_nats import NatsConnection
 from txvbcast.bench.plot import rates_picture
 from txvbcast.bench.report import WAY_TITLES, ratios
-from txvbcast.bench.runner import Measured, Point, measure
-from txvbcast.bench.targets import OTHER, Found, Target, targets_of
+from txvbcast.bench.runner import Measurement, Point, measure
+from txvbcast.bench.targets import OTHER, PerformanceTarget, TargetResults, targets_of
 from txvbcast.cli import local_cluster
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.errors import Aborted
 from txvbcast.wire.messages import Mode
 
 SPEC = LoadSpec("HTTP", (), 0, 3, "broadcast", 10)
 CONDITIONS = {"node_urls", "peers", "clients", "seconds", "warm_up_s"}
-POINT = {field.name for kind in (Measured, Point) for field in attrs.fields(kind)} - {"point"}
+POINT = {field.name for kind in (Measurement, Point) for field in attrs.fields(kind)} - {"point"}
 SVG = "{http://www.w3.org/2000/svg}"
 
 
@@ -76,7 +76,7 @@ class TallyTests(unittest.TestCase):
     """What belongs to the window."""
 
     def setUp(self) -> None:
-        self.tally = Tally(Window(10.0, 20.0), is_traced=True)
+        self.tally = LoadCounter(MeasurementWindow(10.0, 20.0), is_traced=True)
         self.tally.committed(1.0, 2.0)  # before the window
         self.tally.failed(1.0, "aborted", "early")
 
@@ -93,7 +93,7 @@ class TallyTests(unittest.TestCase):
         result = self.tally.result()
         self.assertEqual((result.total, result.answered, result.committed), (13, 6, 6))
         self.assertEqual(result.quantile_ms(1.0), 2000.0)
-        self.assertEqual(Tally(Window(10.0, 20.0)).result().commits, ())
+        self.assertEqual(LoadCounter(MeasurementWindow(10.0, 20.0)).result().commits, ())
 
     def test_quantiles(self) -> None:
         for number in range(200, 0, -1):
@@ -134,12 +134,12 @@ class FedCase(unittest.TestCase):
     """One connection, fed by hand."""
 
     def feed(
-        self, make: Callable[[], Connection], greeting: bytes, *pieces: bytes
+        self, make: Callable[[], LoadConnection], greeting: bytes, *pieces: bytes
     ) -> tuple[LoadResult, list[bytes], mock.Mock]:
         """What is counted when these pieces come, what was written, and the transport."""
 
         async def feeding() -> tuple[LoadResult, list[bytes], mock.Mock]:
-            tally = Tally(Window(0.0, time.monotonic() + 3600))
+            tally = LoadCounter(MeasurementWindow(0.0, time.monotonic() + 3600))
             connection = make()
             transport = mock.Mock(spec=asyncio.Transport)
             connection.connection_made(transport)
@@ -337,11 +337,11 @@ class LoadTests(CliCase):
             places.append((target, make))
 
         async def running() -> LoadResult:
-            load = Connections(places)
+            load = LoadConnections(places)
             try:
                 await load.connect()
                 begin_s = time.monotonic() + warm_up_s
-                tally = Tally(Window(begin_s, begin_s + seconds))
+                tally = LoadCounter(MeasurementWindow(begin_s, begin_s + seconds))
                 await load.run(tally)
                 return tally.result()
             finally:
@@ -447,7 +447,7 @@ class LoadTests(CliCase):
             ("nats", "node at 127.0.0.1:1: "),
         ):
             point = Point("txvbcast", way, None, "all", "broadcast", 5, 1)
-            error = await self.assertFailure(deferToThread(measure, point, {1: "127.0.0.1:1"}, {}, 0.1), Failed)
+            error = await self.assertFailure(deferToThread(measure, point, {1: "127.0.0.1:1"}, {}, 0.1), CommandError)
             self.assertIn(f"the client: {says}", error.message)
 
 
@@ -499,14 +499,16 @@ class MachineTests(unittest.TestCase):
             )
 
 
-def measured(way: str = "client", rate: float = 1000.0, **changes: Any) -> Measured:
+def measured(way: str = "client", rate: float = 1000.0, **changes: Any) -> Measurement:
     """A point that somebody might have measured."""
     system = way if way in baselines.NAMES else "txvbcast"
     point = Point(system, way, 3, "master", "" if system == way else "broadcast", 128, 64)
     point = attrs.evolve(
         point, **{name: changes.pop(name) for name in ("system", "mode", "via", "outstanding") if name in changes}
     )
-    made = Measured(point, 1.0, 1000, 900, rate, 1.0, 2.0, 3.0, {}, 5000.0, {"node 1": 0.5}, {"node 1": (1, 2)}, (1,))
+    made = Measurement(
+        point, 1.0, 1000, 900, rate, 1.0, 2.0, 3.0, {}, 5000.0, {"node 1": 0.5}, {"node 1": (1, 2)}, (1,)
+    )
     return attrs.evolve(made, **changes)
 
 
@@ -522,7 +524,7 @@ class ReportTests(unittest.TestCase):
         self.assertEqual(ratios([measured("etcd")]), [])
         self.assertEqual(ratios([measured(), measured("nats", 0.0)])[0]["client_port_against"], {"nats": None})
 
-    def picture(self, *found: Measured) -> xml.etree.ElementTree.Element:
+    def picture(self, *found: Measurement) -> xml.etree.ElementTree.Element:
         versions = {"etcd": "etcd <3>"}
         return xml.etree.ElementTree.fromstring(rates_picture(found, {**host_info.describe(), "peers": versions}))
 
@@ -559,11 +561,11 @@ class TargetTests(unittest.TestCase):
             (None, True, "not measured"), (2.0, True, "PASS"), (1.9, True, "FAIL"),
             (2.0, False, "PASS"), (2.1, False, "FAIL"),
         ):  # fmt: skip
-            self.assertEqual(Target("x", value, 2.0, is_least=is_least).verdict, verdict)
+            self.assertEqual(PerformanceTarget("x", value, 2.0, is_least=is_least).verdict, verdict)
 
     def test_rates(self) -> None:
         """The median of the rounds' ratios; against a peer, its better way."""
-        found = Found([measured(rate=rate, outstanding=1024) for rate in (100.0, 900.0, 400.0)])
+        found = TargetResults([measured(rate=rate, outstanding=1024) for rate in (100.0, 900.0, 400.0)])
         for _ in range(3):
             found.rates += [measured("nats", 100.0, outstanding=1024)]
             found.rates += [measured("nats", 200.0, via="all", outstanding=1024)]
@@ -576,36 +578,36 @@ class TargetTests(unittest.TestCase):
 
     def test_beside_another_version(self) -> None:
         """Each round by itself: the median of the ratios, and how far they lie apart."""
-        found = Found([measured(rate=rate, outstanding=64) for rate in (300.0, 130.0, 150.0)])
+        found = TargetResults([measured(rate=rate, outstanding=64) for rate in (300.0, 130.0, 150.0)])
         found.rates += [measured("client", 100.0, outstanding=64, system=OTHER) for _ in range(3)]
         target = targets_of(found, ("rates",))[-1]
         self.assertEqual((target.measured, target.bound, target.rounds), (1.5, 1.3, (3.0, 1.3, 1.5)))
 
     def test_absences(self) -> None:
         """Which figures count for which absence."""
-        found = Found(costs=[cost(how=how, who=who) for how in absence.HOWS for who in absence.WHOS])
+        found = TargetResults(costs=[cost(how=how, who=who) for how in absence.HOWS for who in absence.WHOS])
         wanted = targets_of(found, ("absence",))
         figures = [round(target.measured or 0.0, 2) for target in wanted]
         self.assertEqual(figures, [200, 2, 4, 2, 0.2, 0.2, 3.03, 3.03])
         self.assertEqual([target.verdict for target in wanted].count("FAIL"), 4)
-        self.assertEqual(targets_of(Found(), ("copy", "floods")), [])
+        self.assertEqual(targets_of(TargetResults(), ("copy", "floods")), [])
 
     def test_rounds_of_absences(self) -> None:
         """Of the master's gaps the worst round, of ratios the median, and every failure."""
         one = cost(who="follower")
         others = [attrs.evolve(one, gaps=Gaps(*gaps_ms)) for gaps_ms in ((250.0, 100.0, 50.0), (50.0, 1000.0, 50.0))]
-        found = Found(costs=[one, *others])
+        found = TargetResults(costs=[one, *others])
         by_figure = {target.figure: target.measured for target in targets_of(found, ("absence",))}
         follower = "announced freeze of the follower at 64 outstanding"
         self.assertAlmostEqual(by_figure[f"{follower}: longest gap, times the longest before"] or 0.0, 4.0)
         self.assertEqual(by_figure[f"{follower}: failed operations"], 6)
         masters = [attrs.evolve(each, plan=cost().plan) for each in (one, *others)]
-        gap, *_ = targets_of(Found(costs=masters), ("absence",))
+        gap, *_ = targets_of(TargetResults(costs=masters), ("absence",))
         self.assertEqual(gap.measured, 1000.0)
         nothing = attrs.evolve(one, gaps=Gaps(0.0, 50.0, 50.0), missed_per_s=0.0)
-        ratio, _, catch_up = targets_of(Found(costs=[nothing, nothing]), ("absence",))
+        ratio, _, catch_up = targets_of(TargetResults(costs=[nothing, nothing]), ("absence",))
         self.assertEqual((ratio.verdict, catch_up.verdict), ("not measured", "not measured"))
-        _, _, catch_up = targets_of(Found(costs=[one, nothing]), ("absence",))
+        _, _, catch_up = targets_of(TargetResults(costs=[one, nothing]), ("absence",))
         self.assertEqual(catch_up.verdict, "not measured")
 
     def test_rounds_of_floods(self) -> None:
@@ -616,24 +618,24 @@ class TargetTests(unittest.TestCase):
             twice = measured(p99_ms=p99_ms, memory_bytes={"node 1": (100, memory_bytes)})
             return Floods(measured(), half, twice)
 
-        found = Found(floods=[flood(20.0, 110), flood(90.0, 100), flood(30.0, 120)])
+        found = TargetResults(floods=[flood(20.0, 110), flood(90.0, 100), flood(30.0, 120)])
         self.assertEqual([target.measured for target in targets_of(found, ("floods",))], [3.0, 1.2])
 
     def test_kills(self) -> None:
         """The median of them."""
         for times_ms, verdict in (((900.0, 50.0, 20.0), "PASS"), ((51.0, 900.0, 20.0), "FAIL")):
-            (target,) = targets_of(Found(kills=[Kill(time_ms, 0) for time_ms in times_ms]), ("kills",))
+            (target,) = targets_of(TargetResults(kills=[Kill(time_ms, 0) for time_ms in times_ms]), ("kills",))
             self.assertEqual((target.measured, target.verdict), (sorted(times_ms)[1], verdict))
-        self.assertEqual(targets_of(Found(), ("kills",)), [])
+        self.assertEqual(targets_of(TargetResults(), ("kills",)), [])
 
 
-def cost(how: str = "announced", who: str = "master", syncs: Sequence[Sync] = ()) -> Cost:
+def cost(how: str = "announced", who: str = "master", syncs: Sequence[Sync] = ()) -> AbsenceCost:
     """Of an absence from 10 to 15, with a commit of 5 each 50 ms; none from 10 to 10.2, and twice as many after 15."""
-    plan = Plan(how, who, 5.0, 100, 64, None)
+    plan = AbsencePlan(how, who, 5.0, 100, 64, None)
     moments = Moments(10.0, 10.0, 15.0, 17.5, 18.0, 500, 1500, 1400)
     times = [place / 20 for place in range(140, 400) if not 200 < place < 204]
     result = LoadResult(0, 0, {}, {"aborted": LoadFailure(2, "no")}, tuple((time_s, 5) for time_s in times))
-    return cost_of(plan, moments, Window(7.0, 20.0), result, syncs)
+    return cost_of(plan, moments, MeasurementWindow(7.0, 20.0), result, syncs)
 
 
 @extended
@@ -647,7 +649,7 @@ class KillTests(unittest.TestCase):
         self.assertEqual((round(found.next_commit_ms, 3), found.failed), (30.0, 2))
 
     def test_none(self) -> None:
-        with self.assertRaises(Failed) as caught:
+        with self.assertRaises(CommandError) as caught:
             kill_of(10.0, LoadResult(2, 2, {}, {}, ((9.9, 1), (10.001, 1))))
         self.assertIn("nothing was committed after the master was killed", str(caught.exception))
 
@@ -670,15 +672,15 @@ class CostTests(unittest.TestCase):
         self.assertEqual((found.failed, found.missed_entries, found.catch_up_ms), (2, 900, 2500.0))
         self.assertEqual((found.commits_before_per_s, found.missed_per_s), (100.0, 97.0))
         self.assertEqual((found.caught_up_per_s, found.caught_up_entries_per_s), (735 / 2.5, 400.0))
-        self.assertEqual(found.document()["caught_up_mb_per_s"], 735 / 2.5 * 100 / 1e6)
+        self.assertEqual(found.to_json()["caught_up_mb_per_s"], 735 / 2.5 * 100 / 1e6)
         self.assertTrue(found.restored)
 
     def test_never_restored(self) -> None:
         """Then the gaps count until the load ends, one that does not end with it too."""
-        plan = Plan("unannounced", "master", 5.0, 100, 64, None)
+        plan = AbsencePlan("unannounced", "master", 5.0, 100, 64, None)
         commits = ((8.0, 1), (9.0, 1), (16.0, 1), (19.0, 1))
         moments = Moments(10.0, 10.0, 15.0, 17.5, None, 500, 500, 500)
-        found = cost_of(plan, moments, Window(7.0, 20.0), LoadResult(0, 0, {}, {}, commits), ())
+        found = cost_of(plan, moments, MeasurementWindow(7.0, 20.0), LoadResult(0, 0, {}, {}, commits), ())
         self.assertEqual((found.gaps, found.restored), (Gaps(1000.0, 7000.0, 7000.0), False))
         self.assertIsNone(found.catch_up_ratio)
 
@@ -778,7 +780,7 @@ class CommandTests(CliCase):
 
         self.patch(self.node, "submit", failing)
         self.patch(self.node, "status", lambda: {**status(), "epoch": (next(epochs) << 16) + 1})
-        out, _ = await self.bench("--node", self.url, "--outstanding", "2", code=Exit.REFUSED)
+        out, _ = await self.bench("--node", self.url, "--outstanding", "2", code=ExitCode.REFUSED)
         lines = out.splitlines()[8:]
         title = "txvbcast by HTTP, broadcast, 128 bytes, 2 outstanding, via master"
         self.assertRegex(lines[0], rf"^{title}: [0-9]+ aborted; the first: a node refused \\x1b$")
@@ -821,22 +823,22 @@ class CommandTests(CliCase):
             (("--node", self.url, "--via", "other"), "--via other: give the URL of one that is not master"),
             (("rats",), "No such command 'rats'"),
         ):
-            await self.fails(Exit.USAGE, "bench", *words, says=says)
+            await self.fails(ExitCode.USAGE, "bench", *words, says=says)
         self.node.master = 2
-        await self.fails(Exit.USAGE, "bench", "--node", self.url, "--via", "master", says="the URL of node 2")
+        await self.fails(ExitCode.USAGE, "bench", "--node", self.url, "--via", "master", says="the URL of node 2")
         self.patch(resource, "getrlimit", lambda _: (64, 64))
-        await self.fails(Exit.USAGE, "bench", "--outstanding", "1,900", says="--outstanding: 900: 1028 open files")
+        await self.fails(ExitCode.USAGE, "bench", "--outstanding", "1,900", says="--outstanding: 900: 1028 open files")
         self.assertEqual(self.node.asked, [])
 
     async def test_not_installed(self) -> None:
         self.patch(baselines, "_PROGRAMS", {"etcd": "no-such-program", "nats": "neither"})
         says = "--peers: not installed: etcd is in Debian's package etcd-server"
-        await self.fails(Exit.USAGE, "bench", "--peers", "etcd", says=says)
+        await self.fails(ExitCode.USAGE, "bench", "--peers", "etcd", says=says)
 
     async def test_no_picture(self) -> None:
         words = ("--seconds", "0.1", "--outstanding", "1", "--way", "HTTP", "--svg", "/no/such/folder/x.svg")
         code, _, err = await self.run_here("--node", self.url, "bench", *words)
-        self.assertEqual(code, Exit.USAGE)
+        self.assertEqual(code, ExitCode.USAGE)
         self.assertIn("--svg: /no/such/folder/x.svg: No such file", err)
 
     async def test_unreachable(self) -> None:
@@ -855,9 +857,9 @@ class LocalNodesTests(unittest.TestCase):
         self.patch(tempfile, "tempdir", str(self.temporary))
 
     def failure_of_starting(self) -> str:
-        with self.assertRaises(Failed) as caught:
+        with self.assertRaises(CommandError) as caught:
             clusters.local_nodes(2).__enter__()
-        error: Failed = caught.exception
+        error: CommandError = caught.exception
         return error.message
 
     def test_no_ports(self) -> None:
@@ -886,17 +888,17 @@ class PeerTests(unittest.TestCase):
 
     timeout = 120
 
-    async def counted(self, name: str, count: Callable[[Peer], int]) -> None:
+    async def counted(self, name: str, count: Callable[[Baseline], int]) -> None:
         """Every answer that the load counts is a write of the peer's: no more, and no fewer."""
         programs = baselines.found((name,))
         if not programs:
             raise unittest.SkipTest(f"{name} is not installed: {baselines.WHERE[name]}")
         self.patch(runner, "WARM_UP_S", 0.1)
 
-        def measuring_all() -> list[tuple[Measured, int]]:
+        def measuring_all() -> list[tuple[Measurement, int]]:
             found = []
             with baselines.running(name, programs[name], 3) as running:
-                peer = Peer(running)
+                peer = Baseline(running)
                 for via, payload_bytes, outstanding in (("master", 128, 1), ("all", 128, 64), ("other", 70_000, 16)):
                     before = count(peer)
                     point = Point(name, name, 3, via, "", payload_bytes, outstanding)
@@ -923,7 +925,9 @@ class PeerTests(unittest.TestCase):
         program = Path(self.mktemp()).absolute()
         program.write_text("#!/bin/sh\necho bad option; exit 1\n")
         program.chmod(0o755)
-        error = await self.assertFailure(deferToThread(baselines.running("nats", str(program), 3).__enter__), Failed)
+        error = await self.assertFailure(
+            deferToThread(baselines.running("nats", str(program), 3).__enter__), CommandError
+        )
         self.assertRegex(error.message, "nats does not start: nats [123].* ended; .*bad option")
 
 
@@ -956,7 +960,7 @@ class OurNodesTests(unittest.TestCase):
             self.patch(module, name, value)
         nodes = await self.nodes()
         for how, who, rate_per_s in (("announced", "master", None), ("unannounced", "master", 100.0)):
-            plan = Plan(how, who, 1.5, 128, 16, rate_per_s)
+            plan = AbsencePlan(how, who, 1.5, 128, 16, rate_per_s)
             found = await deferToThread(measure_absence, nodes, plan)
             self.assertEqual((found.failures, found.restored), ({}, True), plan)
             self.assertGreater(found.missed_entries, 0)
@@ -986,15 +990,15 @@ class OurNodesTests(unittest.TestCase):
         assert due is not None
         self.assertLessEqual(found.half.committed, due * 0.5 + 1)
         self.assertEqual(
-            json.loads(json.dumps(found.document())).keys() - {"p99_ratio", "memory_ratio"},
+            json.loads(json.dumps(found.to_json())).keys() - {"p99_ratio", "memory_ratio"},
             {"sustainable", "half", "twice"},
         )
         compared = await deferToThread(compare, nodes, 4, 65536, 0.3, 1)
         self.assertEqual(compared.measured.failures, {})
-        self.assertGreater(compared.document()["ratio"], 0)
+        self.assertGreater(compared.to_json()["ratio"], 0)
         with mock.patch("txvbcast.bench.copy_baseline.copy_bytes_per_s", side_effect=OSError("no space")):
             failing = deferToThread(compare, nodes, 1, 10, 0.1, 1)
-            error = await self.assertFailure(failing, Failed)
+            error = await self.assertFailure(failing, CommandError)
         self.assertIn("the plain copy failed: no space", error.message)
 
     async def test_client_port(self) -> None:
@@ -1007,7 +1011,7 @@ class OurNodesTests(unittest.TestCase):
             self.assertGreater(found.per_entry or 0, 1)
             self.assertGreater(found.total, found.committed)
         too_long = Point("txvbcast", "client", 3, "master", "broadcast", 2 << 20, 2)
-        error = await self.assertFailure(deferToThread(nodes.measure, too_long, 0.1, 1), Failed)
+        error = await self.assertFailure(deferToThread(nodes.measure, too_long, 0.1, 1), CommandError)
         self.assertRegex(error.message, "^the client: .*2097[0-9]{3}")
 
 
@@ -1063,7 +1067,7 @@ class RealTests(CliCase):
         self.assertEqual(len(self.running()), 2, child.err)
         assert child.transport is not None
         child.transport.signalProcess("TERM")
-        self.assertEqual(await child.done, Exit.INTERRUPTED)
+        self.assertEqual(await child.done, ExitCode.INTERRUPTED)
         self.assertEqual((list(self.temporary.iterdir()), self.running()), ([], []))
 
     async def test_other_commands(self) -> None:
@@ -1076,7 +1080,7 @@ class RealTests(CliCase):
         for name, options in words.items():
             child = self.start("bench", name, *options, "--json", TMPDIR=str(self.temporary))
             code = await child.done
-            self.assertIn(code, (Exit.DONE, Exit.REFUSED) if name == "targets" else (Exit.DONE,), child.err)
+            self.assertIn(code, (ExitCode.DONE, ExitCode.REFUSED) if name == "targets" else (ExitCode.DONE,), child.err)
             document = json.loads(child.out)
             self.assertEqual(document["conditions"]["cores"], os.cpu_count())
             self.assertTrue(document.keys() & {"points", "sustainable", "targets"}, name)

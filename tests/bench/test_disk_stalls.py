@@ -13,8 +13,8 @@ from twisted.trial import unittest
 
 from tests.tiers import exclusive, extended
 from txvbcast.bench import absence, disk_stalls
-from txvbcast.bench.disk_stalls import STANDSTILL_SHARE, STANDSTILL_TIMES, DiskWatch, Sync, stopped_clock
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.bench.disk_stalls import STANDSTILL_SHARE, STANDSTILL_TIMES, DiskStallProbe, Sync, stopped_clock
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import TIMEOUT_S
 
 #: Bytes that somebody else writes while the disk is watched.
@@ -38,7 +38,7 @@ class WatchTests(unittest.TestCase):
 
         begun_s: list[float] = []
         enough = threading.Event()
-        with mock.patch.object(os, "fdatasync", sync), DiskWatch(directory) as watch:
+        with mock.patch.object(os, "fdatasync", sync), DiskStallProbe(directory) as watch:
             self.assertTrue(enough.wait(TIMEOUT_S))
         return begun_s, watch.syncs()
 
@@ -74,10 +74,10 @@ class WatchTests(unittest.TestCase):
 
     def test_disk_that_fails(self) -> None:
         """It is heard of when the watch is over."""
-        with DiskWatch(Path(self.mktemp())) as watch:
+        with DiskStallProbe(Path(self.mktemp())) as watch:
             pass
         self.assertRaises(FileNotFoundError, watch.syncs)
-        with self.assertRaisesRegex(Failed, "the disk of the nodes cannot be watched: .*No such file"):
+        with self.assertRaisesRegex(CommandError, "the disk of the nodes cannot be watched: .*No such file"):
             absence.watched(watch)
 
 

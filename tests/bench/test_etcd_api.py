@@ -20,14 +20,14 @@ from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2.frames import frame
 from txvbcast.bench import baselines, etcd_client, watchers
 from txvbcast.bench.clusters import LocalNodes
-from txvbcast.bench.etcd_api import BOUNDS, ETCD, Found, targets_of
+from txvbcast.bench.etcd_api import BOUNDS, ETCD, EtcdApiResults, targets_of
 from txvbcast.bench.etcd_client import EtcdClient, connected
-from txvbcast.bench.idle_cost import KINDS, Held, measure_held
+from txvbcast.bench.idle_cost import KINDS, IdleCost, measure_held
 from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import CALLS, keys_of
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.bench.watchers import Heard, measure_watchers, open_watches, watch
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.bench.watchers import WatchLatencies, measure_watchers, open_watches, watch
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import LocalCluster
 
 OK = b"\0\x0bgrpc-status\x010"
@@ -95,23 +95,26 @@ class TargetTests(unittest.TestCase):
 
     def test_targets(self) -> None:
         rates = {OURS: 600.0, ETCD: 1000.0}
-        found = Found(
+        found = EtcdApiResults(
             rates=[measured(system, call, rate) for call in CALLS for system, rate in rates.items()],
-            heard=[Heard(OURS, 9, (21.0, 20.0, 30.0), 1.0, 0.1), Heard(ETCD, 9, (10.0, 10.0, 1.0), 1.0, 0.1)],
+            heard=[
+                WatchLatencies(OURS, 9, (21.0, 20.0, 30.0), 1.0, 0.1),
+                WatchLatencies(ETCD, 9, (10.0, 10.0, 1.0), 1.0, 0.1),
+            ],
         )
         verdicts = [target.verdict for target in targets_of(found, ("rates", "watchers"))]
         self.assertEqual(verdicts, ["FAIL", "PASS", "PASS", "FAIL"])
         self.assertEqual(targets_of(found, ("held",)), [])
 
     def test_without_etcd(self) -> None:
-        found = Found(rates=[measured(OURS, call, 1.0) for call in BOUNDS])
+        found = EtcdApiResults(rates=[measured(OURS, call, 1.0) for call in BOUNDS])
         self.assertEqual({target.verdict for target in targets_of(found, ("rates", "watchers"))}, {"not measured"})
 
 
-def measured(system: str, call: str, rate: float) -> Measured:
+def measured(system: str, call: str, rate: float) -> Measurement:
     """A point of which only the rate matters."""
-    blank = dict.fromkeys((field.name for field in attrs.fields(Measured)), None)
-    return Measured(**{**blank, "point": Point(system, ETCD, 3, "all", call, 128, 64), "committed_per_s": rate})
+    blank = dict.fromkeys((field.name for field in attrs.fields(Measurement)), None)
+    return Measurement(**{**blank, "point": Point(system, ETCD, 3, "all", call, 128, 64), "committed_per_s": rate})
 
 
 @exclusive
@@ -152,7 +155,7 @@ class NodesTests(unittest.TestCase):
         """Other leases of the same ids are refused: the first ones are there."""
         address, pid = next(iter(nodes.etcd_servers().items()))
 
-        def hold(what: str) -> Held:
+        def hold(what: str) -> IdleCost:
             return asyncio.run(measure_held(OURS, address, pid, what, 30, 4, 0.2))
 
         for what in ("watches", "leases kept alive"):
@@ -184,7 +187,7 @@ class CommandTests(CliCase):
         child = self.start(
             "bench", "programs", "--rounds", "1", "--seconds", "0.2", *sizes, "--json", TMPDIR=str(temporary)
         )
-        self.assertIn(await child.done, (Exit.DONE, Exit.REFUSED), child.err)
+        self.assertIn(await child.done, (ExitCode.DONE, ExitCode.REFUSED), child.err)
         document = json.loads(child.out)
         systems = [OURS, *baselines.found((ETCD,))]
         self.assertEqual([each["system"] for each in document["watchers"]], systems)
@@ -199,4 +202,4 @@ class CommandTests(CliCase):
     async def test_too_much(self) -> None:
         """What the load could not hold in memory is refused at once."""
         words = ("bench", "programs", "--keys", "1000000", "--payload", "100000")
-        await self.fails(Exit.USAGE, *words, says="--keys")
+        await self.fails(ExitCode.USAGE, *words, says="--keys")

@@ -5,13 +5,13 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.tiers import extended
-from txvbcast.bench.growth import Stage, grown_by
+from txvbcast.bench.growth import GrowthStage, grown_by
 
 
-def stage(disk: int, memory: int, start_s: float | None) -> Stage:
+def stage(disk: int, memory: int, start_s: float | None) -> GrowthStage:
     """One in which the nodes took so much."""
     facts = {"disk_bytes": disk, "memory_bytes": memory, "start_s": start_s}
-    return Stage(transactions=1, committed_per_s=1.0, p99_ms=1.0, longest_step_ms=1.0, **facts)
+    return GrowthStage(transactions=1, committed_per_s=1.0, p99_ms=1.0, longest_step_ms=1.0, **facts)
 
 
 @extended

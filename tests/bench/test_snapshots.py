@@ -9,7 +9,7 @@ from tests.tiers import exclusive, extended
 from txvbcast.bench.clusters import local_nodes
 from txvbcast.bench.runner import OURS
 from txvbcast.bench.snapshots import NO_STATES, WITHOUT
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.config.file import load
 
 
@@ -23,7 +23,7 @@ class CommandTests(CliCase):
     async def test_json(self) -> None:
         """Both clusters get the load, and the ratios are those of what they did."""
         child = self.start("bench", "states", "--rounds", "1", "--seconds", "0.3", "--json")
-        self.assertIn(await child.done, (Exit.DONE, Exit.REFUSED), child.err)
+        self.assertIn(await child.done, (ExitCode.DONE, ExitCode.REFUSED), child.err)
         document = json.loads(child.out)
         ours, without = document["rates"]
         self.assertEqual((ours["system"], without["system"], ours["keys"]), (OURS, WITHOUT, 100_000))

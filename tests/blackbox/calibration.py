@@ -15,15 +15,15 @@ import msgspec
 from tests.blackbox.history import Evidence, Opinion, judge, writes_in
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
-from txvbcast.cli.exit_codes import Failed
-from txvbcast.sim.history_check import AFTER_ALL, Asked, Done, Found, Get, Set
-from txvbcast.sim.linearizability import Verdict
+from txvbcast.cli.exit_codes import CommandError
+from txvbcast.sim.history_check import AFTER_ALL, ClientCall, Get, GetResult, Set, SetResult
+from txvbcast.sim.linearizability import Linearizability
 from txvbcast.wire.messages import Entry
 
 _KEY = "calibration"
 
 
-def stale_read(lab: Lab) -> list[Asked]:
+def stale_read(lab: Lab) -> list[ClientCall]:
     """Three operations on a real cluster, the last a lie: a local read at a node that is cut off, as a linearizable."""
     cut_off, healthy = min(lab.nodes), max(lab.nodes)
     history = [_put(lab, healthy, "calibration/old")]
@@ -39,35 +39,35 @@ def stale_read(lab: Lab) -> list[Asked]:
     return history
 
 
-def _found(written: Asked) -> Found:
-    assert isinstance(written.request, Set) and isinstance(written.answer, Done)
-    return Found(written.request.value, written.answer.version)
+def _found(written: ClientCall) -> GetResult:
+    assert isinstance(written.request, Set) and isinstance(written.answer, SetResult)
+    return GetResult(written.request.value, written.answer.version)
 
 
-def _put(lab: Lab, node_id: int, name: str) -> Asked:
+def _put(lab: Lab, node_id: int, name: str) -> ClientCall:
     called = time.monotonic()
     query = {"request_id": name, "timeout_ms": 20_000}
     answer = lab[node_id].api.send("PUT", f"/v1/kv/{_KEY}", query, name.encode(), wait_s=20.0)
-    facts = answer.document()
-    done = Done(True, facts["version"], facts["found_version"])
+    facts = answer.to_json()
+    done = SetResult(True, facts["version"], facts["found_version"])
     place = (facts["seq"], facts["index"])
-    return Asked(name, Set(_KEY, name.encode()), called, time.monotonic(), done, place)
+    return ClientCall(name, Set(_KEY, name.encode()), called, time.monotonic(), done, place)
 
 
-def _read_locally(lab: Lab, node_id: int, name: str) -> Asked:
+def _read_locally(lab: Lab, node_id: int, name: str) -> ClientCall:
     called = time.monotonic()
     try:
         answer = lab[node_id].api.get(f"/v1/kv/{_KEY}", {"consistency": "local"})
-    except Failed as failed:
+    except CommandError as failed:
         if failed.kind != "not-found":
             raise
-        found, applied = Found(None, 0), int(failed.document["applied"])
+        found, applied = GetResult(None, 0), int(failed.document["applied"])
     else:
         found, applied = (
-            Found(answer.content, answer.header_number("Vbcast-Version")),
+            GetResult(answer.content, answer.header_number("Vbcast-Version")),
             answer.header_number("Vbcast-Applied"),
         )
-    return Asked(name, Get(_KEY), called, time.monotonic(), found, (applied, AFTER_ALL))
+    return ClientCall(name, Get(_KEY), called, time.monotonic(), found, (applied, AFTER_ALL))
 
 
 # --- lies that are planted afterwards ---------------------------------------------------
@@ -111,7 +111,7 @@ def old_answer(evidence: Evidence, chance: random.Random) -> Evidence:
     reads = [
         asked
         for asked in evidence.asked
-        if isinstance(asked.answer, Found)
+        if isinstance(asked.answer, GetResult)
         and asked.answer.value is not None
         and (asked.request.key, asked.answer.version) not in relied_on
     ]
@@ -126,12 +126,12 @@ def old_answer(evidence: Evidence, chance: random.Random) -> Evidence:
     raise AssertionError("no value was overwritten before a read: the session was too short to be calibrated")
 
 
-def _overwritten(asked: Sequence[Asked]) -> dict[str, list[tuple[Found, float]]]:
+def _overwritten(asked: Sequence[ClientCall]) -> dict[str, list[tuple[GetResult, float]]]:
     """By key: values that were surely gone, and from when on: a later read had found another."""
-    found: dict[str, list[tuple[Found, float]]] = {}
-    last: dict[str, Found] = {}
+    found: dict[str, list[tuple[GetResult, float]]] = {}
+    last: dict[str, GetResult] = {}
     for each in sorted(asked, key=lambda one: one.returned):
-        if isinstance(each.request, Get) and isinstance(each.answer, Found):
+        if isinstance(each.request, Get) and isinstance(each.answer, GetResult):
             before = last.get(each.request.key)
             if before is not None and before.value is not None and before != each.answer:
                 found.setdefault(each.request.key, []).append((before, each.returned))
@@ -146,7 +146,7 @@ LIES: Mapping[str, Callable[[Evidence, random.Random], Evidence]] = {
 }
 
 
-def calibrate(evidence: Evidence, stale: Sequence[Asked], seed: int) -> dict[str, Opinion]:
+def calibrate(evidence: Evidence, stale: Sequence[ClientCall], seed: int) -> dict[str, Opinion]:
     """The opinion on each lie.
 
     :param stale: what :func:`stale_read` has brought; the log has its writes.
@@ -164,5 +164,5 @@ def unnoticed(opinions: Mapping[str, Opinion]) -> list[str]:
     return passed + [
         f"{name}: the search says: {opinions[name].finding}"
         for name in by_search
-        if opinions[name].finding.verdict is not Verdict.NOT_LINEARIZABLE
+        if opinions[name].finding.verdict is not Linearizability.NOT_LINEARIZABLE
     ]

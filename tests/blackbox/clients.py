@@ -18,7 +18,7 @@ import attrs
 
 from tests.api.http.http_connection import Connection
 from txvbcast.cli.exit_codes import TYPE_PREFIX
-from txvbcast.sim.history_check import AFTER_ALL, Answer, Asked, Done, Found, Get, Place, Request, Set
+from txvbcast.sim.history_check import AFTER_ALL, Answer, ClientCall, Get, GetResult, Place, Request, Set, SetResult
 from txvbcast.sim.linearizability import NEVER
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload
 
@@ -79,7 +79,7 @@ class Clients:
         self.addresses = dict(addresses)
         self.tls = tls
         self.pause_s = pause_s
-        self.history: list[Asked] = []
+        self.history: list[ClientCall] = []
         self.era = 0
         self.is_paused = False
         self.is_over = False
@@ -178,18 +178,18 @@ class Client:
         answered = heard.answer is not None
         returned = time.monotonic() if answered else NEVER
         self._clients.history.append(
-            Asked(name, request, called, returned, heard.answer, heard.place, refused=heard.refused)
+            ClientCall(name, request, called, returned, heard.answer, heard.place, refused=heard.refused)
         )
 
-    async def _read(self, key: str) -> Found | None:
+    async def _read(self, key: str) -> GetResult | None:
         """A linearizable read; what was found, None if there was no answer (then it says nothing)."""
         name, request, called = self._new_name(), Get(key), time.monotonic()
-        heard = await self._hand_in(name, request)
+        heard = await self._submit_validated(name, request)
         if heard.answer is None:
             self._move()
             return None
         self._record(name, request, called, heard)
-        assert isinstance(heard.answer, Found)
+        assert isinstance(heard.answer, GetResult)
         return heard.answer
 
     async def _write(self, make: Any) -> None:
@@ -201,7 +201,7 @@ class Client:
         may_have_happened = False
         heard = UNREACHABLE
         for _ in range(attempts):
-            heard = await self._hand_in(name, request)
+            heard = await self._submit_validated(name, request)
             if heard.answer is not None:
                 break
             may_have_happened |= heard.sent and not heard.refused
@@ -212,7 +212,7 @@ class Client:
             heard = UNKNOWN if may_have_happened else REFUSED
         self._record(name, request, called, heard)
 
-    async def _hand_in(self, name: str, request: Request) -> Heard:
+    async def _submit_validated(self, name: str, request: Request) -> Heard:
         try:
             async with asyncio.timeout(CONNECT_S):
                 connection = await self._connection()
@@ -267,11 +267,11 @@ def understand(request: Request, method: str, status: int, headers: Mapping[str,
     :raises Unexpected: no node may answer this.
     """
     if method == "GET" and status == 200:
-        found = Found(content, int(headers["vbcast-version"]))
+        found = GetResult(content, int(headers["vbcast-version"]))
         return Heard(answer=found, place=(int(headers["vbcast-applied"]), AFTER_ALL))
     document: dict[str, Any] = json.loads(content)
     if method == "GET" and status == 404:
-        return Heard(answer=Found(None, 0), place=(document["applied"], AFTER_ALL))
+        return Heard(answer=GetResult(None, 0), place=(document["applied"], AFTER_ALL))
     if status == 200:
         return Heard(answer=_done(document), place=(document["seq"], document["index"]))
     kind = str(document["type"]).removeprefix(TYPE_PREFIX)
@@ -282,9 +282,9 @@ def understand(request: Request, method: str, status: int, headers: Mapping[str,
     raise Unexpected(f"{request} was answered with {status}: {document}")
 
 
-def _done(document: Mapping[str, Any]) -> Done:
+def _done(document: Mapping[str, Any]) -> SetResult:
     if "version" in document:
-        return Done(True, document["version"], document["found_version"])
+        return SetResult(True, document["version"], document["found_version"])
     text = document.get("result")
     result = decode_result(text.encode() if text is not None else base64.b64decode(document["result_b64"]))
-    return Done(result.ok, result.version, result.found_version)
+    return SetResult(result.ok, result.version, result.found_version)

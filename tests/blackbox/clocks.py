@@ -12,7 +12,7 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 
 #: Seconds: a leap, a bad server, a battery that was empty.
 STEPS_S: Final = (-86_400, -600, -30, -5, 5, 30, 600, 86_400)
@@ -34,7 +34,7 @@ def set_clock(lab: Lab, node_id: int, ahead_s: int) -> None:
 def _is_ahead(node: LabNode, ahead_s: int) -> bool:
     try:
         date = node.api.get("/v1/status").headers["date"]
-    except Failed:
+    except CommandError:
         return False
     return abs(parsedate_to_datetime(date).timestamp() - time.time() - ahead_s) <= _EXACT_S
 

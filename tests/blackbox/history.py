@@ -15,8 +15,8 @@ from tests.blackbox.diary import Line, read_diaries
 from tests.blackbox.lab import Lab
 from tests.cluster.running import live_transactions
 from txvbcast.sim import history_check, linearizability
-from txvbcast.sim.history_check import Asked, Get, Logged, Registers, Set
-from txvbcast.sim.linearizability import Finding, Verdict
+from txvbcast.sim.history_check import ClientCall, Get, Logged, Registers, Set
+from txvbcast.sim.linearizability import HistoryVerdict, Linearizability
 from txvbcast.wire.messages import Entry
 
 #: What a node never writes unless it has a defect.
@@ -37,7 +37,7 @@ class Evidence:
     :ivar stores: the keys of each node, with values and versions, at the end.
     """
 
-    asked: Sequence[Asked]
+    asked: Sequence[ClientCall]
     logs: Mapping[int, Sequence[Entry]]
     delivered: Mapping[int, Mapping[str, Sequence[Line]]]
     stores: Mapping[int, Mapping[str, tuple[bytes, int]]]
@@ -48,21 +48,21 @@ class Opinion:
     """What the checks say: no complaints, and a linearizable history."""
 
     complaints: tuple[str, ...]
-    finding: Finding
+    finding: HistoryVerdict
 
     @property
     def is_good(self) -> bool:
         """Whether all is well."""
-        return not self.complaints and self.finding.verdict is Verdict.LINEARIZABLE
+        return not self.complaints and self.finding.verdict is Linearizability.LINEARIZABLE
 
 
-def gather(lab: Lab, asked: Sequence[Asked]) -> Evidence:
+def gather(lab: Lab, asked: Sequence[ClientCall]) -> Evidence:
     """The evidence of a lab at rest."""
     return Evidence(
         list(asked),
         lab.logs(),
         {k: read_diaries(node.diaries) for k, node in lab.nodes.items()},
-        {k: _store(node.api.get("/v1/kv", {"consistency": "local"}).document()) for k, node in lab.nodes.items()},
+        {k: _store(node.api.get("/v1/kv", {"consistency": "local"}).to_json()) for k, node in lab.nodes.items()},
     )
 
 
@@ -81,7 +81,7 @@ def judge(evidence: Evidence) -> Opinion:
             *history_check.check(evidence.asked, writes_in(log)),
             *_wrong_deliveries(evidence.delivered, performed),
             *_wrong_stores(evidence.stores, writes_in(log)),
-            *([] if finding.verdict is Verdict.LINEARIZABLE else [str(finding)]),
+            *([] if finding.verdict is Linearizability.LINEARIZABLE else [str(finding)]),
         ),
         finding,
     )
@@ -158,19 +158,19 @@ def defects(lab: Lab) -> list[str]:
     ]
 
 
-def outcomes(asked: Sequence[Asked]) -> dict[str, int]:
+def outcomes(asked: Sequence[ClientCall]) -> dict[str, int]:
     """How many reads and writes were answered, and what became of the other writes."""
     counts = Counter(_outcome(each) for each in asked)
     return dict(sorted(counts.items()))
 
 
-def _outcome(asked: Asked) -> str:
+def _outcome(asked: ClientCall) -> str:
     if asked.answer is not None:
         return "reads answered" if isinstance(asked.request, Get) else "writes answered"
     return "writes refused" if asked.refused else "writes unknown"
 
 
-def save(asked: Sequence[Asked], path: Path) -> None:
+def save(asked: Sequence[ClientCall], path: Path) -> None:
     """Write the clients' record, a line for each request."""
     path.write_text("".join(json.dumps(attrs.asdict(each), default=_text) + "\n" for each in asked))
 

@@ -18,12 +18,12 @@ import attrs
 from tests import ROOT
 from tests.blackbox import machine
 from tests.cluster.running import common_master
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, write_cluster
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import Address
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 
 PLUGINS: Final = Path(__file__).parent / "plugins"
 
@@ -106,8 +106,8 @@ class LabNode(LocalNode):
         if not self.runs or self.seen is None:
             return None
         try:
-            return self.seen.get("/v1/status").document()
-        except Failed:
+            return self.seen.get("/v1/status").to_json()
+        except CommandError:
             return None
 
 
@@ -129,7 +129,7 @@ class Lab(LocalCluster):
         _make_network(nodes)
         hosts = [address(k) for k in range(1, nodes + 1)]
         paths = write_cluster(directory, nodes, hosts, _BASE_PORT, "blackbox", insecure=False)
-        self.credentials = ProgramCredentials(cert=directory / CERTS / "admin.pem")
+        self.credentials = ClientCredentials(cert=directory / CERTS / "admin.pem")
         self.nodes = {k: self._node(k, path) for k, path in enumerate(paths, 1)}
         for node in self.nodes.values():
             node.diaries.mkdir()

@@ -12,7 +12,7 @@ import attrs
 
 from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 
 #: How long a starved process is held, and then let go, by turns.
 _HELD_S: Final = 0.08
@@ -142,7 +142,7 @@ class FreezeAnnounced(Disturbance):
             lab[k].thaw()
             try:
                 lab[k].api.send("DELETE", f"/v1/inactive/{self._change_ids[k]}")
-            except Failed as failed:
+            except CommandError as failed:
                 if failed.kind != "not-found":
                     raise
 
@@ -195,7 +195,7 @@ class MoveMaster(Disturbance):
         lab.wait_serving(self.nodes[0])
         try:
             lab[self.nodes[0]].api.send("POST", "/v1/master", body={"to": self.nodes[0]}, wait_s=5.0)
-        except Failed as failed:
+        except CommandError as failed:
             if failed.kind not in ("aborted", "no-quorum", "outcome-unknown"):
                 raise
 

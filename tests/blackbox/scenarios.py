@@ -14,7 +14,7 @@ from tests.blackbox.disks import FailDisk
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 
 #: How many answers show that a cluster goes on.
 _ANSWERS: Final = 40
@@ -73,8 +73,8 @@ def step_clocks(lab: Lab, clients: Clients) -> None:
 def _end_absence(lab: Lab, node_id: int, change_id: int) -> None:
     try:
         lab[node_id].api.send("DELETE", f"/v1/inactive/{change_id}")
-    except Failed as failed:
-        changes = lab[node_id].api.get("/v1/inactive").document()
+    except CommandError as failed:
+        changes = lab[node_id].api.get("/v1/inactive").to_json()
         raise Violation(f"the absence of node {node_id} has ended by itself ({failed}): {changes}") from failed
 
 

@@ -15,8 +15,8 @@ from tests.blackbox.clients import REFUSED, UNKNOWN, Heard, Unexpected, payload_
 from tests.blackbox.diary import DiaryFactory, read_diaries
 from tests.blackbox.history import Evidence, judge, outcomes, request_in, save, writes_in
 from txvbcast.interfaces import Run
-from txvbcast.sim.history_check import AFTER_ALL, Asked, Done, Found, Get, Set
-from txvbcast.sim.linearizability import Verdict
+from txvbcast.sim.history_check import AFTER_ALL, ClientCall, Get, GetResult, Set, SetResult
+from txvbcast.sim.linearizability import Linearizability
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import Entry, Flight, FlightId, Mode
 
@@ -32,14 +32,14 @@ def entry(seq: int, *names: str) -> Entry:
 
 LOG = (entry(1, "w1"), entry(2, "w2", "w3"), entry(3, "w4"), entry(4, "w1"))
 ASKED = (
-    Asked("w1", WRITES["w1"], 0.0, 1.0, Done(True, 1, 0), (1, 0)),
-    Asked("r1", Get("k"), 1.1, 1.2, Found(b"w1", 1), (1, AFTER_ALL)),
-    Asked("w2", WRITES["w2"], 2.0, 3.0, Done(True, 2, 1), (2, 0)),
-    Asked("w3", WRITES["w3"], 2.0),
-    Asked("r2", Get("k"), 3.1, 3.2, Found(b"w2", 2), (2, AFTER_ALL)),
-    Asked("r3", Get("k"), 3.3, 3.4, Found(b"w2", 2), (2, AFTER_ALL)),
-    Asked("w4", WRITES["w4"], 4.0, 5.0, Done(True, 0, 2), (3, 0)),
-    Asked("w5", Set("k", b"w5"), 5.0, refused=True),
+    ClientCall("w1", WRITES["w1"], 0.0, 1.0, SetResult(True, 1, 0), (1, 0)),
+    ClientCall("r1", Get("k"), 1.1, 1.2, GetResult(b"w1", 1), (1, AFTER_ALL)),
+    ClientCall("w2", WRITES["w2"], 2.0, 3.0, SetResult(True, 2, 1), (2, 0)),
+    ClientCall("w3", WRITES["w3"], 2.0),
+    ClientCall("r2", Get("k"), 3.1, 3.2, GetResult(b"w2", 2), (2, AFTER_ALL)),
+    ClientCall("r3", Get("k"), 3.3, 3.4, GetResult(b"w2", 2), (2, AFTER_ALL)),
+    ClientCall("w4", WRITES["w4"], 4.0, 5.0, SetResult(True, 0, 2), (3, 0)),
+    ClientCall("w5", Set("k", b"w5"), 5.0, refused=True),
 )
 LINES = ((1, 0, "w1"), (2, 0, "w2"), (2, 1, "w3"), (3, 0, "w4"))
 EVIDENCE = Evidence(
@@ -85,12 +85,12 @@ class EvidenceTests(unittest.TestCase):
         self.assert_complaint("the keys of node 2", stores={1: {"l": (b"w3", 2)}, 2: {}})
 
     def test_clients(self) -> None:
-        self.assert_complaint("was refused", asked=[*ASKED[:-2], Asked("w4", WRITES["w4"], 4.0, refused=True)])
-        stale = Asked("stale", Get("k"), 9.0, 9.5, Found(b"w1", 1), (1, AFTER_ALL))
+        self.assert_complaint("was refused", asked=[*ASKED[:-2], ClientCall("w4", WRITES["w4"], 4.0, refused=True)])
+        stale = ClientCall("stale", Get("k"), 9.0, 9.5, GetResult(b"w1", 1), (1, AFTER_ALL))
         self.assert_complaint("not linearizable", asked=[*ASKED, stale])
 
     def test_lies_are_noticed(self) -> None:
-        stale = Asked("stale", Get("k"), 9.0, 9.5, Found(b"w1", 1), (1, AFTER_ALL))
+        stale = ClientCall("stale", Get("k"), 9.0, 9.5, GetResult(b"w1", 1), (1, AFTER_ALL))
         opinions = calibrate(EVIDENCE, [stale], seed=1)
         self.assertEqual(set(opinions), {"a stale read", *LIES})
         self.assertEqual(unnoticed(opinions), [])
@@ -100,7 +100,7 @@ class EvidenceTests(unittest.TestCase):
         good = judge(EVIDENCE)
         opinions = dict.fromkeys(("a stale read", *LIES), good)
         self.assertEqual(len(unnoticed(opinions)), 6)
-        self.assertIs(good.finding.verdict, Verdict.LINEARIZABLE)
+        self.assertIs(good.finding.verdict, Linearizability.LINEARIZABLE)
 
     def test_too_short_to_calibrate(self) -> None:
         error = self.assertRaises(AssertionError, calibrate, attrs.evolve(EVIDENCE, asked=ASKED[:2]), [], 1)
@@ -161,19 +161,19 @@ class AnswerTests(unittest.TestCase):
     def test_reads(self) -> None:
         self.assertEqual(
             self.heard("GET", 200, b"v", vbcast_version="3", vbcast_applied="9"),
-            Heard(answer=Found(b"v", 3), place=(9, AFTER_ALL)),
+            Heard(answer=GetResult(b"v", 3), place=(9, AFTER_ALL)),
         )
         self.assertEqual(
             self.heard("GET", 404, {"type": "urn:txvbcast:error:not-found", "applied": 9}),
-            Heard(answer=Found(None, 0), place=(9, AFTER_ALL)),
+            Heard(answer=GetResult(None, 0), place=(9, AFTER_ALL)),
         )
 
     def test_writes(self) -> None:
         document = {"version": 3, "found_version": 2, "seq": 3, "index": 1}
-        self.assertEqual(self.heard("PUT", 200, document), Heard(answer=Done(True, 3, 2), place=(3, 1)))
+        self.assertEqual(self.heard("PUT", 200, document), Heard(answer=SetResult(True, 3, 2), place=(3, 1)))
         result = base64.b64encode(bytes.fromhex("94c30600a0")).decode()  # done; version 6, found 0, no reason
         document = {"seq": 6, "index": 0, "result_b64": result}
-        self.assertEqual(self.heard("POST", 200, document), Heard(answer=Done(True, 6, 0), place=(6, 0)))
+        self.assertEqual(self.heard("POST", 200, document), Heard(answer=SetResult(True, 6, 0), place=(6, 0)))
 
     def test_problems(self) -> None:
         for kind, wanted in (

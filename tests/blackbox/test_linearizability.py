@@ -12,17 +12,17 @@ from twisted.trial import unittest
 from txvbcast.sim.linearizability import (
     NEVER,
     Action,
+    Linearizability,
     Operation,
-    Read,
-    Swap,
-    Verdict,
-    Write,
+    RegisterRead,
+    RegisterSwap,
+    RegisterWrite,
     check,
     perform,
 )
 
 A, B, C = b"a", b"b", b"c"
-GOOD, BAD, OPEN = Verdict.LINEARIZABLE, Verdict.NOT_LINEARIZABLE, Verdict.NOT_DECIDED
+GOOD, BAD, OPEN = Linearizability.LINEARIZABLE, Linearizability.NOT_LINEARIZABLE, Linearizability.NOT_DECIDED
 
 
 def history(*lines: tuple[float, float, Action]) -> list[Operation]:
@@ -33,7 +33,7 @@ def history(*lines: tuple[float, float, Action]) -> list[Operation]:
 class ByHand(unittest.TestCase):
     """Histories of one key whose verdict can be seen at a glance."""
 
-    def verdict(self, wanted: Verdict, *lines: tuple[float, float, Action]) -> None:
+    def verdict(self, wanted: Linearizability, *lines: tuple[float, float, Action]) -> None:
         """The search comes to this verdict."""
         finding = check(history(*lines))
         self.assertIs(finding.verdict, wanted, str(finding))
@@ -43,80 +43,103 @@ class ByHand(unittest.TestCase):
 
     def test_one_after_the_other(self) -> None:
         self.verdict(
-            GOOD, (0, 1, Read(None)), (2, 3, Write(A)), (4, 5, Read(A)), (6, 7, Write(None)), (8, 9, Read(None))
+            GOOD,
+            (0, 1, RegisterRead(None)),
+            (2, 3, RegisterWrite(A)),
+            (4, 5, RegisterRead(A)),
+            (6, 7, RegisterWrite(None)),
+            (8, 9, RegisterRead(None)),
         )
 
     def test_stale_read(self) -> None:
-        self.verdict(BAD, (0, 1, Write(A)), (2, 3, Write(B)), (4, 5, Read(A)))
+        self.verdict(BAD, (0, 1, RegisterWrite(A)), (2, 3, RegisterWrite(B)), (4, 5, RegisterRead(A)))
 
     def test_read_of_what_nobody_wrote(self) -> None:
-        self.verdict(BAD, (0, 1, Write(A)), (2, 3, Read(B)))
+        self.verdict(BAD, (0, 1, RegisterWrite(A)), (2, 3, RegisterRead(B)))
 
     def test_read_from_the_future(self) -> None:
-        self.verdict(BAD, (0, 1, Read(A)), (2, 3, Write(A)))
+        self.verdict(BAD, (0, 1, RegisterRead(A)), (2, 3, RegisterWrite(A)))
 
     def test_overlapping_reads_may_differ(self) -> None:
-        self.verdict(GOOD, (0, 9, Write(A)), (1, 2, Read(None)), (3, 4, Read(A)))
+        self.verdict(GOOD, (0, 9, RegisterWrite(A)), (1, 2, RegisterRead(None)), (3, 4, RegisterRead(A)))
 
     def test_a_value_does_not_go_away_again(self) -> None:
         """Two reads during a write: once one has seen it, a later one must too."""
-        self.verdict(BAD, (0, 9, Write(A)), (1, 2, Read(A)), (3, 4, Read(None)))
+        self.verdict(BAD, (0, 9, RegisterWrite(A)), (1, 2, RegisterRead(A)), (3, 4, RegisterRead(None)))
 
     def test_order_of_overlapping_writes_is_seen(self) -> None:
-        writes = ((0, 9, Write(A)), (0, 9, Write(B)))
-        self.verdict(GOOD, *writes, (1, 2, Read(B)), (3, 4, Read(A)))
-        self.verdict(BAD, *writes, (1, 2, Read(B)), (3, 4, Read(A)), (5, 6, Read(B)))
+        writes = ((0, 9, RegisterWrite(A)), (0, 9, RegisterWrite(B)))
+        self.verdict(GOOD, *writes, (1, 2, RegisterRead(B)), (3, 4, RegisterRead(A)))
+        self.verdict(BAD, *writes, (1, 2, RegisterRead(B)), (3, 4, RegisterRead(A)), (5, 6, RegisterRead(B)))
 
     def test_touching_is_overlapping(self) -> None:
         """An operation that returned at the very time at which another was called did not return before."""
-        self.verdict(GOOD, (0, 2, Write(A)), (2, 3, Read(None)))
-        self.verdict(BAD, (0, 2, Write(A)), (2.1, 3, Read(None)))
-        self.verdict(GOOD, (1, 1, Write(A)), (1, 1, Read(None)), (1, 1, Read(A)))
+        self.verdict(GOOD, (0, 2, RegisterWrite(A)), (2, 3, RegisterRead(None)))
+        self.verdict(BAD, (0, 2, RegisterWrite(A)), (2.1, 3, RegisterRead(None)))
+        self.verdict(GOOD, (1, 1, RegisterWrite(A)), (1, 1, RegisterRead(None)), (1, 1, RegisterRead(A)))
 
     def test_unknown_write_that_took_effect(self) -> None:
-        self.verdict(GOOD, (0, NEVER, Write(A)), (5, 6, Read(None)), (7, 8, Read(A)))
+        self.verdict(GOOD, (0, NEVER, RegisterWrite(A)), (5, 6, RegisterRead(None)), (7, 8, RegisterRead(A)))
 
     def test_unknown_write_that_did_not(self) -> None:
-        self.verdict(GOOD, (0, NEVER, Write(A)), (5, 6, Read(None)))
+        self.verdict(GOOD, (0, NEVER, RegisterWrite(A)), (5, 6, RegisterRead(None)))
 
     def test_unknown_write_takes_effect_once(self) -> None:
-        self.verdict(BAD, (0, NEVER, Write(A)), (1, 2, Read(A)), (3, 4, Write(B)), (5, 6, Read(B)), (7, 8, Read(A)))
+        self.verdict(
+            BAD,
+            (0, NEVER, RegisterWrite(A)),
+            (1, 2, RegisterRead(A)),
+            (3, 4, RegisterWrite(B)),
+            (5, 6, RegisterRead(B)),
+            (7, 8, RegisterRead(A)),
+        )
 
     def test_unknown_write_not_before_it_was_called(self) -> None:
-        self.verdict(BAD, (0, 1, Read(A)), (2, NEVER, Write(A)))
+        self.verdict(BAD, (0, 1, RegisterRead(A)), (2, NEVER, RegisterWrite(A)))
 
     def test_unknown_read_says_nothing(self) -> None:
-        self.verdict(GOOD, (0, 1, Write(A)), (2, NEVER, Read(B)))
+        self.verdict(GOOD, (0, 1, RegisterWrite(A)), (2, NEVER, RegisterRead(B)))
 
     def test_swap(self) -> None:
-        self.verdict(GOOD, (0, 1, Swap(None, A, True)), (2, 3, Swap(None, B, False)), (4, 5, Read(A)))
-        self.verdict(BAD, (0, 1, Swap(None, A, True)), (2, 3, Swap(None, B, True)))
-        self.verdict(BAD, (0, 1, Write(A)), (2, 3, Swap(A, B, False)))
+        self.verdict(
+            GOOD, (0, 1, RegisterSwap(None, A, True)), (2, 3, RegisterSwap(None, B, False)), (4, 5, RegisterRead(A))
+        )
+        self.verdict(BAD, (0, 1, RegisterSwap(None, A, True)), (2, 3, RegisterSwap(None, B, True)))
+        self.verdict(BAD, (0, 1, RegisterWrite(A)), (2, 3, RegisterSwap(A, B, False)))
 
     def test_only_one_of_two_swaps_wins(self) -> None:
-        self.verdict(GOOD, (0, 9, Swap(None, A, True)), (0, 9, Swap(None, B, False)))
-        self.verdict(BAD, (0, 9, Swap(None, A, True)), (0, 9, Swap(None, B, True)))
+        self.verdict(GOOD, (0, 9, RegisterSwap(None, A, True)), (0, 9, RegisterSwap(None, B, False)))
+        self.verdict(BAD, (0, 9, RegisterSwap(None, A, True)), (0, 9, RegisterSwap(None, B, True)))
 
     def test_unknown_swap(self) -> None:
         """It may have happened, or found another value and done nothing."""
-        self.verdict(GOOD, (0, NEVER, Swap(None, A)), (1, 2, Read(A)))
-        self.verdict(GOOD, (0, NEVER, Swap(B, A)), (1, 2, Read(None)))
-        self.verdict(BAD, (0, NEVER, Swap(B, A)), (1, 2, Read(A)))
+        self.verdict(GOOD, (0, NEVER, RegisterSwap(None, A)), (1, 2, RegisterRead(A)))
+        self.verdict(GOOD, (0, NEVER, RegisterSwap(B, A)), (1, 2, RegisterRead(None)))
+        self.verdict(BAD, (0, NEVER, RegisterSwap(B, A)), (1, 2, RegisterRead(A)))
 
     def test_two_writes_in_any_order(self) -> None:
         """The first order that is tried need not be the right one."""
-        self.verdict(GOOD, (0, 9, Write(A)), (0, 9, Write(B)), (0, 9, Write(C)), (10, 11, Read(A)))
+        self.verdict(
+            GOOD,
+            (0, 9, RegisterWrite(A)),
+            (0, 9, RegisterWrite(B)),
+            (0, 9, RegisterWrite(C)),
+            (10, 11, RegisterRead(A)),
+        )
 
     def test_who_is_to_blame(self) -> None:
-        fine = [attrs.evolve(operation, key="fine") for operation in history((0, 1, Write(A)), (2, 3, Read(A)))]
-        finding = check([*fine, *history((0, 1, Write(A)), (2, 3, Write(B)), (4, 5, Read(A)))])
+        fine = [
+            attrs.evolve(operation, key="fine")
+            for operation in history((0, 1, RegisterWrite(A)), (2, 3, RegisterRead(A)))
+        ]
+        finding = check([*fine, *history((0, 1, RegisterWrite(A)), (2, 3, RegisterWrite(B)), (4, 5, RegisterRead(A)))])
         self.assertEqual(finding.key, "k")
-        self.assertEqual(finding.stuck, Operation("op2", "k", Read(A), 4, 5))
+        self.assertEqual(finding.stuck, Operation("op2", "k", RegisterRead(A), 4, 5))
         self.assertIn("op2", str(finding))
 
     def test_keys_are_apart(self) -> None:
         """What would be wrong of one key is right of two."""
-        one, two = history((0, 1, Write(A)), (2, 3, Read(None)))
+        one, two = history((0, 1, RegisterWrite(A)), (2, 3, RegisterRead(None)))
         self.assertIs(check([one, attrs.evolve(two, key="other")]).verdict, GOOD)
 
 
@@ -138,13 +161,13 @@ def by_chance(seed: int, count: int, clients: int, keys: int, unknown: float = 0
         before = values.get(key)
         kind = chance.choice(("read", "read", "write", "swap"))
         expected = chance.choice((before, b"never"))
-        action: Action = Read(before) if kind == "read" else Write(new)
+        action: Action = RegisterRead(before) if kind == "read" else RegisterWrite(new)
         if kind == "swap":
-            action = Swap(expected, new, expected == before)
+            action = RegisterSwap(expected, new, expected == before)
         _, values[key] = perform(action, before)
         made.append(Operation(f"op{number}", key, action, called, returned))
         if kind != "read" and chance.random() < unknown:
-            heard_nothing = attrs.evolve(action, happened=None) if isinstance(action, Swap) else action
+            heard_nothing = attrs.evolve(action, happened=None) if isinstance(action, RegisterSwap) else action
             made[-1] = attrs.evolve(made[-1], action=heard_nothing, returned=NEVER)
     return made
 
@@ -154,9 +177,9 @@ def with_stale_read(operations: Iterable[Operation]) -> list[Operation]:
     operations = sorted(operations, key=lambda operation: operation.called)
     for place in range(len(operations) * 9 // 10, len(operations)):
         read = operations[place]
-        writes = [each for each in operations if each.key == read.key and isinstance(each.action, Write)]
-        if isinstance(read.action, Read) and isinstance(writes[0].action, Write):
-            lie = attrs.evolve(read, action=Read(writes[0].action.value))
+        writes = [each for each in operations if each.key == read.key and isinstance(each.action, RegisterWrite)]
+        if isinstance(read.action, RegisterRead) and isinstance(writes[0].action, RegisterWrite):
+            lie = attrs.evolve(read, action=RegisterRead(writes[0].action.value))
             return [*operations[:place], lie, *operations[place + 1 :]]
     raise AssertionError("no read")
 
@@ -168,8 +191,10 @@ def at_random(chance: random.Random) -> list[Operation]:
         called = chance.randint(0, 8)
         returned = NEVER if chance.random() < 0.2 else called + chance.randint(0, 5)
         value, expected = chance.choice((None, A, B)), chance.choice((None, A, B))
-        action: Action = chance.choice((Read(value), Write(value), Swap(expected, value, chance.random() < 0.5)))
-        if returned == NEVER and isinstance(action, Swap):
+        action: Action = chance.choice(
+            (RegisterRead(value), RegisterWrite(value), RegisterSwap(expected, value, chance.random() < 0.5))
+        )
+        if returned == NEVER and isinstance(action, RegisterSwap):
             action = attrs.evolve(action, happened=None)
         made.append(Operation(f"op{number}", "k", action, called, returned))
     return made
@@ -239,8 +264,8 @@ class ByChance(unittest.TestCase):
 
     def test_bound(self) -> None:
         """A search that would take too long says so; it is not a verdict in anyone's favour."""
-        writes = [Operation(f"w{number}", "k", Write(b"%d" % number), 0, NEVER) for number in range(30)]
-        finding = check([*writes, Operation("r", "k", Read(b"none of them"), 1, 2)], steps_max=10_000)
+        writes = [Operation(f"w{number}", "k", RegisterWrite(b"%d" % number), 0, NEVER) for number in range(30)]
+        finding = check([*writes, Operation("r", "k", RegisterRead(b"none of them"), 1, 2)], steps_max=10_000)
         self.assertIs(finding.verdict, OPEN)
         self.assertEqual(finding.steps, 10_000)
         self.assertIn("not decided", str(finding))

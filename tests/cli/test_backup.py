@@ -62,7 +62,7 @@ class Backup(BackupCase):
         text = await self.text("backup", str(path), node=self.canned(chunked(self.data)))
         self.assertEqual(text, f"{path}: {size}: {AS_OF}\n")
         self.assertEqual(path.read_bytes(), self.data)
-        document = await self.document("backup", str(path), node=self.canned(chunked(self.data)))
+        document = await self.to_json("backup", str(path), node=self.canned(chunked(self.data)))
         facts = {"seq": 300, "cluster": "name", "cluster_id": "id", "made_by": 2, "made": 7.25}
         self.assertEqual(document, {"file": str(path), "bytes": len(self.data), **facts})
 
@@ -138,7 +138,7 @@ class Restore(BackupCase):
         """With a state, from stdin."""
         state = packed([run(0, 3), run(3, 5)])
         data = b"".join(pack(title(7, state), [state], pieces(6, 7)))
-        document = await self.document("restore", "-", str(self.new), "--node", "2", stdin=data)
+        document = await self.to_json("restore", "-", str(self.new), "--node", "2", stdin=data)
         self.assertEqual((document["data_dir"], document["node_id"]), (str(self.data_dir(2)), 2))
         found = inspect(self.data_dir(2))
         self.assertEqual((found["begin"], found["committed"], found["last_seq"]), (5, 7, 8))
@@ -216,8 +216,8 @@ class Verify(BackupCase):
         """In order, or not."""
         path = self.file(self.data)
         self.assertEqual(await self.text("verify", path), f"{path} is in order: {AS_OF}\n")
-        self.assertEqual((await self.document("verify", path))["seq"], 300)
-        document = await self.document("verify", self.file(self.data[:-1]), code=1)
+        self.assertEqual((await self.to_json("verify", path))["seq"], 300)
+        document = await self.to_json("verify", self.file(self.data[:-1]), code=1)
         self.assertEqual(document["type"], "urn:txvbcast:error:damaged")
         self.assertIn(f"{path}: the backup was damaged, at byte ", document["detail"])
 

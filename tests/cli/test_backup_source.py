@@ -50,13 +50,13 @@ class BackupSourceTests(BackupCase):
 
     async def test_node_with_a_quorum_is_preferred_to_earlier_ones_without(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(0, False), BackupNode(104, True))
-        document = await self.document("backup", self.path, node=nodes)
+        document = await self.to_json("backup", self.path, node=nodes)
         self.assertEqual((document["seq"], "without_quorum" in document), (104, False))
         self.assertNotIn(WARNING, await self.text("verify", self.path))
 
     async def test_without_any_quorum_the_node_that_has_applied_most_is_used(self) -> None:
         nodes = self.serve(BackupNode(3, False), BackupNode(9, False), BackupNode(5, False))
-        document = await self.document("backup", self.path, node=nodes)
+        document = await self.to_json("backup", self.path, node=nodes)
         self.assertEqual((document["seq"], document["without_quorum"]), (9, True))
 
     async def test_backup_verify_and_restore_report_the_missing_quorum(self) -> None:
@@ -64,8 +64,8 @@ class BackupSourceTests(BackupCase):
         self.assertIn(WARNING, await self.text("backup", self.path, node=node))
         self.assertIn(WARNING, (await self.run_here("backup", "-", node=node))[2])
         self.assertIn(WARNING, await self.text("verify", self.path))
-        self.assertIs((await self.document("verify", self.path))["without_quorum"], True)
+        self.assertIs((await self.to_json("verify", self.path))["without_quorum"], True)
         for name in ("text", "json"):
             write_cluster(self.folder / name, 1, ["127.0.0.1"], 8400, name, insecure=True)
         self.assertIn(WARNING, await self.text("restore", self.path, str(self.folder / "text")))
-        self.assertIs((await self.document("restore", self.path, str(self.folder / "json")))["without_quorum"], True)
+        self.assertIs((await self.to_json("restore", self.path, str(self.folder / "json")))["without_quorum"], True)

@@ -11,13 +11,13 @@ from click.testing import CliRunner, Result
 from twisted.trial import unittest
 
 from txvbcast.cli.cert import cert
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.config.file import load as load_config
 from txvbcast.security.ca import hosts_of
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import load
-from txvbcast.security.identity import Node, User
+from txvbcast.security.identity import NodeIdentity, UserIdentity
 
 CLUSTER = "0123456789abcdef"
 DAY = datetime.timedelta(days=1)
@@ -28,18 +28,18 @@ class CertTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.now = datetime.datetime.now(datetime.UTC)
-        self.there = Directory(Path(self.mktemp()))
+        self.there = CertDirectory(Path(self.mktemp()))
         self.there.path.mkdir()
         self.there.found("rack", CLUSTER, self.now)
-        self.there.add_node(Node(CLUSTER, 1), self.now, ["alpha"])
+        self.there.add_node(NodeIdentity(CLUSTER, 1), self.now, ["alpha"])
         self.there.add_user("admin", self.now, 20 * DAY)
 
-    def run_command(self, command: str, *words: str, code: Exit = Exit.DONE) -> Result:
+    def run_command(self, command: str, *words: str, code: ExitCode = ExitCode.DONE) -> Result:
         result = CliRunner().invoke(cert, [command, str(self.there.path), *words])
         self.assertEqual(result.exit_code, code, result.output)
         return result
 
-    def documents(self, *words: str, code: Exit = Exit.DONE) -> list[dict[str, Any]]:
+    def documents(self, *words: str, code: ExitCode = ExitCode.DONE) -> list[dict[str, Any]]:
         return json.loads(self.run_command("show", "--json", *words, code=code).stdout)["certificates"]
 
     def test_show(self) -> None:
@@ -60,13 +60,13 @@ class CertTests(unittest.TestCase):
 
     def test_show_what_cannot_be_used(self) -> None:
         self.there.files("node1").key.chmod(0o644)
-        problem = self.documents(code=Exit.REFUSED)[2]["problem"]
+        problem = self.documents(code=ExitCode.REFUSED)[2]["problem"]
         self.assertIn("type chmod 600 ", problem)
-        self.assertIn(problem, self.run_command("show", code=Exit.REFUSED).stdout)
+        self.assertIn(problem, self.run_command("show", code=ExitCode.REFUSED).stdout)
 
     def test_show_nothing(self) -> None:
-        self.there = Directory(Path(self.mktemp()))
-        self.assertIn("ca.pem: is not there", self.run_command("show", code=Exit.REFUSED).stderr)
+        self.there = CertDirectory(Path(self.mktemp()))
+        self.assertIn("ca.pem: is not there", self.run_command("show", code=ExitCode.REFUSED).stderr)
 
     def test_add_nodes(self) -> None:
         """Those that have none get one; without an authority there is a new one, and a first operator."""
@@ -74,9 +74,9 @@ class CertTests(unittest.TestCase):
         (config,) = write_cluster(folder, 1, ["alpha"], 8400, "rack", insecure=True)
         words = ["add-nodes", str(folder / "certs"), str(config)]
         said = CliRunner().invoke(cert, words).stdout
-        there = Directory(folder / "certs")
+        there = CertDirectory(folder / "certs")
         self.assertEqual(there.names(), ["admin", "node1"])
-        principal = Node(load_config(config).cluster_id, 1)
+        principal = NodeIdentity(load_config(config).cluster_id, 1)
         credentials = load(there.files("node1"), datetime.datetime.now(datetime.UTC), principal)
         self.assertIn("alpha", hosts_of(credentials.chain[0]))
         self.assertEqual(said.count("\n"), 7)
@@ -85,7 +85,7 @@ class CertTests(unittest.TestCase):
         written = json.loads(CliRunner().invoke(cert, [*words, "--json"]).stdout)["files"]
         self.assertEqual(written, [str(there.files("node1").certificate), str(there.files("node1").key)])
         self.assertIn(
-            "name the directory of that one", self.run_command("add-nodes", str(config), code=Exit.REFUSED).stderr
+            "name the directory of that one", self.run_command("add-nodes", str(config), code=ExitCode.REFUSED).stderr
         )
 
     def test_renew(self) -> None:
@@ -100,23 +100,23 @@ class CertTests(unittest.TestCase):
         self.assertEqual([each["state"] for each in self.documents()], ["in order", "expires soon", "expires soon"])
 
     def test_renew_refused(self) -> None:
-        self.assertIn("--host is for one node", self.run_command("renew", "--host", "a", code=Exit.USAGE).stderr)
-        self.assertIn("see vbcast cert rotate", self.run_command("renew", "ca", code=Exit.USAGE).stderr)
-        self.assertIn("node2.pem: is not there", self.run_command("renew", "node2", code=Exit.REFUSED).stderr)
+        self.assertIn("--host is for one node", self.run_command("renew", "--host", "a", code=ExitCode.USAGE).stderr)
+        self.assertIn("see vbcast cert rotate", self.run_command("renew", "ca", code=ExitCode.USAGE).stderr)
+        self.assertIn("node2.pem: is not there", self.run_command("renew", "node2", code=ExitCode.REFUSED).stderr)
         self.there.ca_key.unlink()
-        self.assertIn("ca-key.pem: is not there", self.run_command("renew", code=Exit.REFUSED).stderr)
+        self.assertIn("ca-key.pem: is not there", self.run_command("renew", code=ExitCode.REFUSED).stderr)
 
     def test_add_client(self) -> None:
         said = self.run_command("add-client", "eve").stdout
         files = self.there.files("eve")
-        self.assertEqual(load(files, self.now).principal, User(CLUSTER, "eve"))
+        self.assertEqual(load(files, self.now).principal, UserIdentity(CLUSTER, "eve"))
         self.assertIn(f"  {files.certificate}\n  {files.key}\n  {files.ca}\n", said)
-        self.assertIn("is there already", self.run_command("add-client", "eve", code=Exit.REFUSED).stderr)
+        self.assertIn("is there already", self.run_command("add-client", "eve", code=ExitCode.REFUSED).stderr)
 
     def test_rotate(self) -> None:
         self.run_command("rotate")
         self.assertEqual([each["file"] for each in self.documents()][:2], ["ca.pem", "ca.pem"])
-        self.assertIn("renew it first", self.run_command("rotate", "--finish", code=Exit.REFUSED).stderr)
+        self.assertIn("renew it first", self.run_command("rotate", "--finish", code=ExitCode.REFUSED).stderr)
         self.run_command("renew")
         self.run_command("rotate", "--finish")
         self.assertEqual([each["state"] for each in self.documents()], ["in order"] * 3)

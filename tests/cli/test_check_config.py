@@ -12,8 +12,8 @@ from twisted.trial import unittest
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
-from txvbcast.security.cert_dir import Directory
-from txvbcast.security.identity import Node
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.security.identity import NodeIdentity
 
 
 class CheckConfigTests(unittest.TestCase):
@@ -47,11 +47,11 @@ class CheckConfigTests(unittest.TestCase):
 
     def test_security(self) -> None:
         """The files are read, too: which, what is wrong, and what to do."""
-        there = Directory(self.directory)
+        there = CertDirectory(self.directory)
         cluster_id, now = load(self.path).cluster_id, datetime.datetime.now(datetime.UTC)
         there.found("rack", cluster_id, now)
         for node_id in (1, 2):
-            there.add_node(Node(cluster_id, node_id), now, [])
+            there.add_node(NodeIdentity(cluster_id, node_id), now, [])
         self.assertEqual(self.check("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}\n").exit_code, 0)
         text = self.path.read_text()
         for files, said in (

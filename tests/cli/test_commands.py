@@ -29,9 +29,9 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.cli import failover, http_client, subprocesses
 from txvbcast.cli import main as cli
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.http_client import Api
-from txvbcast.cli.session import Session
+from txvbcast.cli.session import CommandSession
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.node.deferrable_changes import Notice
 from txvbcast.wire.messages import Mode
@@ -125,7 +125,7 @@ class CliCase(unittest.TestCase):
         self.assertEqual((code, err), (0, ""), words)
         return out.decode()
 
-    async def document(self, *words: str, code: int = 0, **options: Any) -> Any:
+    async def to_json(self, *words: str, code: int = 0, **options: Any) -> Any:
         """What ``--json`` prints: one document, and nothing else."""
         got, out, err = await self.run_here("--json", *words, **options)
         self.assertEqual((got, bool(err)), (code, code != 0), (words, out, err))
@@ -140,8 +140,8 @@ class CliCase(unittest.TestCase):
         self.assertEqual((got, out), (code, b""), (words, err))
         self.assertIn(says, err)
         self.assertNotIn("Traceback", err)
-        if code != Exit.USAGE:
-            document = await self.document(*words, code=code, **options)
+        if code != ExitCode.USAGE:
+            document = await self.to_json(*words, code=code, **options)
             self.assertIn(says, document["detail"])
             self.assertTrue(document["type"].startswith("urn:txvbcast:error:"))
         return err
@@ -173,7 +173,7 @@ class Reading(CliCase):
         self.assertIn("freeze, 2.5s left of 4s", out)
         self.assertEqual(row[-7:], ["4s", "6.8s/0s", "7", "7", "12", "(3.4KiB)", "web"])
         self.assertIn("*1 ", out)
-        self.assertEqual(await self.document("status"), self.node.status())
+        self.assertEqual(await self.to_json("status"), self.node.status())
         self.assertLess(max(map(len, lines)), 90)
 
     async def test_status_in_trouble(self) -> None:
@@ -237,11 +237,11 @@ class Reading(CliCase):
     async def test_members(self) -> None:
         out = await self.text("members", "list")
         self.assertEqual([line.split()[:2] for line in out.splitlines()[1:]], [["1", "n1"], ["2", "n2"], ["3", "n3"]])
-        self.assertEqual(await self.document("members", "list"), {"members": self.node.status()["members"]})
+        self.assertEqual(await self.to_json("members", "list"), {"members": self.node.status()["members"]})
 
     async def test_master_show(self) -> None:
         self.assertEqual(await self.text("master", "show"), "node 1, epoch 1.1\n")
-        self.assertEqual((await self.document("master", "show"))["master"], 1)
+        self.assertEqual((await self.to_json("master", "show"))["master"], 1)
         self.node.master = None
         code, out, _ = await self.run_here("master", "show")
         self.assertEqual((code, out), (3, b"no master is known\n"))
@@ -272,11 +272,11 @@ class Writing(CliCase):
         self.assertEqual(await self.text("kv", "put", "/a b/ü%", "hello"), "/a b/ü%: version 1\n")
         self.assertEqual(await self.text("kv", "get", "/a b/ü%"), "hello")
         expected = {"key": "/a b/ü%", "value": "hello", "version": 1, "applied": 1}
-        self.assertEqual(await self.document("kv", "get", "/a b/ü%"), expected)
+        self.assertEqual(await self.to_json("kv", "get", "/a b/ü%"), expected)
         out = await self.text("kv", "list", "--prefix", "/a")
         self.assertEqual(out.split(), ["version", "key", "value", "1", "/a", "b/ü%", "hello"])
         items = [{"key": "/a b/ü%", "value": "hello", "version": 1}]
-        self.assertEqual(await self.document("kv", "list"), {"items": items, "applied": 1})
+        self.assertEqual(await self.to_json("kv", "list"), {"items": items, "applied": 1})
         self.assertEqual(await self.text("kv", "delete", "/a b/ü%"), "/a b/ü%: deleted, it had version 1\n")
         await self.fails(1, "kv", "get", "/a b/ü%", says="there is no key")
         await self.fails(1, "kv", "delete", "/a b/ü%", says="there is no key")
@@ -286,9 +286,9 @@ class Writing(CliCase):
         data = b"\x00\xff\r\n\n"
         Path(path).write_bytes(data)
         for words, stdin in [(["-"], data), (["--file", path], b""), (["--file", "-"], data)]:
-            self.assertIn("version", (await self.document("kv", "put", "k", *words, stdin=stdin)))
+            self.assertIn("version", (await self.to_json("kv", "put", "k", *words, stdin=stdin)))
             self.assertEqual((await self.run_here("kv", "get", "k"))[1], data)
-        self.assertEqual((await self.document("kv", "get", "k"))["value_b64"], "AP8NCgo=")
+        self.assertEqual((await self.to_json("kv", "get", "k"))["value_b64"], "AP8NCgo=")
         await self.text("kv", "put", "k", "")
         self.assertEqual(await self.text("kv", "get", "k"), "")
         await self.text("kv", "put", "k", "--", "--file")
@@ -314,7 +314,7 @@ class Writing(CliCase):
         out = await self.text("submit", "echo", "héllo\x1b", "--mode", "2pc", "--request-id", "mine")
         self.assertEqual(out, "committed as entry 1, place 0\nresult: héllo\\x1b\n")
         self.assertEqual(self.node.asked[-1], ("echo", "héllo\x1b".encode(), Mode.TWO_PHASE, 5.0, "mine"))
-        document = await self.document("submit", "echo", "--file", "-", stdin=b"\xff")
+        document = await self.to_json("submit", "echo", "--file", "-", stdin=b"\xff")
         self.assertEqual((document["seq"], document["result_b64"]), (2, "/w=="))
         self.assertTrue(document["request_id"])
         self.assertIn("result (base64): /w==", await self.text("submit", "echo", "-", stdin=b"\xff"))
@@ -322,7 +322,7 @@ class Writing(CliCase):
 
     async def test_master_move(self) -> None:
         self.assertEqual(await self.text("master", "move", "--to", "2"), "node 2 is master\n")
-        self.assertEqual(await self.document("master", "move", "--to", "1"), {"master": 1})
+        self.assertEqual(await self.to_json("master", "move", "--to", "1"), {"master": 1})
         await self.fails(1, "master", "move", "--to", "3", says="node 3 is inactive")
         await self.fails(2, "master", "move", "--to", "9", says="there is no member 9")
         await self.fails(2, "master", "move", "--to", "n2", says="expected the id of a node, a number that vbcast stat")
@@ -336,7 +336,7 @@ class Writing(CliCase):
         await self.fails(1, "members", "replace", "2", says="the cluster has a master")
         await self.fails(1, "members", "replace", "9", says="node 9 is not a member")
         self.node.wait_for("node 2 has a new disk")
-        self.assertEqual(await self.document("members", "replace", "2"), {"member": 2, "master": 1, "hindrance": ""})
+        self.assertEqual(await self.to_json("members", "replace", "2"), {"member": 2, "master": 1, "hindrance": ""})
         self.node.wait_for("node 2 has a new disk")
         self.node.failure = NoQuorum("this node has stopped")
         self.assertEqual((await self.run_here("members", "replace", "2"))[0], 3)
@@ -349,7 +349,7 @@ class Writing(CliCase):
         for failure, code in cases:
             for words in (["submit", "echo", "x"], ["kv", "put", "k", "v"], ["kv", "delete", "k"]):
                 self.node.failure = failure
-                document = await self.document(*words, code=code)
+                document = await self.to_json(*words, code=code)
                 self.assertIn(failure.reason, document["detail"])
                 self.assertEqual(document["who"], list(failure.who))
                 self.assertEqual("--request-id" in document["detail"], code == 4)
@@ -577,9 +577,9 @@ class Absences(CliCase):
         self.assertEqual(shown[0].split()[:3], ["id", "node", "kind"])
         self.assertEqual(shown[1].split()[:3], ["1", "1", "memory"])
         self.assertIn("under way", shown[1])
-        self.assertEqual(await self.document("inactive", "list"), {"changes": self.node.absences.records})
+        self.assertEqual(await self.to_json("inactive", "list"), {"changes": self.node.absences.records})
         expected = {"change_id": 1, "outcome": "cancelled"}
-        self.assertEqual(await self.document("inactive", "end", "1", "--outcome", "cancelled"), expected)
+        self.assertEqual(await self.to_json("inactive", "end", "1", "--outcome", "cancelled"), expected)
         self.assertIn("cancelled", await self.text("inactive", "list"))
         await self.fails(1, "inactive", "end", "1", says="no absence 1")
 
@@ -587,7 +587,7 @@ class Absences(CliCase):
         self.node.answer = "only one voter would be left"
         await self.fails(1, "inactive", "begin", "--kind", "freeze", says="only one voter would be left")
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "cancelled"])
-        document = await self.document("inactive", "begin", "--kind", "freeze", "--force")
+        document = await self.to_json("inactive", "begin", "--kind", "freeze", "--force")
         self.assertEqual((document["confirmed"], document["unsafe"]), (False, self.node.answer))
         self.assertIsNone(self.node.absences.records[-1]["outcome"])
 
@@ -685,7 +685,7 @@ class Running(CliCase):
     async def tell(self, url: str) -> str:
         err = io.StringIO()
         with mock.patch.object(sys, "stderr", err):
-            await deferToThread(subprocesses._tell, Session(Api(url), False), 1, "done")
+            await deferToThread(subprocesses._tell, CommandSession(Api(url), False), 1, "done")
         return err.getvalue()
 
     async def test_end_that_is_not_heard(self) -> None:
@@ -746,18 +746,18 @@ class Processes(CliCase):
         await until(lambda: child.out)
         child.transport.closeStdout()
         self.node.events.add("node_normal")
-        self.assertEqual((await child.done, child.err), (Exit.OUTPUT_CLOSED, b""))
+        self.assertEqual((await child.done, child.err), (ExitCode.OUTPUT_CLOSED, b""))
         for words in (["status"], ["status", "--json"], ["kv", "list"]):
             child = self.start(*words)
             child.transport.closeStdout()
-            self.assertEqual((await child.done, child.err), (Exit.OUTPUT_CLOSED, b""), words)
+            self.assertEqual((await child.done, child.err), (ExitCode.OUTPUT_CLOSED, b""), words)
 
     async def test_full_disk(self) -> None:
         command = f'"{sys.executable}" -m txvbcast.cli.main status >/dev/full'
         child = Child()
         known = {"VBCAST_NODE": self.url, "PYTHONPATH": str(ROOT)}
         reactor.spawnProcess(child, "/bin/sh", ["/bin/sh", "-c", command], known, str(ROOT))
-        self.assertEqual(await child.done, Exit.OUTPUT_FAILED)
+        self.assertEqual(await child.done, ExitCode.OUTPUT_FAILED)
         self.assertEqual(child.err, b"vbcast: cannot write the output: No space left on device\n")
 
     async def test_interrupted_watch(self) -> None:

@@ -32,10 +32,10 @@ from txvbcast.cli.demo import show as demo_show
 from txvbcast.cli.demo import steps as demo_steps
 from txvbcast.cli.demo import view as demo_view
 from txvbcast.cli.demo.check import changed_logs, compare
-from txvbcast.cli.demo.load import Answer, Client, Commit, Load, Outcome, Write
-from txvbcast.cli.demo.steps import How, Plan, broken_promises
-from txvbcast.cli.demo.view import Sighting, View, Watch
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.demo.load import Commit, DemoClient, DemoLoad, DemoWrite, WriteOutcome, WriteResponse
+from txvbcast.cli.demo.steps import AbsenceKind, DemoStep, broken_promises
+from txvbcast.cli.demo.view import StatusPoller, StatusSample, View
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.tables import console
@@ -50,7 +50,7 @@ def serves(config: Path) -> bool:
     address = yaml.safe_load(config.read_text())["listen"]["http"]
     try:
         Api(f"http://{address}").get("/healthz")
-    except Failed:
+    except CommandError:
         return False
     return True
 
@@ -161,7 +161,7 @@ class InProcessTests(unittest.TestCase):
             self.addCleanup(os.kill, node["pid"], signal.SIGTERM)
         self.assertEqual((code, report["ok"], report["broken"]), (0, True, []), text)
         self.assertGreater(report["comparison"]["committed"], 0)
-        self.assertEqual([Api(node["url"]).get("/v1/status").document()["node_id"] for node in nodes], [1, 2])
+        self.assertEqual([Api(node["url"]).get("/v1/status").to_json()["node_id"] for node in nodes], [1, 2])
         self.assertEqual([os.getsid(node["pid"]) for node in nodes], [node["pid"] for node in nodes])
         self.assertIn(f"export VBCAST_NODE={nodes[0]['url']}", text)
         self.assertIn(f"kill {nodes[0]['pid']} {nodes[1]['pid']}", text)
@@ -169,7 +169,7 @@ class InProcessTests(unittest.TestCase):
 
     def test_broken_promises(self) -> None:
         directory = Path(self.mktemp())
-        plan = Plan("a", 2, How.ANNOUNCED, is_master=False)
+        plan = DemoStep("a", 2, AbsenceKind.ANNOUNCED, is_master=False)
 
         def log_that_is_damaged(cluster: LocalCluster) -> Any:
             if any(node.process for node in cluster.nodes.values()):
@@ -239,12 +239,12 @@ class InProcessTests(unittest.TestCase):
             self.assertEqual(demo.own_command(), f"'{folder}/vbcast'")
 
 
-def write(number: int, outcome: Outcome, seq: int = 0, **facts: Any) -> Write:
+def write(number: int, outcome: WriteOutcome, seq: int = 0, **facts: Any) -> DemoWrite:
     """A write of node 1 that has ended."""
-    return Write(number, 1, float(number), outcome, seq, **facts)
+    return DemoWrite(number, 1, float(number), outcome, seq, **facts)
 
 
-def entry(seq: int, *writes: Write) -> Entry:
+def entry(seq: int, *writes: DemoWrite) -> Entry:
     """An entry of the log that holds these writes."""
     labels = tuple(label_of_one("kv", each.request_id) for each in writes)
     return Entry(seq, 65537, Flight(FlightId(1, 1, seq), Mode.BROADCAST, 0, 1, (b"",) * len(writes), labels=labels))
@@ -254,8 +254,12 @@ class CheckTests(unittest.TestCase):
     """What is compared, with one fault at a time."""
 
     def setUp(self) -> None:
-        self.writes = [write(1, Outcome.COMMITTED, 1), write(2, Outcome.COMMITTED, 2), write(3, Outcome.FAILED)]
-        self.writes.append(write(4, Outcome.UNKNOWN))
+        self.writes = [
+            write(1, WriteOutcome.COMMITTED, 1),
+            write(2, WriteOutcome.COMMITTED, 2),
+            write(3, WriteOutcome.FAILED),
+        ]
+        self.writes.append(write(4, WriteOutcome.UNKNOWN))
         self.logs = {k: [entry(1, self.writes[0]), entry(2, self.writes[1])] for k in (1, 2)}
         self.states = {k: {each.key: (each.value, each.seq) for each in self.writes[:2]} for k in (1, 2)}
 
@@ -322,7 +326,7 @@ class CheckTests(unittest.TestCase):
 
     def test_many_findings(self) -> None:
         self.states = {1: {}, 2: {}}
-        self.writes = [write(number, Outcome.COMMITTED, 1) for number in range(1, 6)]
+        self.writes = [write(number, WriteOutcome.COMMITTED, 1) for number in range(1, 6)]
         self.assertEqual(self.broken()[5:], ["and 9 more like these"])
 
     def test_stopped(self) -> None:
@@ -346,8 +350,8 @@ class StrayTests(unittest.TestCase):
 
     def test_not_committed(self) -> None:
         cluster = LocalCluster(Path(self.mktemp()), 2)
-        show = demo_show.Show(cluster, Console(file=io.StringIO()))
-        show.load.writes = [write(1, Outcome.COMMITTED, 1), write(2, Outcome.FAILED, reason="aborted: x")]
+        show = demo_show.Demo(cluster, Console(file=io.StringIO()))
+        show.load.writes = [write(1, WriteOutcome.COMMITTED, 1), write(2, WriteOutcome.FAILED, reason="aborted: x")]
         told = "with every node normal a client of node 1 heard of demo/1/000002: aborted: x"
         self.assertEqual(show.strays(), [told])
         show.of_absences.add(show.load.writes[1])
@@ -357,9 +361,9 @@ class StrayTests(unittest.TestCase):
 class PromiseTests(unittest.TestCase):
     """What an announced absence is held to."""
 
-    leader = Plan("a", 1, How.ANNOUNCED, is_master=True)
-    follower = Plan("b", 2, How.ANNOUNCED, is_master=False)
-    done = write(1, Outcome.COMMITTED, 1)
+    leader = DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True)
+    follower = DemoStep("b", 2, AbsenceKind.ANNOUNCED, is_master=False)
+    done = write(1, WriteOutcome.COMMITTED, 1)
 
     def masters(self, *ids: int) -> list[dict[str, Any]]:
         return [{"kind": "master_changed", "node_id": k, "master": k, "reason": ""} for k in ids]
@@ -371,9 +375,9 @@ class PromiseTests(unittest.TestCase):
 
     def test_writes(self) -> None:
         bad = [
-            write(2, Outcome.FAILED, reason="aborted: x"),
-            write(3, Outcome.UNKNOWN, reason="outcome-unknown: y"),
-            write(4, Outcome.COMMITTED, 1, repeats=1, reason="outcome-unknown: z"),
+            write(2, WriteOutcome.FAILED, reason="aborted: x"),
+            write(3, WriteOutcome.UNKNOWN, reason="outcome-unknown: y"),
+            write(4, WriteOutcome.COMMITTED, 1, repeats=1, reason="outcome-unknown: z"),
         ]
         found = broken_promises(self.follower, [self.done, *bad], {})
         self.assertEqual([text[-1] for text in found], ["x", "y", "z"])
@@ -439,26 +443,26 @@ class LoadTests(unittest.TestCase):
         """An address where nobody listens."""
         return Api(f"http://127.0.0.1:{free_port()}")
 
-    def put(self, node: Api) -> Answer:
-        return Client({1: node}).put(1, Write(1, 1, 0.0))
+    def put(self, node: Api) -> WriteResponse:
+        return DemoClient({1: node}).put(1, DemoWrite(1, 1, 0.0))
 
     def test_answers(self) -> None:
-        self.assertEqual(self.put(self.node(COMMITTED)), Answer("committed", 7, 0))
-        self.assertEqual(self.put(self.node(DETAIL % b"aborted")), Answer("aborted", reason="because"))
+        self.assertEqual(self.put(self.node(COMMITTED)), WriteResponse("committed", 7, 0))
+        self.assertEqual(self.put(self.node(DETAIL % b"aborted")), WriteResponse("aborted", reason="because"))
         self.assertEqual(self.put(self.nowhere()).kind, "unreachable")
         for strange in (None, b"nonsense", b"[]", b"{}"):
             self.assertEqual(self.put(self.node(strange)).kind, "outcome-unknown", strange)
 
     def test_connection_anew(self) -> None:
         answers: Iterator[bytes | None] = iter([None, COMMITTED, COMMITTED])
-        client = Client({1: self.node(lambda: next(answers))})
-        kinds = [client.put(1, Write(1, 1, 0.0)).kind for _ in range(3)]
+        client = DemoClient({1: self.node(lambda: next(answers))})
+        kinds = [client.put(1, DemoWrite(1, 1, 0.0)).kind for _ in range(3)]
         self.assertEqual(kinds, ["outcome-unknown", "committed", "committed"])
 
-    async def carried_out(self, first: Api, second: Api) -> tuple[Load, list[Write]]:
+    async def carried_out(self, first: Api, second: Api) -> tuple[DemoLoad, list[DemoWrite]]:
         """Writes to two nodes, and those whose home is the first."""
         with mock.patch.object(demo_load, "CLIENTS_PER_NODE", 2):
-            load = Load({1: first, 2: second}, timeout_s=0.2)
+            load = DemoLoad({1: first, 2: second}, timeout_s=0.2)
             load.start()
             await until(lambda: len(load.writes) >= 6)
             load.stop()
@@ -466,35 +470,35 @@ class LoadTests(unittest.TestCase):
         self.assertEqual([load.waiting(1), load.waiting(2)], [0, 0])
         return load, [each for each in load.writes if each.home == 1]
 
-    async def check(self, first: Any, second: Any, outcome: Outcome, reason: str, is_repeated: bool) -> None:
+    async def check(self, first: Any, second: Any, outcome: WriteOutcome, reason: str, is_repeated: bool) -> None:
         load, writes = await self.carried_out(first, second)
         for each in writes:
             self.assertEqual((each.outcome, each.repeats > 0), (outcome, is_repeated))
             self.assertIn(reason, each.reason)
-        commits = [each for each in load.writes if each.outcome is Outcome.COMMITTED]
+        commits = [each for each in load.writes if each.outcome is WriteOutcome.COMMITTED]
         self.assertEqual(len(load.commits), len(commits))
         self.assertEqual({each.seq for each in commits}, {7} if commits else set())
 
     async def test_committed(self) -> None:
-        await self.check(self.node(COMMITTED), self.node(COMMITTED), Outcome.COMMITTED, "", False)
+        await self.check(self.node(COMMITTED), self.node(COMMITTED), WriteOutcome.COMMITTED, "", False)
 
     async def test_failed(self) -> None:
         node = self.node(DETAIL % b"no-quorum")
-        await self.check(node, self.node(COMMITTED), Outcome.FAILED, "no-quorum: because", False)
+        await self.check(node, self.node(COMMITTED), WriteOutcome.FAILED, "no-quorum: because", False)
 
     async def test_unreachable(self) -> None:
-        await self.check(self.nowhere(), self.node(COMMITTED), Outcome.COMMITTED, "", False)
-        await self.check(self.nowhere(), self.nowhere(), Outcome.FAILED, "unreachable: ", False)
+        await self.check(self.nowhere(), self.node(COMMITTED), WriteOutcome.COMMITTED, "", False)
+        await self.check(self.nowhere(), self.nowhere(), WriteOutcome.FAILED, "unreachable: ", False)
 
     async def test_unknown_at_first(self) -> None:
-        await self.check(self.node(None), self.node(COMMITTED), Outcome.COMMITTED, "outcome-unknown", True)
+        await self.check(self.node(None), self.node(COMMITTED), WriteOutcome.COMMITTED, "outcome-unknown", True)
 
     async def test_unknown_to_the_end(self) -> None:
         unknown, refused = self.node(DETAIL % b"outcome-unknown"), self.node(DETAIL % b"aborted")
-        await self.check(unknown, refused, Outcome.UNKNOWN, "because", True)
+        await self.check(unknown, refused, WriteOutcome.UNKNOWN, "because", True)
 
     def test_pause_when_too_many_wait(self) -> None:
-        load = Load({1: self.nowhere()})
+        load = DemoLoad({1: self.nowhere()})
         with mock.patch.multiple(demo_load, WAITING_MAX=0, WRITES_PER_S=1000.0):
             load.start()
             time.sleep(0.02)
@@ -503,12 +507,12 @@ class LoadTests(unittest.TestCase):
         self.assertEqual(load.writes, [])
 
     def test_created(self) -> None:
-        load = Load({1: self.nowhere()})
-        load.writes = [write(number, Outcome.FAILED) for number in range(1, 6)]
+        load = DemoLoad({1: self.nowhere()})
+        load.writes = [write(number, WriteOutcome.FAILED) for number in range(1, 6)]
         self.assertEqual([each.number for each in load.created(2.0, 4.0)], [2, 3])
 
     def test_longest_gap(self) -> None:
-        load = Load({1: self.nowhere()})
+        load = DemoLoad({1: self.nowhere()})
         load.commits = [Commit(time_s, by) for time_s, by in [(1.0, 1), (2.0, 2), (4.0, 1), (4.5, 2), (9.0, 1)]]
         for begin_s, end_s, absent, gap_s in [
             (1.0, 2.0, 0, 1.0),
@@ -530,7 +534,7 @@ class ViewTests(unittest.TestCase):
 
     def view(self, out: Console) -> View:
         apis = {k: Api("http://127.0.0.1:1") for k in (2, 1)}
-        watch = Watch(apis)
+        watch = StatusPoller(apis)
         members = [
             {"node_id": 1, "standing": "inactive", "kind": "freeze", "expected_ms": 4000, "remaining_ms": 2000},
             {"node_id": 2, "standing": "normal", "kind": None},
@@ -538,8 +542,8 @@ class ViewTests(unittest.TestCase):
         old = [{**members[1], "node_id": 1}, {**members[1], "standing": "failed"}]
         for k, epoch, lines in [(1, 1, old), (2, 2, members)]:
             document = {"node_id": k, "epoch": epoch, "master": k, "committed": 70 + k, "members": lines}
-            watch.sightings[k] = Sighting(time.monotonic(), document)
-        load = Load(apis)
+            watch.sightings[k] = StatusSample(time.monotonic(), document)
+        load = DemoLoad(apis)
         load.commits = [Commit(time.monotonic(), 2)] * 5
         view = View(out, watch, load, (1, 2))
         view.processes[1] = "frozen"

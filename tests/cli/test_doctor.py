@@ -426,7 +426,7 @@ class HistoryTests(CliCase):
 
     async def test_empty(self) -> None:
         self.assertEqual((await self.text("inactive", "history")).splitlines()[1:], [])
-        self.assertEqual(await self.document("inactive", "history"), self.node.history())
+        self.assertEqual(await self.to_json("inactive", "history"), self.node.history())
 
     async def test_history(self) -> None:
         self.node.past = past(3.0, 5.0)
@@ -439,7 +439,7 @@ class HistoryTests(CliCase):
         self.assertEqual([row[-2:] for row in rows[3:5]], [["unsafe", "done"], ["none", "cancelled"]])
         self.assertEqual(rows[-2], ["freeze", "azure", "1", "0", "225%", "0%", "0%", "9s"])
         self.assertEqual(rows[-1], ["migrate_out", "qmp", "2", "0", "100%", "50%", "100%", "5s"])
-        self.assertEqual(await self.document("inactive", "history"), self.node.history())
+        self.assertEqual(await self.to_json("inactive", "history"), self.node.history())
 
     async def test_last(self) -> None:
         """The table is short unless more is asked for; the figures are of all."""
@@ -507,7 +507,7 @@ class RealNode(unittest.SynchronousTestCase):
         _, history = self.vbcast("inactive", "history")
         self.assertEqual([each["basis"] for each in history["absences"]], ["fixed"] * PAST_MIN)
         api = self.cluster[1].api  # no process has to start, so it is over as soon as is expected
-        begun = api.send("POST", "/v1/inactive", body={"kind": "reboot"}).document()
+        begun = api.send("POST", "/v1/inactive", body={"kind": "reboot"}).to_json()
         (change,) = api.get("/v1/inactive").field("changes", list)
         api.send("DELETE", f"/v1/inactive/{begun['change_id']}", {"outcome": "done"})
         self.assertEqual(change["basis"], "learned")

@@ -21,10 +21,10 @@ from txvbcast.config import Address, Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
 from txvbcast.security.ca import hosts_of
-from txvbcast.security.cert_dir import Directory
-from txvbcast.security.credentials import Files
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.security.credentials import CredentialFiles
 from txvbcast.security.credentials import load as read
-from txvbcast.security.identity import Node
+from txvbcast.security.identity import NodeIdentity
 
 
 class WriteTests(unittest.TestCase):
@@ -174,11 +174,11 @@ class ClosedTests(unittest.TestCase):
         now = datetime.datetime.now(datetime.UTC)
         for number, (config, host) in enumerate(zip(self.write(), ("alpha", "192.0.2.2"), strict=True), 1):
             assert config.security is not None
-            files = Files(config.security.ca, config.security.cert, config.security.key)
-            self.assertEqual(files, Directory(self.directory.absolute() / "certs").files(f"node{number}"))
-            self.assertIn(host, hosts_of(read(files, now, Node(config.cluster_id, number)).chain[0]))
+            files = CredentialFiles(config.security.ca, config.security.cert, config.security.key)
+            self.assertEqual(files, CertDirectory(self.directory.absolute() / "certs").files(f"node{number}"))
+            self.assertIn(host, hosts_of(read(files, now, NodeIdentity(config.cluster_id, number)).chain[0]))
             self.assertFalse(config.insecure)
-        self.assertEqual(Directory(self.directory / "certs").names(), ["admin", "node1", "node2"])
+        self.assertEqual(CertDirectory(self.directory / "certs").names(), ["admin", "node1", "node2"])
         keys = {path.name: path.stat().st_mode & 0o777 for path in (self.directory / "certs").glob("*-key.pem")}
         self.assertEqual(keys, dict.fromkeys(("ca-key.pem", "admin-key.pem", "node1-key.pem", "node2-key.pem"), 0o600))
 

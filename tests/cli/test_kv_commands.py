@@ -16,7 +16,7 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.errors import OutcomeUnknown
 from txvbcast.kv import change_feed
 from txvbcast.wire.kv import delete_payload
-from txvbcast.wire.kv_operations import RemoveKeys, Revoke, encode_command
+from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_command
 
 
 class KeyCase(Revisions, CliCase):
@@ -88,7 +88,7 @@ class Watch(KeyCase):
         self.patch(change_feed, "CHANGES_AT_ONCE", 2)
         for key in "abcde":
             self.put(key)
-        self.node.submit("kv", encode_command(RemoveKeys(b"", None)))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"", None)))
         self.put("f")
         child = await self.watch("--from", "7", "--json")
         await until(lambda: child.out.count(b"\n") == 2)
@@ -150,7 +150,7 @@ class Lease(KeyCase):
         await self.text("kv", "put", "a", "1", "--lease", lease)
         self.assertEqual(await self.text("kv", "lease", "show", lease), f"lease {lease}: 30s of 30s left\na\n")
         self.assertEqual(await self.text("kv", "lease", "keep", lease), f"lease {lease}: 30s of 30s left\n")
-        self.assertEqual((await self.document("kv", "lease", "list"))["leases"][0]["lease"], int(lease))
+        self.assertEqual((await self.to_json("kv", "lease", "list"))["leases"][0]["lease"], int(lease))
         await self.text("kv", "lease", "revoke", lease)
         self.assertEqual(await self.text("kv", "lease", "list"), "there are no leases\n")
         await self.fails(1, "kv", "get", "a", says="there is no key")
@@ -245,7 +245,7 @@ class Lock(KeyCase):
         """The command is told to end when the lease is gone."""
         child = await self.hold("--ttl", "1s")
         (lease,) = self.node.kv.lease_times()
-        self.node.submit("kv", encode_command(Revoke(lease)))
+        self.node.submit("kv", encode_command(RevokeLease(lease)))
         self.assertEqual(await child.done, 5)
         self.assertIn(b"the lock backup was lost while the command ran: there is no lease", child.err)
 
@@ -253,7 +253,7 @@ class Lock(KeyCase):
         holder = await self.hold()
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "true")
         await until(lambda: len(self.keys()) == 2)
-        self.node.submit("kv", encode_command(Revoke(list(self.node.kv.lease_times())[-1])))
+        self.node.submit("kv", encode_command(RevokeLease(list(self.node.kv.lease_times())[-1])))
         self.assertEqual(await child.done, 1)
         self.assertIn(b"the lock 'backup' was not got: there is no lease", child.err)
         await self.end(holder)

@@ -57,7 +57,7 @@ class Export(CliCase):
         self.assertEqual(await self.text("kv", "export", "--prefix", "c"), "")
         for line in expected.splitlines():
             item = json.loads(line)
-            self.assertEqual(await self.document("kv", "get", item["key"]), {**item, "applied": 2})
+            self.assertEqual(await self.to_json("kv", "get", item["key"]), {**item, "applied": 2})
 
     async def test_consistency(self) -> None:
         self.node.asked.clear()
@@ -77,7 +77,7 @@ class Export(CliCase):
         self.assertEqual(path.read_text(), await self.text("kv", "export"))
         self.assertTrue(link.is_symlink())
         self.assertEqual(stat.S_IMODE(path.stat().st_mode), 0o600)
-        self.assertEqual(await self.document("kv", "export", str(path)), {"file": str(path), "keys": 2})
+        self.assertEqual(await self.to_json("kv", "export", str(path)), {"file": str(path), "keys": 2})
         self.assertEqual(sorted(path.parent.iterdir()), sorted([path, link]))
 
     async def test_what_is_no_file(self) -> None:
@@ -171,7 +171,7 @@ class Import(CliCase):
             content = b'{"key": "good", "value": "v"}\n' + line
             message = await self.fails(2, "kv", "import", "-", stdin=content, says=says)
             self.assertIn("\nline 2: ", message)
-        document = await self.document("kv", "import", "-", code=2, stdin=b"\n" + b"x\n" * 12)
+        document = await self.to_json("kv", "import", "-", code=2, stdin=b"\n" + b"x\n" * 12)
         self.assertEqual(document["bad_lines"], 12)
         lines = document["detail"].splitlines()
         self.assertEqual([line.partition(":")[0] for line in lines[1:-1]], [f"line {n}" for n in range(2, 12)])
@@ -193,7 +193,7 @@ class Import(CliCase):
         self.assertEqual(out, "keys set: 1; left alone, because they were there: 1\n")
         self.assertEqual(self.held(), {"a": b"mine", "b": b"2"})
         expected = {"set": 0, "left_alone": 2, "repeated": 0}
-        self.assertEqual(await self.document("kv", "import", "-", "--if-absent", stdin=content), expected)
+        self.assertEqual(await self.to_json("kv", "import", "-", "--if-absent", stdin=content), expected)
 
     async def test_too_large(self) -> None:
         """The limit is the cluster's, and nothing is written if a value is beyond it."""
@@ -213,7 +213,7 @@ class Import(CliCase):
                 return submit(*given)
 
             with mock.patch.object(self.node, "submit", failing):
-                document = await self.document("kv", "import", "-", code=code, stdin=content)
+                document = await self.to_json("kv", "import", "-", code=code, stdin=content)
             self.assertEqual((document["keys"], document["set"]), (100, len(self.held())))
             self.assertIn("30 of 100 keys are set; the same import can be run again", document["detail"])
             self.assertEqual(await self.text("kv", "import", "-", stdin=content), "keys set: 100\n")

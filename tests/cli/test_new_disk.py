@@ -11,7 +11,7 @@ from twisted.internet import reactor
 from twisted.trial import unittest
 
 from tests.store.samples import CLUSTER, NODE, OLD_DISK, entries, make_format_1
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.main import root
 from txvbcast.core.inputs import StoredState
 from txvbcast.store.database import DATABASE_NAME
@@ -43,7 +43,7 @@ class NewDiskTests(unittest.TestCase):
         for word in words:
             self.assertIn(word, plain.stderr)
             self.assertIn(word, document["detail"])
-        self.assertEqual((plain.exit_code, as_json.exit_code), (Exit.REFUSED, Exit.REFUSED))
+        self.assertEqual((plain.exit_code, as_json.exit_code), (ExitCode.REFUSED, ExitCode.REFUSED))
 
     async def test_done(self) -> None:
         """The disk is another one, which the log knows under its old name; nothing else is changed."""
@@ -51,7 +51,7 @@ class NewDiskTests(unittest.TestCase):
         before = inspect(self.data_dir)
         result = self.run_command()
         after = inspect(self.data_dir)
-        self.assertEqual(result.exit_code, Exit.DONE, result.output)
+        self.assertEqual(result.exit_code, ExitCode.DONE, result.output)
         self.assertTrue(str(after["disk_id"]).startswith(NEW_DISK))
         said = f"{self.data_dir} has the new disk id {after['disk_id']}; its log is kept.\nStart the node: "
         self.assertEqual(result.stdout, f"{said}the cluster takes it in anew.\n")
@@ -91,5 +91,5 @@ class NewDiskTests(unittest.TestCase):
     def test_usage(self) -> None:
         """A directory has to be named."""
         result = CliRunner().invoke(root, ["new-disk"])
-        self.assertEqual(result.exit_code, Exit.USAGE)
+        self.assertEqual(result.exit_code, ExitCode.USAGE)
         self.assertIn("DATA_DIR", result.stderr)

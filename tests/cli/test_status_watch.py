@@ -16,10 +16,10 @@ from tests import ROOT
 from tests.api.fake_node import FakeNode
 from tests.cli.test_commands import Child, CliCase, until
 from txvbcast.api.http.app import HttpApi
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import Failover
-from txvbcast.cli.http_client import Answer
-from txvbcast.cli.status_watch import Page
+from txvbcast.cli.http_client import ApiResponse
+from txvbcast.cli.status_watch import StatusScreen
 
 
 class Node:
@@ -34,11 +34,11 @@ class Node:
     def beside(self, address: str) -> Node:
         return self.others[address]
 
-    def get(self, path: str, wait_s: float | None = None) -> Answer:
+    def get(self, path: str, wait_s: float | None = None) -> ApiResponse:
         self.while_asked()
         if self.status is None:
-            raise Failed("unreachable", f"cannot reach {self.url}")
-        return Answer(self.url, {}, json.dumps(self.status).encode(), changes=False)
+            raise CommandError("unreachable", f"cannot reach {self.url}")
+        return ApiResponse(self.url, {}, json.dumps(self.status).encode(), changes=False)
 
 
 class PageTests(unittest.SynchronousTestCase):
@@ -47,7 +47,7 @@ class PageTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.now_s = 100.0
         self.nodes = [Node(f"http://n{number}", {**FakeNode().status(), "performed": 0}) for number in (1, 2)]
-        self.page = Page(Failover(self.nodes), lambda: self.now_s)  # type: ignore[arg-type]
+        self.page = StatusScreen(Failover(self.nodes), lambda: self.now_s)  # type: ignore[arg-type]
 
     def drawn(self) -> str:
         """The page as text."""
@@ -119,7 +119,7 @@ class PageTests(unittest.SynchronousTestCase):
     def test_master(self) -> None:
         """It is asked once it is known, if it can be, since only it knows what is owed."""
         first, second = self.nodes
-        self.page = Page(Failover([first]), lambda: self.now_s)  # type: ignore[arg-type]
+        self.page = StatusScreen(Failover([first]), lambda: self.now_s)  # type: ignore[arg-type]
         assert first.status is not None and second.status is not None
         first.others = {"n2:1": second}
         first.status |= {"master": 2, "http": [{"node_id": 2, "address": "n2:1"}]}

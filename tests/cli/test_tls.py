@@ -12,7 +12,7 @@ from tests.security.certified import TOKEN, Users, directory, program, shown
 from tests.security.samples import CLUSTER
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.listeners.authentication import Authenticator
-from txvbcast.api.listeners.listener_set import Doors, listen_on_machine
+from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_machine
 from txvbcast.cli.http_client import Api
 from txvbcast.config import Address
 
@@ -28,10 +28,10 @@ class Tls(CliCase):
         self.addCleanup(http.close)
         self.site = http.site
         self.site.by_authorization = Authenticator(Users(), reactor).by_field
-        self.doors = Doors(reactor, shown(self.there), False, "127.0.0.1", lambda node_id: True)
-        plain = Doors(reactor, None, True, "127.0.0.1", lambda node_id: True)
+        self.listeners = ListenerSet(reactor, shown(self.there), False, "127.0.0.1", lambda node_id: True)
+        plain = ListenerSet(reactor, None, True, "127.0.0.1", lambda node_id: True)
         self.plain = f"127.0.0.1:{self.listen(plain.of_http(self.site))}"
-        self.closed = f"127.0.0.1:{self.listen(self.doors.of_http(self.site))}"
+        self.closed = f"127.0.0.1:{self.listen(self.listeners.of_http(self.site))}"
 
     async def test_with_files(self) -> None:
         """The others are found beside the certificate; options may stand before or behind the command."""
@@ -77,7 +77,7 @@ class Tls(CliCase):
     async def test_on_the_machine_of_the_node(self) -> None:
         """Nothing has to be said there."""
         port = int(self.closed.rpartition(":")[2])
-        local: Any = listen_on_machine(reactor, Address("127.0.0.1", port), self.doors.of_machine(self.site), 5)
+        local: Any = listen_on_machine(reactor, Address("127.0.0.1", port), self.listeners.of_machine(self.site), 5)
         self.addCleanup(local.stopListening)
         for node in (self.closed, f"http://{self.closed}", f"https://{self.closed}", f"{self.closed},127.0.0.1:1"):
             self.assertIn("node 1", await self.text("status", node=node))

@@ -13,7 +13,7 @@ from twisted.internet.threads import deferToThread
 from tests.cli.test_commands import CliCase
 from tests.test_service import EmbeddedCase
 from txvbcast.cli import http_client
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 
 
@@ -26,7 +26,7 @@ class Ports(EmbeddedCase):
         listen = self.configs[0].listen
         for address, name in ((listen.peer, "the port for nodes (listen.peer)"),
                               (listen.client, "the port for clients (listen.client)")):  # fmt: skip
-            with self.assertRaises(Failed) as caught:
+            with self.assertRaises(CommandError) as caught:
                 await deferToThread(Api(f"http://{address}").get, "/v1/status")
             self.assertIn(f"{name}; --node needs the address of a node's port for HTTP", caught.exception.message)
             self.assertTrue(caught.exception.message.isprintable())

@@ -52,13 +52,13 @@ async def with_twisted(reactor: Any, *endpoints: str) -> None:
     """Both processes go on in the reactor's loop."""
     client = await connect(*endpoints)
     await client.put("before", b"")
-    under_way = client.submit_many("kv", [b""] * 100)
+    in_progress = client.submit_many("kv", [b""] * 100)
     name = "parent" if os.fork() else "child"
     oks = [(await client.put(f"{name}/{k}", name)).ok for k in range(KEYS)]
     told(name, client.session, client.node_id, oks)
     if name == "child":
         os._exit(0)
-    assert (await under_way).committed == 100
+    assert (await in_progress).committed == 100
     os.wait()
     put = await client.put("afterwards", b"")
     told("afterwards", client.session, client.node_id, [put.ok])

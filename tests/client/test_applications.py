@@ -21,7 +21,7 @@ from tests.client.test_client import ClientCase, OddCase
 from tests.client.test_session import SessionCase
 from txvbcast.api.http import parsing
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
-from txvbcast.client.effects import TellFailed
+from txvbcast.client.effects import DeliverFailed
 from txvbcast.client.session import Session
 from txvbcast.config import LimitsConfig
 from txvbcast.errors import Aborted, NoQuorum
@@ -285,16 +285,16 @@ class Bounds(SessionCase):
     def test_bytes(self) -> None:
         """What is answered counts no more, though others of the same batch are not; the refusal speaks of bytes."""
         self.connect(waiting_bytes_max=100)
-        ((_, submit),) = self.sent(wire.Submit, self.hand_in(1, 40, 40))
-        (refused,) = self.of(TellFailed, self.hand_in(2, 10, 20))
+        ((_, submit),) = self.sent(wire.Submit, self.submit_validated(1, 40, 40))
+        (refused,) = self.of(DeliverFailed, self.submit_validated(2, 10, 20))
         self.assertEqual(refused.places, (1,))
         self.assertIn("90 bytes of payloads, of at most 100, of this client", refused.failure.reason)
         self.hear(1, wire.Committed(submit.batch, 0, 1, 0, (b"",)))
-        self.assertEqual(self.of(TellFailed, self.hand_in(3, 50)), [])
-        (refused,) = self.of(TellFailed, self.hand_in(4, 1))
+        self.assertEqual(self.of(DeliverFailed, self.submit_validated(3, 50)), [])
+        (refused,) = self.of(DeliverFailed, self.submit_validated(4, 1))
         self.assertIn("100 bytes of payloads", refused.failure.reason)
 
-    def hand_in(self, ticket: int, *sizes: int) -> list[Any]:
+    def submit_validated(self, ticket: int, *sizes: int) -> list[Any]:
         """Payloads of these sizes."""
         return self.do(self.session.submit(self.now_s, ticket, "kv", [bytes(size) for size in sizes]))
 

@@ -28,10 +28,10 @@ from txvbcast.client import (
     blocking,
     connect,
 )
-from txvbcast.client.effects import TellCommitted, TellFailed
+from txvbcast.client.effects import DeliverCommitted, DeliverFailed
 from txvbcast.client.endpoints import host_and_port
-from txvbcast.client.failures import Failure
-from txvbcast.client.subscriptions import EVENTS_WAITING_MAX, Waiting
+from txvbcast.client.failures import CallFailure
+from txvbcast.client.subscriptions import EVENTS_WAITING_MAX, EventBuffer
 from txvbcast.config import LimitsConfig
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.wire import client_messages as wire
@@ -507,11 +507,11 @@ class Values(unittest.SynchronousTestCase):
 
     def test_outcomes(self) -> None:
         outcomes = Outcomes(6)
-        outcomes.on_committed(TellCommitted(1, 3, 9, 0, (b"d", b"e")))
-        outcomes.on_committed(TellCommitted(1, 0, 8, 5, (b"a", b"b")))
-        outcomes.on_failed(TellFailed(1, (2,), Failure(FailureKind.OUTCOME_UNKNOWN, "late"), ("s#3",)))
+        outcomes.on_committed(DeliverCommitted(1, 3, 9, 0, (b"d", b"e")))
+        outcomes.on_committed(DeliverCommitted(1, 0, 8, 5, (b"a", b"b")))
+        outcomes.on_failed(DeliverFailed(1, (2,), CallFailure(FailureKind.OUTCOME_UNKNOWN, "late"), ("s#3",)))
         self.assertFalse(outcomes.complete)
-        outcomes.on_failed(TellFailed(1, (5,), Failure(FailureKind.OVERLOADED, "full")))
+        outcomes.on_failed(DeliverFailed(1, (5,), CallFailure(FailureKind.OVERLOADED, "full")))
         self.assertTrue(outcomes.complete)
         self.assertEqual(outcomes[0:2], [Committed(8, 5, b"a"), Committed(8, 6, b"b")])
         self.assertEqual(outcomes[4], Committed(9, 1, b"e"))
@@ -524,7 +524,7 @@ class Values(unittest.SynchronousTestCase):
 
     def test_a_reader_that_is_slow(self) -> None:
         """The oldest events are dropped, and counted."""
-        waiting = Waiting()
+        waiting = EventBuffer()
         for number in range(EVENTS_WAITING_MAX + 3):
             waiting.add(Event(1, number, 0.0, "k", {}, missed=1 if number == 1 else 0))
         first = waiting.take()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.trial.unittest import SynchronousTestCase
 
 from txvbcast.client.effects import Event
-from txvbcast.client.event_cursor import Progress
+from txvbcast.client.event_cursor import EventCursor
 from txvbcast.wire.client_messages import Following, Place
 
 
@@ -14,7 +14,7 @@ class ProgressTests(SynchronousTestCase):
 
     def is_delivered(self, resumed_at: int) -> bool:
         """Return whether an event of seq 7 is delivered after the next node has resumed at ``resumed_at``."""
-        progress = Progress(Place("old", 5, 50))
+        progress = EventCursor(Place("old", 5, 50))
         progress.move()
         progress.on_following(Following(1, Place("new", 0, resumed_at)))
         document = {"id": 1, "kind": "node_failed", "time_s": 1.0, "seq": 7}

@@ -11,13 +11,13 @@ from twisted.internet.threads import deferToThread
 from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
-from txvbcast.client import BadRequest, ChangesLost, ClientClosed, recipes, steps
-from txvbcast.client.keepalive import AGAIN_S, Keeping, full_time_s
-from txvbcast.client.kv_results import FoundKeys, KeyState, Watching
+from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, recipes, steps
+from txvbcast.client.keepalive import AGAIN_S, LeaseKeepAlive, full_time_s
+from txvbcast.client.kv_results import FoundKeys, KeyInfo, Watching
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.wire.client_messages import AskChanges, Changes
 from txvbcast.wire.kv import encode_result
-from txvbcast.wire.kv_operations import Compact, Done, Result, encode_command, encode_outcome
+from txvbcast.wire.kv_operations import CommandResult, Compact, OpResponse, encode_command, encode_outcome
 
 
 async def awaited(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -45,7 +45,7 @@ class Calls(ClientCase):
         """One way or the other, with what was read on the way."""
         take = ([steps.when("leader", version=0)], [steps.put("leader", "n1"), steps.get("leader")])
         done = await call(client.txn, *take, [steps.get("leader"), steps.get("x")])
-        state = KeyState("leader", b"n1", done.seq, done.revision, done.revision, 1, 0)
+        state = KeyInfo("leader", b"n1", done.seq, done.revision, done.revision, 1, 0)
         self.assertEqual((done.succeeded, done.results), (True, (None, state)))
         again = await call(client.txn, *take, [steps.get("leader"), steps.get("x")])
         self.assertEqual((again.succeeded, again.results), (False, (state, None)))
@@ -101,7 +101,7 @@ class Calls(ClientCase):
             versions = [key.version for entry in entries for key in entry.keys]
             self.assertEqual(versions, [entries[0].seq, entries[1].seq, 0])
         await call(client.submit, "kv", encode_command(Compact(entries[-1].keys[0].revision)))
-        with self.assertRaises(ChangesLost) as caught:
+        with self.assertRaises(HistoryCompacted) as caught:
             await self.next_of(await call(client.watch, "w/", 1), call)
         self.assertEqual((caught.exception.asked, caught.exception.oldest), (1, entries[-1].seq))
 
@@ -264,7 +264,7 @@ class ChangingOver(ClientCase):
         await self.start()
         client = await self.client(2)
         since = (await client.put("k", b"v")).version + 1000
-        with self.assertRaises(ChangesLost) as caught:
+        with self.assertRaises(HistoryCompacted) as caught:
             await client.watch("k", since=since).__anext__()
         self.assertEqual(caught.exception.asked, since)
 
@@ -282,12 +282,12 @@ class Apart(SynchronousTestCase):
 
     def test_reads_that_nobody_can_tell(self) -> None:
         """The transaction is committed all the same."""
-        done = Done(0, 2, steps=(Done(0, 2, succeeded=True, steps=(Done(0, 2), Done(0, 2))),))
+        done = OpResponse(0, 2, steps=(OpResponse(0, 2, succeeded=True, steps=(OpResponse(0, 2), OpResponse(0, 2))),))
         for error in (NoQuorum("no node has answered in time"), ClientClosed("the client is closed")):
             flow = recipes.transact("kv", (), [steps.get("a"), steps.delete("a")], (), 5.0, "mine")
             next(flow)
-            asked = flow.send(Committed(7, 0, encode_outcome(Result(2, done=done))))
-            self.assertIsInstance(asked, recipes.Asking)
+            asked = flow.send(Committed(7, 0, encode_outcome(CommandResult(2, done=done))))
+            self.assertIsInstance(asked, recipes.QueryStep)
             with self.assertRaises(OutcomeUnknown) as caught:
                 flow.throw(error)
             self.assertIn("committed as entry 7, but what it has read is not known", caught.exception.reason)
@@ -295,7 +295,7 @@ class Apart(SynchronousTestCase):
 
     def test_keeping(self) -> None:
         """A lease is lost when nobody could say in its time, unless this program stood still meanwhile."""
-        keeping = Keeping(9.0, 100.0)
+        keeping = LeaseKeepAlive(9.0, 100.0)
         self.assertEqual([keeping.pause_s(now_s) for now_s in (100.0, 102.0, 110.0)], [3.0, 1.0, 0.0])
         keeping.on_failed(103.0, "no")
         self.assertEqual((keeping.pause_s(103.0), keeping.lost), (AGAIN_S, ""))
@@ -308,7 +308,7 @@ class Apart(SynchronousTestCase):
     def test_lost(self) -> None:
         """It goes on from what is known, if somebody wants that."""
         watching = Watching("kv", "", 3)
-        with self.assertRaises(ChangesLost):
+        with self.assertRaises(HistoryCompacted):
             watching.add(Changes(1, 90, lost=True))
         self.assertEqual(watching.question.first, 90)
 

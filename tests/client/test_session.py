@@ -14,8 +14,8 @@ from twisted.trial import unittest
 
 from tests.tiers import cpu_bound
 from txvbcast.client import effects
-from txvbcast.client.effects import Dial, Effect, Event, HangUp, Send, SetTimer, TellCommitted, TellFailed, Using
-from txvbcast.client.failures import Failure
+from txvbcast.client.effects import Close, DeliverCommitted, DeliverFailed, Dial, Effect, Event, Send, SetTimer, Using
+from txvbcast.client.failures import CallFailure
 from txvbcast.client.link import SILENCE_TIMEOUT_S
 from txvbcast.client.queries import QUERIES_MAX
 from txvbcast.client.session import Session
@@ -49,18 +49,18 @@ class Told:
     """What the user was told of transactions: by (ticket, place)."""
 
     committed: dict[tuple[int, int], tuple[int, int, bytes]] = attrs.field(factory=dict)
-    failed: dict[tuple[int, int], Failure] = attrs.field(factory=dict)
+    failed: dict[tuple[int, int], CallFailure] = attrs.field(factory=dict)
     names: dict[tuple[int, int], str] = attrs.field(factory=dict)
 
     def take(self, told: Iterable[Effect]) -> None:
         """Note what a step tells; nobody is told twice."""
         for effect in told:
-            if isinstance(effect, TellCommitted):
+            if isinstance(effect, DeliverCommitted):
                 for offset, result in enumerate(effect.results):
                     self._once((effect.ticket, effect.place + offset))
                     here = (effect.seq, effect.index + offset, result)
                     self.committed[effect.ticket, effect.place + offset] = here
-            elif isinstance(effect, TellFailed):
+            elif isinstance(effect, DeliverFailed):
                 for k, place in enumerate(effect.places):
                     self._once((effect.ticket, place))
                     self.failed[effect.ticket, place] = effect.failure
@@ -207,7 +207,7 @@ class Connecting(SessionCase):
         self.assertNotIn("node1", self.dialled()[1])
         self.wait(20.0)
         self.assertEqual(len(self.dialled()), 2)
-        self.assertEqual(self.of(HangUp), [])
+        self.assertEqual(self.of(Close), [])
 
     def test_clients_are_spread_over_the_others(self) -> None:
         seconds = set()
@@ -229,7 +229,7 @@ class Connecting(SessionCase):
         self.do(self.session.opened(self.now_s, 1))
         self.wait(4.0)
         self.assertEqual(
-            self.of(HangUp)[0], HangUp(1, "no answer; is it the address of a node's port for clients (listen.client)?")
+            self.of(Close)[0], Close(1, "no answer; is it the address of a node's port for clients (listen.client)?")
         )
         self.assertEqual(self.dialled()[:2], [SEEDS[0]] * 2)
 
@@ -250,7 +250,7 @@ class Connecting(SessionCase):
     def test_not_serving(self) -> None:
         self.begin("tcp:node1:8411", "tcp:node2:8421")
         wanted = self.welcome(1, 1, serving=False)
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(1, "node 1 takes no transactions now")])
+        self.assertEqual(self.of(Close, wanted), [Close(1, "node 1 takes no transactions now")])
         self.assertEqual(self.dialled()[-1], "tcp:node2:8421")
         self.assertEqual(self.session.node_id, 0)
 
@@ -265,7 +265,7 @@ class Connecting(SessionCase):
             self.assertEqual(self.session.node_id, 0)
             self.welcome(link, int(address[len("tcp:node")]))
             self.assertNotIn(self.session.node_id, (0, 1))
-            self.assertEqual([each.link for each in self.of(HangUp)], [1])
+            self.assertEqual([each.link for each in self.of(Close)], [1])
 
     def test_a_node_that_passes_on(self) -> None:
         """It is used for want of a better one, and left as soon as there is one."""
@@ -286,10 +286,10 @@ class Connecting(SessionCase):
         wanted = self.welcome(dial.link, int(dial.address[len("tcp:node")]))
         ((link, again),) = self.sent(wire.Submit, wanted)
         self.assertEqual((link, again.first), (dial.link, first.first))
-        self.assertEqual(self.of(HangUp, wanted), [])
+        self.assertEqual(self.of(Close, wanted), [])
         self.hear(1, wire.Committed(first.batch, 0, 7, 0, (b"x",)))
         self.assertEqual(self.told.committed[1, 0], (7, 0, b"x"))
-        self.assertIn(1, [each.link for each in self.of(HangUp)])
+        self.assertIn(1, [each.link for each in self.of(Close)])
 
     def test_a_full_node_tells_of_the_others(self) -> None:
         self.begin()
@@ -315,26 +315,26 @@ class Connecting(SessionCase):
         wanted = [self.hear(link, welcome(link)) for link in (1, 2, 3)]
         told = [[(link, ping.standby) for link, ping in self.sent(wire.Ping, each)] for each in wanted]
         self.assertEqual(told, [[(2, True), (3, True)], [], []])
-        self.assertEqual([each.link for each in self.of(HangUp)], [3])
+        self.assertEqual([each.link for each in self.of(Close)], [3])
 
     def test_another_cluster(self) -> None:
         self.begin("tcp:node1:8411", "tcp:other:1", cluster_id="c")
         wanted = self.welcome(1, 1, cluster="d")
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(1, "node 1 is of cluster 'd', not 'c'")])
+        self.assertEqual(self.of(Close, wanted), [Close(1, "node 1 is of cluster 'd', not 'c'")])
 
     def test_a_second_address_of_one_node(self) -> None:
         self.begin("tcp:alias:1", "tcp:alias:2")
         self.welcome(1, 1)
         self.assertIn("tcp:alias:2", self.dialled())
         wanted = self.welcome(2, 1)
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(2, "there is a link to node 1 already")])
+        self.assertEqual(self.of(Close, wanted), [Close(2, "there is a link to node 1 already")])
         self.assertIn("tcp:node", self.dialled()[-1])
 
     def test_another_version(self) -> None:
         self.begin()
         self.do(self.session.opened(self.now_s, 1))
         wanted = self.hear(1, msgspec.structs.replace(welcome(1), version=9))
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(1, "node 1 speaks version 9, this client speaks 1")])
+        self.assertEqual(self.of(Close, wanted), [Close(1, "node 1 speaks version 9, this client speaks 1")])
 
     def test_all_refuse(self) -> None:
         self.begin("tcp:a:1", "tcp:b:1")
@@ -388,7 +388,7 @@ class Submitting(SessionCase):
         self.connect()
         ((_, submit),) = self.sent(wire.Submit, self.submit(5))
         wanted = self.hear(1, wire.Committed(submit.batch, 2, 7, 10, (b"c", b"d", b"e")))
-        self.assertEqual(self.of(TellCommitted, wanted), [TellCommitted(1, 2, 7, 10, (b"c", b"d", b"e"))])
+        self.assertEqual(self.of(DeliverCommitted, wanted), [DeliverCommitted(1, 2, 7, 10, (b"c", b"d", b"e"))])
         self.assertEqual(self.session.done, 0)
         self.hear(1, wire.Committed(submit.batch, 0, 8, 0, (b"a", b"b")))
         self.assertEqual(self.told.committed[1, 1], (8, 1, b"b"))
@@ -447,7 +447,7 @@ class Submitting(SessionCase):
         self.connect(waiting_max=100)
         self.submit(1090)
         wanted = self.submit(15, ticket=2)
-        ((failed),) = self.of(TellFailed, wanted)
+        ((failed),) = self.of(DeliverFailed, wanted)
         self.assertEqual(failed.places, tuple(range(10, 15)))
         self.assertIs(failed.failure.kind, FailureKind.OVERLOADED)
         self.assertEqual(self.session.unanswered, 1100)
@@ -455,16 +455,16 @@ class Submitting(SessionCase):
     def test_too_many_bytes(self) -> None:
         self.connect(waiting_bytes_max=1000)
         payloads = [b"x" * 100] * 12
-        (failed,) = self.of(TellFailed, self.do(self.session.submit(self.now_s, 1, "kv", payloads)))
+        (failed,) = self.of(DeliverFailed, self.do(self.session.submit(self.now_s, 1, "kv", payloads)))
         self.assertEqual(failed.places, (10, 11))
         ((_, submit),) = self.sent(wire.Submit)
         self.hear(1, wire.Committed(submit.batch, 0, 1, 0, (b"",) * 10))
-        self.assertEqual(self.of(TellFailed, self.submit(10, ticket=2)), [])
+        self.assertEqual(self.of(DeliverFailed, self.submit(10, ticket=2)), [])
 
     def test_too_many_and_too_many_bytes(self) -> None:
         """Whichever bound is reached first counts."""
         self.begin(waiting_max=5, waiting_bytes_max=600)
-        (failed,) = self.of(TellFailed, self.do(self.session.submit(self.now_s, 1, "kv", [b"x" * 100] * 12)))
+        (failed,) = self.of(DeliverFailed, self.do(self.session.submit(self.now_s, 1, "kv", [b"x" * 100] * 12)))
         self.assertEqual(failed.places, tuple(range(5, 12)))
 
     def test_large_ones_go_in_several_messages(self) -> None:
@@ -559,7 +559,7 @@ class Submitting(SessionCase):
             self.setUp()
             self.connect()
             ((_, submit),) = self.sent(wire.Submit, self.submit(2))
-            self.assertEqual(len(self.of(HangUp, self.hear(1, wrong(submit.batch)))), 1)
+            self.assertEqual(len(self.of(Close, self.hear(1, wrong(submit.batch)))), 1)
             self.assertEqual(self.session.node_id, self.standby)
 
     def test_answers_that_come_twice(self) -> None:
@@ -585,7 +585,7 @@ class Submitting(SessionCase):
         self.submit(2)
         wanted = self.do(self.session.close(self.now_s))
         self.assertEqual(self.told.kinds(), {0: "outcome-unknown", 1: "no-quorum"})
-        self.assertIn(HangUp(1, "the client was closed"), wanted)
+        self.assertIn(Close(1, "the client was closed"), wanted)
         self.assertEqual(self.do(self.session.closed(self.now_s, 1, "gone")), [])
 
 
@@ -628,7 +628,7 @@ class ChangingOver(SessionCase):
         self.assertEqual(self.of(Using, wanted), [Using(self.standby)])
         sent = self.sent(wire.Submit, wanted)
         self.assertEqual([(link, each.first, len(each.payloads)) for link, each in sent], [(two, 1, 1), (two, 3, 2)])
-        self.assertEqual(self.of(HangUp, wanted), [])
+        self.assertEqual(self.of(Close, wanted), [])
 
     def test_the_first_answer_counts(self) -> None:
         one, two = self.connect()
@@ -642,14 +642,14 @@ class ChangingOver(SessionCase):
         one, two = self.connect()
         ((_, before),) = self.sent(wire.Submit, self.submit(2))
         self.hear(one, wire.Leaving("away"))
-        self.assertEqual(self.of(HangUp), [])
+        self.assertEqual(self.of(Close), [])
         wanted = self.hear(one, wire.Committed(before.batch, 0, 5, 0, (b"x", b"y")))
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(one, "its node leaves")])
+        self.assertEqual(self.of(Close, wanted), [Close(one, "its node leaves")])
 
     def test_a_standby_that_leaves_is_replaced(self) -> None:
         _, two = self.connect()
         wanted = self.hear(two, wire.Leaving("away"))
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(two, "its node leaves")])
+        self.assertEqual(self.of(Close, wanted), [Close(two, "its node leaves")])
         self.assertEqual(self.of(Using, wanted), [])
         third = ({"tcp:node2:8421", "tcp:node3:8431"} - {self.dialled()[1]}).pop()
         self.assertEqual(self.dialled()[2:], [third])
@@ -669,7 +669,7 @@ class ChangingOver(SessionCase):
         self.assertEqual([link for link, _ in self.sent(wire.Ping, happened)], [one])
         self.assertEqual(self.of(Using, happened), [])
         happened = self.wait(0.2, mute=(one,))
-        self.assertIn(HangUp(one, "node 1 is silent"), happened)
+        self.assertIn(Close(one, "node 1 is silent"), happened)
         ((link, submit),) = self.sent(wire.Submit, happened)
         self.assertEqual((link, submit.first), (two, 1))
         self.assertLess(submit.timeout_ms, 4300)
@@ -683,19 +683,19 @@ class ChangingOver(SessionCase):
             self.begin(**options)
             self.welcome(1, 1, heartbeat_timeout_ms=timeout_ms)
             self.submit(1)
-            self.assertEqual(self.of(HangUp, self.wait(wanted_s - 0.05, mute=(1,))), [], timeout_ms)
-            self.assertIn(HangUp(1, "node 1 is silent"), self.wait(0.1, mute=(1,)), timeout_ms)
+            self.assertEqual(self.of(Close, self.wait(wanted_s - 0.05, mute=(1,))), [], timeout_ms)
+            self.assertIn(Close(1, "node 1 is silent"), self.wait(0.1, mute=(1,)), timeout_ms)
 
     def test_slow_but_there(self) -> None:
         self.connect()
         self.submit(1, timeout_s=60.0)
         self.wait(30.0)
-        self.assertEqual(self.of(HangUp), [])
+        self.assertEqual(self.of(Close), [])
 
     def test_idle_links_are_tried_now_and_then(self) -> None:
         one, two = self.connect()
         happened = self.wait(6.0, mute=(two,))
-        self.assertIn(HangUp(two, f"node {self.standby} is silent"), happened)
+        self.assertIn(Close(two, f"node {self.standby} is silent"), happened)
         self.assertEqual(len(set(self.dialled()[:3])), 3)
         self.assertEqual([link for link, _ in self.sent(wire.Ping, happened)], [one, two])
 
@@ -708,7 +708,7 @@ class ChangingOver(SessionCase):
         self.now_s += 20.0
         self.timer_s = None
         self.do(self.session.due(self.now_s))
-        self.assertEqual(self.of(HangUp), [])
+        self.assertEqual(self.of(Close), [])
         self.wait(0.6, mute=(1,))
         self.assertEqual(self.of(Using)[-1], Using(self.standby))
 
@@ -806,7 +806,7 @@ class ChangingOver(SessionCase):
     def test_garbage(self) -> None:
         self.connect()
         wanted = self.do(self.session.broken(self.now_s, 1, "no frame"))
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(1, "no frame")])
+        self.assertEqual(self.of(Close, wanted), [Close(1, "no frame")])
         self.assertEqual(self.of(Using, wanted), [Using(self.standby)])
         self.assertEqual(self.do(self.session.broken(self.now_s, 1, "no frame")), [])
         self.assertEqual(self.hear(1, wire.Pong(1)), [])
@@ -815,7 +815,7 @@ class ChangingOver(SessionCase):
         self.connect()
         self.submit(1)
         wanted = self.hear(1, wire.Refused("batch 1 came after batch 1"))
-        self.assertEqual(self.of(HangUp, wanted), [HangUp(1, "batch 1 came after batch 1")])
+        self.assertEqual(self.of(Close, wanted), [Close(1, "batch 1 came after batch 1")])
         self.assertEqual(len(self.sent(wire.Submit, wanted)), 1)
 
 
@@ -836,10 +836,12 @@ class Asking(SessionCase):
         ((_, question),) = self.sent(wire.GetKeys, self.ask())
         self.assertEqual((question.keys, question.timeout_ms), (("k",), 5000))
         wanted = self.hear(1, self.values(question.query))
-        self.assertEqual(self.of(effects.TellAnswer, wanted), [effects.TellAnswer(7, self.values(question.query))])
-        self.assertEqual(self.of(effects.TellAnswer, self.hear(1, self.values(question.query))), [])
+        self.assertEqual(
+            self.of(effects.DeliverResponse, wanted), [effects.DeliverResponse(7, self.values(question.query))]
+        )
+        self.assertEqual(self.of(effects.DeliverResponse, self.hear(1, self.values(question.query))), [])
         late = wire.QueryFailed(question.query, FailureKind.NO_QUORUM, "no")
-        self.assertEqual(self.of(effects.TellQueryFailed, self.hear(1, late)), [])
+        self.assertEqual(self.of(effects.DeliverQueryFailed, self.hear(1, late)), [])
 
     def test_asked_again_elsewhere(self) -> None:
         one, two = self.connect()
@@ -847,7 +849,7 @@ class Asking(SessionCase):
         self.now_s += 1.0
         ((link, again),) = self.sent(wire.GetKeys, self.lose(one))
         self.assertEqual((link, again.timeout_ms), (two, 4000))
-        self.assertEqual(len(self.of(effects.TellAnswer, self.hear(two, self.values(again.query)))), 1)
+        self.assertEqual(len(self.of(effects.DeliverResponse, self.hear(two, self.values(again.query)))), 1)
 
     def test_a_no_counts_when_nobody_else_is_asked(self) -> None:
         one, two = self.connect()
@@ -855,16 +857,16 @@ class Asking(SessionCase):
         ((_, second),) = self.sent(wire.GetKeys, self.hear(one, wire.Leaving("away")))
         no = FailureKind.NO_QUORUM
         wanted = self.hear(one, wire.QueryFailed(first.query, no, "stopped"))
-        self.assertEqual(self.of(effects.TellQueryFailed, wanted), [])
+        self.assertEqual(self.of(effects.DeliverQueryFailed, wanted), [])
         wanted = self.hear(two, wire.QueryFailed(second.query, no, "no quorum"))
         self.assertEqual(
-            self.of(effects.TellQueryFailed, wanted), [effects.TellQueryFailed(7, Failure(no, "no quorum"))]
+            self.of(effects.DeliverQueryFailed, wanted), [effects.DeliverQueryFailed(7, CallFailure(no, "no quorum"))]
         )
 
     def test_no_answer(self) -> None:
         self.begin()
         self.ask(timeout_s=1.0)
-        (failed,) = self.of(effects.TellQueryFailed, self.wait(1.1))
+        (failed,) = self.of(effects.DeliverQueryFailed, self.wait(1.1))
         self.assertIs(failed.failure.kind, FailureKind.NO_QUORUM)
 
     def test_a_silent_node(self) -> None:
@@ -890,7 +892,7 @@ class Asking(SessionCase):
         ((link, second),) = self.sent(wire.AskChanges, wanted)
         self.assertEqual((link, second.first), (two, 4))
         failed = self.hear(two, wire.QueryFailed(second.query, FailureKind.ABORTED, "no"))
-        self.assertEqual(len(self.of(effects.TellQueryFailed, failed)), 1)
+        self.assertEqual(len(self.of(effects.DeliverQueryFailed, failed)), 1)
 
     def test_changes_for_a_while(self) -> None:
         """The node hears when nobody waits any more."""
@@ -898,7 +900,7 @@ class Asking(SessionCase):
         self.welcome(1, 1, newest=168)
         ((_, question),) = self.sent(wire.AskChanges, self.watch(1.0))
         wanted = self.wait(1.1)
-        self.assertEqual(len(self.of(effects.TellQueryFailed, wanted)), 1)
+        self.assertEqual(len(self.of(effects.DeliverQueryFailed, wanted)), 1)
         self.assertEqual(self.sent(wire.Unfollow, wanted), [(1, wire.Unfollow(question.query))])
 
     def test_earlier_node(self) -> None:
@@ -906,7 +908,7 @@ class Asking(SessionCase):
         self.connect()
         wanted = self.watch()
         self.assertEqual(self.sent(wire.AskChanges, wanted), [])
-        (failed,) = self.of(effects.TellQueryFailed, wanted)
+        (failed,) = self.of(effects.DeliverQueryFailed, wanted)
         self.assertIs(failed.failure.kind, FailureKind.ABORTED)
         self.assertIn("node 1 runs an older version", failed.failure.reason)
 
@@ -914,14 +916,14 @@ class Asking(SessionCase):
         self.connect()
         for ticket in range(QUERIES_MAX):
             self.ask(ticket)
-        (failed,) = self.of(effects.TellQueryFailed, self.ask(QUERIES_MAX))
+        (failed,) = self.of(effects.DeliverQueryFailed, self.ask(QUERIES_MAX))
         self.assertIs(failed.failure.kind, FailureKind.OVERLOADED)
 
     def test_close(self) -> None:
         self.connect()
         self.ask()
         self.do(self.session.follow(self.now_s, WALL_S, 8))
-        self.assertEqual(len(self.of(effects.TellQueryFailed, self.do(self.session.close(self.now_s)))), 2)
+        self.assertEqual(len(self.of(effects.DeliverQueryFailed, self.do(self.session.close(self.now_s)))), 2)
 
     # --- events ---
 
@@ -932,7 +934,7 @@ class Asking(SessionCase):
 
     def events(self, wanted: Iterable[Effect]) -> list[tuple[int, int]]:
         """Who told, and its number."""
-        return [(each.event.told_by, each.event.id) for each in self.of(effects.TellEvent, wanted)]
+        return [(each.event.told_by, each.event.id) for each in self.of(effects.DeliverEvent, wanted)]
 
     def test_events(self) -> None:
         self.connect()
@@ -941,7 +943,7 @@ class Asking(SessionCase):
         wanted = self.hear(1, self.event(5, follow.query, 10.0, missed=1))
         document = {"id": 5, "kind": "k", "time_s": 10.0}
         self.assertEqual(
-            self.of(effects.TellEvent, wanted), [effects.TellEvent(8, Event(1, 5, 10.0, "k", document, 1))]
+            self.of(effects.DeliverEvent, wanted), [effects.DeliverEvent(8, Event(1, 5, 10.0, "k", document, 1))]
         )
         self.assertEqual(self.events(self.hear(1, self.event(6, follow.query, 9.0))), [(1, 6)])  # its clock was set
         self.assertEqual(
@@ -1043,7 +1045,7 @@ class Asking(SessionCase):
             self.setUp()
             self.connect()
             ((_, follow),) = self.sent(wire.Follow, self.do(self.session.follow(self.now_s, WALL_S, 8)))
-            self.assertEqual(len(self.of(HangUp, self.hear(1, wire.Event(follow.query, document)))), 1)
+            self.assertEqual(len(self.of(Close, self.hear(1, wire.Event(follow.query, document)))), 1)
 
 
 # --- random schedules ------------------------------------------------------------------------
@@ -1095,7 +1097,7 @@ class World(SessionCase):
         for effect in wanted:
             if isinstance(effect, Dial):
                 self.dialling[effect.link] = int(effect.address[len("tcp:node")])
-            elif isinstance(effect, HangUp):
+            elif isinstance(effect, Close):
                 self.dialling.pop(effect.link, None)
                 self.open.pop(effect.link, None)
             elif isinstance(effect, Send) and isinstance(effect.message, wire.Submit):
@@ -1111,7 +1113,7 @@ class World(SessionCase):
 
     def moves(self) -> list[Any]:
         """What may happen now."""
-        moves: list[Any] = [self.pass_time, self.hand_in, self.hand_in]
+        moves: list[Any] = [self.pass_time, self.submit_validated, self.submit_validated]
         if self.dialling:
             moves += [self.accept, self.accept, self.fail_to_connect]
         if self.parts:
@@ -1120,11 +1122,11 @@ class World(SessionCase):
             moves += [self.drop, self.leave]
         return moves
 
-    def hand_in(self) -> None:
+    def submit_validated(self) -> None:
         count = self.random.choice([1, 1, 3, 20])
         self.tickets += 1
         overloaded = self.submit(count, ticket=self.tickets, timeout_s=self.random.choice([0.3, 2.0, 5.0]))
-        refused = sum(len(each.places) for each in self.of(TellFailed, overloaded) if each.ticket == self.tickets)
+        refused = sum(len(each.places) for each in self.of(DeliverFailed, overloaded) if each.ticket == self.tickets)
         for place in range(count - refused):
             self.handed_in += 1
             self.numbers[self.tickets, place] = self.handed_in

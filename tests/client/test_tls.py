@@ -16,10 +16,10 @@ from tests.security.certified import NOW, TOKEN, Users, certified, directory, pr
 from txvbcast.api.listeners.authentication import Authenticator
 from txvbcast.client import Credentials, Unreachable, aio, blocking, connect
 from txvbcast.errors import ConfigError
-from txvbcast.security.access import Visitor
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.access import AuthContext
+from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.files import read_certificates, read_key
-from txvbcast.security.identity import Node
+from txvbcast.security.identity import NodeIdentity
 from txvbcast.service import Service, api_servers
 
 Connect = Callable[..., Awaitable[Any]]
@@ -28,7 +28,7 @@ Connect = Callable[..., Awaitable[Any]]
 class Admin(Users):
     """The token is that of a user whom every cluster has."""
 
-    def by_token(self, token: str) -> Visitor:
+    def by_token(self, token: str) -> AuthContext:
         return attrs.evolve(super().by_token(token), user="admin")
 
 
@@ -127,9 +127,9 @@ class Expired(TlsCase):
         then = NOW - datetime.timedelta(days=3000)
         old = Path(self.mktemp())
         old.mkdir()
-        there = Directory(old)
+        there = CertDirectory(old)
         there.found("rack", self.configs[0].cluster_id, then)
-        there.add_node(Node(self.configs[0].cluster_id, 1), then, ["127.0.0.1"])
+        there.add_node(NodeIdentity(self.configs[0].cluster_id, 1), then, ["127.0.0.1"])
         files = there.files("node1")
         node = Service(self.configs[0], self.registers, on_halt=self.fail)
         node._components.credentials = attrs.evolve(

@@ -40,34 +40,34 @@ class ClosedLoop:
 
     async def run(self, wanted: Callable[[int], int]) -> tuple[int, int]:
         """How many were committed, and how many were not."""
-        self._wanted, self._free, self._under_way = wanted, 0, 0
+        self._wanted, self._free, self._in_progress = wanted, 0, 0
         self._committed = self._failed = 0
         self._done: Deferred[None] = Deferred()
         for _ in range(BATCHES):
-            self._hand_in(self._outstanding // BATCHES)
+            self._submit_validated(self._outstanding // BATCHES)
         await self._done
         return self._committed, self._failed
 
-    def _hand_in(self, room: int) -> None:
+    def _submit_validated(self, room: int) -> None:
         count = self._wanted(room)
         if count:
-            self._under_way += count
+            self._in_progress += count
             payloads = list(itertools.islice(self._payloads, count))
             self._client.submit_many("kv", payloads, mode=self._mode, timeout=10.0).addCallback(self._answered)
-        elif not self._under_way and not self._done.called:
+        elif not self._in_progress and not self._done.called:
             self._done.callback(None)
 
     def _answered(self, outcomes: Outcomes) -> None:
         self._committed += outcomes.committed
         self._failed += len(outcomes) - outcomes.committed
-        self._under_way -= len(outcomes)
+        self._in_progress -= len(outcomes)
         if not self._free:
             self._reactor.callLater(0, self._replace)
         self._free += len(outcomes)
 
     def _replace(self) -> None:
         count, self._free = self._free, 0
-        self._hand_in(count)
+        self._submit_validated(count)
 
 
 def bound(kind: str, value: str) -> Callable[[int], int]:

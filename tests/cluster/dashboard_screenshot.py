@@ -35,7 +35,7 @@ STORY = (
 def leave(node: LocalNode, kind: str, expected_s: float) -> int:
     """Have a node announce an absence, and stop it."""
     body = {"kind": kind, "expected_ms": round(expected_s * 1000)}
-    change: int = node.api.send("POST", "/v1/inactive", body=body).document()["change_id"]
+    change: int = node.api.send("POST", "/v1/inactive", body=body).to_json()["change_id"]
     node.freeze()
     return change
 

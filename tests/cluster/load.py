@@ -166,14 +166,14 @@ class Load:
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._hand_in())
+            asyncio.run(self._submit_validated())
         except BaseException as error:  # noqa: BLE001 - the test's thread raises it
             self._failure = error
 
-    async def _hand_in(self) -> None:
+    async def _submit_validated(self) -> None:
         began_s = time.monotonic()
         targets = itertools.cycle(self._addresses)
-        under_way: set[asyncio.Task[None]] = set()
+        in_progress: set[asyncio.Task[None]] = set()
         for number in itertools.count():
             await asyncio.sleep(max(0.0, began_s + number / self._per_s - time.monotonic()))
             if self._stopping:
@@ -181,9 +181,9 @@ class Load:
             submission = self._make(next(targets))
             self.submissions.append(submission)
             task = asyncio.create_task(self._submit(submission))
-            under_way.add(task)
-            task.add_done_callback(under_way.discard)
-        await asyncio.gather(*under_way)
+            in_progress.add(task)
+            task.add_done_callback(in_progress.discard)
+        await asyncio.gather(*in_progress)
         for connections in self._idle.values():
             for connection in connections:
                 connection.close()

@@ -24,7 +24,7 @@ from txvbcast.config.file import load
 from txvbcast.monotonic import use_monotonic_time
 
 REASON = "it is in the transaction's list"
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 reactor: Any = default_reactor
 
@@ -58,7 +58,7 @@ class NotesManager:
     def _vote(self, tx: Tx, answer: Deferred[bool | Refused]) -> None:
         wanted = json.loads(tx.payload)
         if self._node_id in wanted.get("hold", ()) and not self._path.with_suffix(".vote").exists():
-            reactor.callLater(LOOK_S, self._vote, tx, answer)
+            reactor.callLater(POLL_INTERVAL_S, self._vote, tx, answer)
             return
         accepts = self._node_id not in wanted.get("refuse", ())
         self._note("vote", tx, accepts=accepts)

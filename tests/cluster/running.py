@@ -20,7 +20,7 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.load import COMMITTED, UNKNOWN, UNREACHABLE, Load, Submission, put
 from tests.tiers import is_marked
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalCluster, LocalNode, is_settled
 from txvbcast.config.file import load as load_config
@@ -28,7 +28,7 @@ from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry
 
 #: A cluster that is under load is looked at more rarely, so that looking costs it nothing.
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 #: The heartbeat timeout of clusters that tolerate stalls.
 LONG_TIMEOUT_S = 3
 #: What a node never writes unless it has a defect.
@@ -237,7 +237,7 @@ class ClusterCase(unittest.TestCase):
                 seen = {k: node.status() for k, node in self.cluster.nodes.items()}
                 where = self.cluster.directory
                 raise TimeoutError(f"not within {timeout_s:.0f} s: {what}; the logs are in {where}; status: {seen}")
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
 
     def wait_home(self) -> None:
         """Wait until every node is normal in every node's eyes and the lowest one is everybody's master.
@@ -266,8 +266,8 @@ class ClusterCase(unittest.TestCase):
             answer = self.cluster[submission.node_id].api.send(
                 "POST", "/v1/tx", body=json.loads(submission.body()), wait_s=10.0
             )
-            submission.kind, submission.facts = COMMITTED, answer.document()
-        except Failed as failed:
+            submission.kind, submission.facts = COMMITTED, answer.to_json()
+        except CommandError as failed:
             submission.kind, submission.facts = failed.kind, failed.document
         submission.answered_s = time.monotonic()
         return submission
@@ -275,8 +275,8 @@ class ClusterCase(unittest.TestCase):
     def outcome(self, node_id: int, request_id: str) -> Place | None:
         """What a node says became of a transaction: its place in the log, or that it knows of none."""
         try:
-            answer = self.cluster[node_id].api.get(f"/v1/tx/{request_id}").document()
-        except Failed as failed:
+            answer = self.cluster[node_id].api.get(f"/v1/tx/{request_id}").to_json()
+        except CommandError as failed:
             self.assertEqual(failed.kind, "not-found")
             return None
         return answer["seq"], answer["index"]
@@ -349,7 +349,7 @@ class ClusterCase(unittest.TestCase):
 
     def _keys(self, node_id: int) -> list[dict[str, Any]]:
         """What a node's key-value store holds."""
-        return self.cluster[node_id].api.get("/v1/kv", {"prefix": "", "consistency": "local"}).document()["items"]
+        return self.cluster[node_id].api.get("/v1/kv", {"prefix": "", "consistency": "local"}).to_json()["items"]
 
     def _check_stores_equal(self) -> None:
         """All key-value stores are the same."""

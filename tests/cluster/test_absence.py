@@ -46,8 +46,8 @@ class Announced(ClusterCase):
         """The whole absence of node 1, from its announcement until it is master again."""
         master = self.cluster[1]
         answer = master.api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": round(FREEZE_S * 1000)})
-        self.assertTrue(answer.field("confirmed", bool), answer.document())
-        self.assertNotIn("unsafe", answer.document())
+        self.assertTrue(answer.field("confirmed", bool), answer.to_json())
+        self.assertNotIn("unsafe", answer.to_json())
         master.freeze()
         time.sleep(FREEZE_S)
         master.thaw()

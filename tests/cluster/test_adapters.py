@@ -106,7 +106,7 @@ class ThirdParty(AdaptersCase):
             self.cluster[3].freeze()
             body = {"kind": "freeze", "expected_ms": 60_000, "member": 3}
             answer = self.cluster[2].api.send("POST", "/v1/inactive", body=body)
-            self.assertTrue(answer.field("confirmed", bool), answer.document())
+            self.assertTrue(answer.field("confirmed", bool), answer.to_json())
             began_s = time.monotonic()
             while time.monotonic() - began_s < 2 * SILENCE_S:
                 load.wait_committed(20)

@@ -89,4 +89,4 @@ class EarlierVersionTests(BackupsCase):
         self.assertEqual(verify(new[1].data_dir).state_seq, snapshot)
         new.start()
         for path, field in (("/v1/users", "users"), ("/v1/kv", "items")):
-            self.assertEqual(new[1].api.get(path).document()[field], old[1].api.get(path).document()[field])
+            self.assertEqual(new[1].api.get(path).to_json()[field], old[1].api.get(path).to_json()[field])

@@ -18,12 +18,12 @@ from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, load_on
 from tests.node.test_backup_format import pieces, title
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
 from txvbcast.config.file import load
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import Title, pack, unpack
+from txvbcast.node.backup_format import BackupHeader, pack, unpack
 from txvbcast.node.snapshot_format import FRAMES, Unpacker
 from txvbcast.store import segments
 from txvbcast.store.database import DATABASE_NAME
@@ -54,13 +54,13 @@ class BackupsCase(unittest.TestCase):
     def vbcast(self, *words: object) -> dict[str, Any]:
         """What a command that has to be done says with ``--json``."""
         result = CliRunner().invoke(root, ["--json", *map(str, words)])
-        self.assertEqual(result.exit_code, Exit.DONE, (words, result.output, result.exception))
+        self.assertEqual(result.exit_code, ExitCode.DONE, (words, result.output, result.exception))
         document: dict[str, Any] = json.loads(result.stdout)
         return document
 
     def keys(self, cluster: LocalCluster, node_id: int) -> dict[str, tuple[str, int]]:
         """All keys of a node, with their values and versions."""
-        items = cluster[node_id].api.get("/v1/kv").document()["items"]
+        items = cluster[node_id].api.get("/v1/kv").to_json()["items"]
         return {item["key"]: (item["value"], item["version"]) for item in items}
 
 
@@ -73,11 +73,11 @@ class Restored(BackupsCase):
         old = self.cluster(3)
         old.start()
         api = old[1].api
-        first = api.send("PUT", "/v1/kv/twice", body=b"1").document()["version"]
+        first = api.send("PUT", "/v1/kv/twice", body=b"1").to_json()["version"]
         api.send("PUT", "/v1/kv/gone", body=b"1")
         with load_on(old, old.nodes.values(), 300.0) as clients:
             clients.wait_committed(500)
-            second = api.send("PUT", "/v1/kv/twice", body=b"2", query={"if_version": first}).document()["version"]
+            second = api.send("PUT", "/v1/kv/twice", body=b"2", query={"if_version": first}).to_json()["version"]
             api.send("DELETE", "/v1/kv/gone")
             old.wait("there is a state", lambda: verify(old[2].data_dir).state_seq > second)
             path = old.directory / "backup"
@@ -96,7 +96,7 @@ class Restored(BackupsCase):
             self.assertEqual({key: version for key, (_, version) in found.items()}, expected)
             self.assertEqual(found["twice"][0], "2")
             self.check_answers(new, {name: place for name, place in answered.items() if name in expected})
-            version = new[1].api.send("PUT", "/v1/kv/new", body=b"1").document()["version"]
+            version = new[1].api.send("PUT", "/v1/kv/new", body=b"1").to_json()["version"]
             self.assertGreater(version, seq)
             new.stop()
             new.start()
@@ -105,7 +105,7 @@ class Restored(BackupsCase):
     def check_answers(self, cluster: LocalCluster, places: dict[str, tuple[int, int]]) -> None:
         """Requests that the old cluster has answered are known."""
         for name in Random(SEED).sample(sorted(places), 20):
-            answer = cluster[1].api.get(f"/v1/tx/{name}").document()
+            answer = cluster[1].api.get(f"/v1/tx/{name}").to_json()
             self.assertEqual((answer["seq"], answer["index"]), places[name])
 
 
@@ -128,7 +128,7 @@ class WhileOthersWrite(BackupsCase):
             cluster.wait("the log is dropped behind the backup", lambda: int(inspect(node.data_dir)["begin"]) > seq)
             contents = list(unpack(iter(lambda: response.read(1 << 20), b"")))
         title = contents[0]
-        assert isinstance(title, Title)
+        assert isinstance(title, BackupHeader)
         self.assertEqual((title.seq, title.members), (seq, (1, 2)))
         self.assertEqual([each.seq for each in contents if isinstance(each, Entry)][-1:], [seq])
         self.fill(cluster, "later", 60)
@@ -211,7 +211,7 @@ class Damaged(BackupsCase):
     def check_told(self, path: Path, what: str) -> None:
         """``vbcast verify`` exits with 1, and says where the damage is."""
         result = CliRunner().invoke(root, ["verify", str(path)])
-        self.assertEqual((result.exit_code, result.stdout), (Exit.REFUSED, ""), what)
+        self.assertEqual((result.exit_code, result.stdout), (ExitCode.REFUSED, ""), what)
         self.assertIn(str(path), result.stderr)
 
     def content(self, data_dir: Path) -> object:

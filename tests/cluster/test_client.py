@@ -114,7 +114,7 @@ class ClientsCase(ClusterCase):
         query = {"prefix": "", "consistency": "local"}
         reports = {report.request_id: report for child in self.children for report in child.reports()}
         for node_id, node in self.cluster.nodes.items():
-            items = node.api.get("/v1/kv", query).document()["items"]
+            items = node.api.get("/v1/kv", query).to_json()["items"]
             versions = {item["key"]: item["version"] for item in items}
             self.assertEqual(set(versions) - set(reports), set(), "what nobody has asked for")
             wrong = [

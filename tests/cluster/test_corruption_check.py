@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 from tests.cluster.running import load_on
 from tests.cluster.test_backups import BackupsCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.main import root
 from txvbcast.config import STATE_BYTES
@@ -41,14 +41,14 @@ class CorruptionCheckTests(BackupsCase):
         with load_on(cluster, cluster.nodes.values()) as load:
             load.wait_committed(100)
             healthy = self.command(cluster[2], "check-corruption", "--json")
-        self.assertEqual((healthy.return_value, json.loads(healthy.stdout)["result"]), (Exit.DONE, "ok"))
+        self.assertEqual((healthy.return_value, json.loads(healthy.stdout)["result"]), (ExitCode.DONE, "ok"))
         cluster[1].api.send("PUT", "/v1/kv/bad", body=b"right")
         found = self.command(cluster[1], "check-corruption")
-        self.assertEqual(found.return_value, Exit.REFUSED, found.output)
+        self.assertEqual(found.return_value, ExitCode.REFUSED, found.output)
         self.assertRegex(found.stdout, "node 1 +[0-9]+  differs from the majority")
         self.assert_quarantined(cluster[1])
         cluster.wait("another node is master", lambda: cluster[2].status()["master"] in (2, 3))
-        self.assertEqual(self.command(cluster[2], "check-corruption").return_value, Exit.UNKNOWN)
+        self.assertEqual(self.command(cluster[2], "check-corruption").return_value, ExitCode.UNKNOWN)
 
     @extended
     def test_periodic_check_stops_an_outvoted_follower(self) -> None:

@@ -91,7 +91,7 @@ class OpenTests(PageCase):
     def test_its_node_leaves(self) -> None:
         """The page goes on at another one, and comes back when it is asked to."""
         node = self.cluster[1]
-        change = node.api.send("POST", "/v1/inactive", body={"kind": "migrate_out", "expected_ms": 60_000}).document()
+        change = node.api.send("POST", "/v1/inactive", body={"kind": "migrate_out", "expected_ms": 60_000}).to_json()
         node.freeze()
         self.wait_for("lines", "node1 is away (migration) until")
         self.wait_until("another node is heard", lambda: "live from node1" not in self.text("seen"))

@@ -13,7 +13,7 @@ from pathlib import Path
 from tests.cluster.load import UNREACHABLE, put
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
@@ -74,7 +74,7 @@ class DisksCase(ClusterCase):
             self.wait_until(f"node {node_id} says: {reason}", partial(self._says, node_id, reason))
         for node_id in reasons:
             api = self.cluster[node_id].api
-            self.assertRaises(Failed, api.get, "/readyz")
+            self.assertRaises(CommandError, api.get, "/readyz")
             command = [sys.executable, "-m", "txvbcast.cli.main", "--node", api.url, "status"]
             shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
             self.assertIn("NO QUORUM", shown)

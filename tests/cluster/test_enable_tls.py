@@ -10,9 +10,9 @@ from tests.cluster.running import ClusterCase
 from tests.cluster.test_upgrade import UpgradeCase
 from tests.tiers import extended
 from txvbcast.cli.cert import cert
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import LocalNode
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 
 #: What stands in a node's configuration in each of its modes.
 SECURITY = "security: {{ca: certs/ca.pem, cert: certs/node{0}.pem, key: certs/node{0}-key.pem}}\n"
@@ -30,9 +30,9 @@ class ClosingCase(ClusterCase):
         made = CliRunner().invoke(cert, ["add-nodes", str(folder / "certs"), str(folder / "node1.yaml")])
         self.assertEqual(made.exit_code, 0, made.output)
 
-    def credentials(self) -> ProgramCredentials:
+    def credentials(self) -> ClientCredentials:
         """The operator's."""
-        return ProgramCredentials(cert=self.cluster.directory / "certs" / "admin.pem")
+        return ClientCredentials(cert=self.cluster.directory / "certs" / "admin.pem")
 
     def set_mode(self, node: LocalNode, mode: str) -> None:
         """Write it into the configuration."""
@@ -50,7 +50,7 @@ class ClosingCase(ClusterCase):
         self.set_mode(node, "tls")
         with self.load(*self.cluster.nodes) as load:
             load.wait_committed(50)
-            self.assertEqual(node.api.send("POST", "/v1/reload").document(), {"changed": ["insecure"], "waiting": []})
+            self.assertEqual(node.api.send("POST", "/v1/reload").to_json(), {"changed": ["insecure"], "waiting": []})
             load.wait_committed(50)
         self.assert_all_committed(load)
 
@@ -58,7 +58,7 @@ class ClosingCase(ClusterCase):
         """Why it cannot do so yet; it goes on as it was."""
         before = node.config.read_text()
         self.set_mode(node, "tls")
-        failed = self.assertRaises(Failed, node.api.send, "POST", "/v1/reload")
+        failed = self.assertRaises(CommandError, node.api.send, "POST", "/v1/reload")
         node.config.write_text(before)
         self.assertEqual(self.security(node.node_id)[0], "both")
         return str(failed.message)
@@ -94,11 +94,11 @@ class Closing(ClosingCase):
         with self.load(2, 3) as load:
             load.wait_committed(50)
             change = self.cluster[1].api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 5000})
-            self.assertTrue(change.document()["confirmed"])
+            self.assertTrue(change.to_json()["confirmed"])
             self.cluster[1].freeze()
             load.wait_committed(50)
             self.cluster[1].thaw()
-            self.cluster[1].api.send("DELETE", f"/v1/inactive/{change.document()['change_id']}")
+            self.cluster[1].api.send("DELETE", f"/v1/inactive/{change.to_json()['change_id']}")
             self.wait_home()
         self.assert_all_committed(load)
 

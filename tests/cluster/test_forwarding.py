@@ -18,7 +18,7 @@ class Announced(ClusterCase):
         """It will be away, some day."""
         body = {"kind": "migrate_out", "expected_ms": EXPECTED_MS}
         answer = self.cluster[node_id].api.send("POST", "/v1/inactive", body=body)
-        self.assertTrue(answer.field("confirmed", bool), answer.document())
+        self.assertTrue(answer.field("confirmed", bool), answer.to_json())
         return answer.field("change_id", int)
 
     def check_clients_go_on(self, node_id: int) -> None:

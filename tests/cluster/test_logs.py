@@ -26,7 +26,7 @@ class LogsTests(ClusterCase):
         self.run_cluster()
         api = self.cluster[1].api
         for number in (1, 2):
-            away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).document()
+            away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).to_json()
             self.wait_until("another one is master", lambda: self.cluster.master() in (2, 3))
             api.send("DELETE", f"/v1/inactive/{away['change_id']}")
             self.wait_home()

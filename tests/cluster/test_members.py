@@ -15,7 +15,7 @@ from twisted.trial import unittest
 from tests.cluster import frequent_snapshots_node
 from tests.cluster.running import ProgramNode, common_master, load_on, tolerate_stalls, wait_for_lowest_master
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.init_files import PORTS_PER_NODE, write_cluster
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.main import root
@@ -40,7 +40,7 @@ class MembersCase(unittest.TestCase):
         wait_for_lowest_master(cluster)
         return cluster
 
-    def vbcast(self, *words: object, code: int = Exit.DONE) -> dict[str, Any]:
+    def vbcast(self, *words: object, code: int = ExitCode.DONE) -> dict[str, Any]:
         """What a command says with ``--json``."""
         result = CliRunner().invoke(root, ["--json", *map(str, words)])
         self.assertEqual(result.exit_code, code, (words, result.output, result.exception))
@@ -86,7 +86,7 @@ class MembersCase(unittest.TestCase):
 
     def keys(self, node: LocalNode) -> dict[str, str]:
         """All that a node has."""
-        return {item["key"]: item["value"] for item in node.api.get("/v1/kv").document()["items"]}
+        return {item["key"]: item["value"] for item in node.api.get("/v1/kv").to_json()["items"]}
 
 
 class Exchanged(MembersCase):
@@ -129,7 +129,7 @@ class Closed(MembersCase):
         cluster = self.start(1)
         address = urlsplit(cluster[1].api.url).netloc
         refused = CliRunner().invoke(root, ["init", "open", "--join", address, "--insecure"])
-        self.assertEqual(refused.exit_code, Exit.USAGE)
+        self.assertEqual(refused.exit_code, ExitCode.USAGE)
         self.assertIn("leave out --insecure", refused.stderr)
         self.make_member(cluster, 1, cluster.directory).start()
         cluster.wait_settled()
@@ -160,7 +160,7 @@ class Closed(MembersCase):
 
     def status(self, node: LocalNode) -> dict[str, Any]:
         """What a node says of itself."""
-        return node.api.get("/v1/status").document()
+        return node.api.get("/v1/status").to_json()
 
 
 class Witnesses(MembersCase):
@@ -234,12 +234,12 @@ class Forced(MembersCase):
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
         cluster.wait_settled()
         survivor = cluster[2]
-        refused = self.vbcast("members", "force-quorum", survivor.config, "--yes", code=Exit.REFUSED)
+        refused = self.vbcast("members", "force-quorum", survivor.config, "--yes", code=ExitCode.REFUSED)
         self.assertIn("is in use by process", refused["detail"])
         for node in cluster.nodes.values():
             node.kill()
         before = inspect(survivor.data_dir)
-        refused = self.vbcast("members", "force-quorum", survivor.config, code=Exit.REFUSED)
+        refused = self.vbcast("members", "force-quorum", survivor.config, code=ExitCode.REFUSED)
         self.assertIn("nothing is done yet", refused["detail"])
         self.assertEqual(inspect(survivor.data_dir), before)
         done = self.vbcast("members", "force-quorum", survivor.config, "--yes")

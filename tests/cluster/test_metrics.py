@@ -18,7 +18,7 @@ from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
 from tests.test_docs import blocks
 from tests.tiers import extended
-from txvbcast.api.http.metrics import FIGURES
+from txvbcast.api.http.metrics import METRICS
 
 #: Metrics that have nothing to tell while all is well, or that need a program that serves.
 RARE = {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
@@ -88,7 +88,7 @@ class PrometheusTests(ClusterCase):
         prometheus.wait("all is scraped", lambda: len(prometheus.seen("up == 1")) == len(self.cluster.nodes) + 1)
         api = self.cluster[1].api
         with self.load(2, 3, per_s=50) as load:
-            away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).document()
+            away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).to_json()
             prometheus.wait("it is seen away", lambda: bool(prometheus.seen("txvbcast_member_remaining_seconds > 0")))
             api.send("DELETE", f"/v1/inactive/{away['change_id']}")
             missing = queries()
@@ -101,7 +101,7 @@ class PrometheusTests(ClusterCase):
 
             prometheus.wait(f"every query of the board has data: {missing}", nothing_missing)
         self.assert_all_committed(load)
-        names = {f"{each.name}_bucket" if each.kind == "histogram" else each.name for each in FIGURES}
+        names = {f"{each.name}_bucket" if each.kind == "histogram" else each.name for each in METRICS}
         self.assertLessEqual({name for name in names if not prometheus.seen(name)}, RARE)
         (group,) = prometheus.ask("rules")["groups"]
         self.assertEqual({(rule["health"], rule["state"]) for rule in group["rules"]}, {("ok", "inactive")})

@@ -17,7 +17,7 @@ import psycopg
 from tests.cluster.databases import EXAMPLE, Database, switch_over
 from tests.cluster.running import ClusterCase
 from tests.tiers import THOROUGH, extended
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 
 #: More than once the time after which Patroni gives a leader up.
 PATIENCE_S = 90.0
@@ -38,7 +38,7 @@ class MachinesTests(ClusterCase):
         """Have the first server lead, and the second follow it."""
         self.folder = self.start().directory.parent
         shutil.copy(EXAMPLE / "freeze.sh", self.folder)
-        certs = Directory(self.cluster.directory / "certs")
+        certs = CertDirectory(self.cluster.directory / "certs")
         certs.add_user("patroni", datetime.datetime.now(datetime.UTC))
         self.cluster[1].api.send("POST", "/v1/users", body={"name": "patroni", "roles": ["write"], "password": ""})
         self.databases = {k: Database(self.folder, self.cluster[k]) for k in (1, 2)}

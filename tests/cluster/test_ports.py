@@ -13,7 +13,7 @@ from tests.blackbox import machine
 from tests.cluster.running import ClusterCase, endpoint
 from tests.tiers import extended
 from txvbcast.api.fd_limits import allow_open_files
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.client import blocking
 from txvbcast.config.file import load
@@ -113,7 +113,7 @@ class PortsTests(ClusterCase):
         """Whether a load balancer would send anything there."""
         try:
             return node.api.get("/readyz").field("ready", bool)
-        except Failed:
+        except CommandError:
             return False
 
     def test_clocks_that_differ(self) -> None:

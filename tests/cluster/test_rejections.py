@@ -14,14 +14,14 @@ from typing import Any
 from tests.cluster.running import ClusterCase, endpoint
 from tests.net.samples import LOOPBACK, free_port
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.client import Credentials, Unreachable, blocking
 from txvbcast.config.file import load
-from txvbcast.security.cert_dir import Directory
-from txvbcast.security.identity import Node
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.security.identity import NodeIdentity
 
 #: What another node thinks of one that comes with these files.
 OTHER_AUTHORITY = "is not of an authority that this end believes: compare the ca files of both ends"
@@ -71,7 +71,7 @@ class Nodes(RefusalsCase):
         """Whatever is wrong with them; and a removed member's, with which nothing is wrong."""
         cluster = self.start()
         node, config, now = cluster[3], load(cluster[3].config), datetime.datetime.now(datetime.UTC)
-        own, later = Directory(cluster.directory / CERTS), datetime.timedelta(days=800)
+        own, later = CertDirectory(cluster.directory / CERTS), datetime.timedelta(days=800)
         node.stop()
         self.show(node, CERTS, "node2")
         self.check_start_refused(node, "node2.pem: ")
@@ -85,10 +85,10 @@ class Nodes(RefusalsCase):
         self.check_start_refused(node, f"{key}: ")
         key.chmod(0o600)
 
-        other = Directory(cluster.directory / "other")
+        other = CertDirectory(cluster.directory / "other")
         other.path.mkdir()
         other.found(config.cluster_name, config.cluster_id, now)
-        other.add_node(Node(config.cluster_id, 3), now, [LOOPBACK])
+        other.add_node(NodeIdentity(config.cluster_id, 3), now, [LOOPBACK])
         self.show(node, "other", "node3")
         self.mark()
         node.start()
@@ -174,7 +174,7 @@ class Programs(RefusalsCase):
 
     def refusal(self, call: Callable[..., object], *args: Any, **more: Any) -> tuple[str, str]:
         """The kind of a failure, and its words."""
-        failed = self.assertRaises(Failed, call, *args, **more)
+        failed = self.assertRaises(CommandError, call, *args, **more)
         return failed.kind, failed.message
 
     def user(self, name: str, role: str) -> Api:

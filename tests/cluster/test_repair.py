@@ -45,7 +45,7 @@ class RepairCase(unittest.TestCase):
     def assert_same_keys(self, count: int) -> None:
         self.cluster.wait_settled()
         query = {"prefix": "", "consistency": "local"}
-        first, *others = (node.api.get("/v1/kv", query).document()["items"] for node in self.cluster.nodes.values())
+        first, *others = (node.api.get("/v1/kv", query).to_json()["items"] for node in self.cluster.nodes.values())
         self.assertEqual(len(first), count)
         self.assertTrue(all(other == first for other in others))
 
@@ -79,8 +79,8 @@ class DaemonTests(RepairCase):
             self.assertEqual(systemd.recv(100), b"READY=1")
         (folder,) = list_set_aside(node.data_dir)
         self.assertIn(f"moved the corrupt files to {folder.path}", started.stderr)
-        self.cluster.wait("it is normal", lambda: node.api.get("/v1/status").document()["state"] == "normal")
-        (item,) = node.api.get("/v1/kv", {"consistency": "local"}).document()["items"]
+        self.cluster.wait("it is normal", lambda: node.api.get("/v1/status").to_json()["state"] == "normal")
+        (item,) = node.api.get("/v1/kv", {"consistency": "local"}).to_json()["items"]
         self.assertEqual(item["value"], "value")
         for command in ("status", "doctor"):
             self.assertIn("of corrupt files aside", self.vbcast(node, command))

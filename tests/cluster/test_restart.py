@@ -28,7 +28,7 @@ class Restarted(ClusterCase):
         """The whole of it, without a word at the end."""
         node = self.cluster[3]
         answer = node.api.send("POST", "/v1/inactive", body={"kind": "reboot"})
-        self.assertTrue(answer.field("confirmed", bool), answer.document())
+        self.assertTrue(answer.field("confirmed", bool), answer.to_json())
         if is_killed:
             self.wait_until("it is noted", self.is_noted)
             node.kill()

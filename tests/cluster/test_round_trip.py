@@ -46,7 +46,7 @@ class Workload:
         name, lease = f"last{len(self.request_ids)}", 100 + len(self.request_ids)
         submit = node.service.driver.submit
         compact = ops.Compact(node.kv.store.revision - 10)
-        for command in (ops.Grant(lease, 3600), ops.SetKey(name.encode(), b"leased", lease), compact):
+        for command in (ops.GrantLease(lease, 3600), ops.PutOp(name.encode(), b"leased", lease), compact):
             await submit("kv", ops.encode_command(command), Mode.BROADCAST, 30.0)
         token = users.AddToken(name, self.random.randbytes(32))
         for change in (users.AddRole(name), users.AddUser(name, b"password hash", (name,)), token):
@@ -85,18 +85,18 @@ class Workload:
         random = self.random
         key, revision = self._key(), max(0, node.kv.store.revision - random.randrange(20))
         compare = ops.Compare(key, key + b"\0", ops.Target.MODIFIED, ops.Relation.LESS, revision)
-        put = ops.SetKey(self._key(), random.randbytes(8), random.choice((0, self._lease())))
-        delete = ops.RemoveKeys(key, key + b"\0")
-        return random.choice((put, ops.Transaction((ops.Choose((compare,), 1, 1), put, delete))))
+        put = ops.PutOp(self._key(), random.randbytes(8), random.choice((0, self._lease())))
+        delete = ops.DeleteRangeOp(key, key + b"\0")
+        return random.choice((put, ops.TxnCommand((ops.Txn((compare,), 1, 1), put, delete))))
 
     def _lease_or_compaction(self, node: EmbeddedNode) -> ops.Command:
         status: Any = node.service.status()
         rare = (
-            ops.Revoke(self._lease()),
-            ops.Expire(status["epoch"], (self._lease(),)),
+            ops.RevokeLease(self._lease()),
+            ops.ExpireLeases(status["epoch"], (self._lease(),)),
             ops.Compact(max(1, node.kv.store.revision - 20)),
         )
-        grant = ops.Grant(self._lease(), self.random.randint(3600, 7200))
+        grant = ops.GrantLease(self._lease(), self.random.randint(3600, 7200))
         return self.random.choice((grant, grant, self.random.choice(rare)))
 
     def _user_command(self) -> users.Command:

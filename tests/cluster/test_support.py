@@ -18,7 +18,7 @@ from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowe
 from tests.test_docs import code, rows
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 
 #: Stands in everything that is nobody else's business.
 MARK = "unspeakable"
@@ -54,7 +54,7 @@ class SupportTests(unittest.TestCase):
 
     def run_vbcast(self, *words: str, code: int = 0, typed: str = "") -> Result:
         """As the operator, who names one node."""
-        certificate = Directory(self.cluster.directory / "certs").files("admin").certificate
+        certificate = CertDirectory(self.cluster.directory / "certs").files("admin").certificate
         done = CliRunner().invoke(root, ["--node", self.cluster[1].api.url, "--cert", str(certificate), *words], typed)
         self.assertEqual(done.exit_code, code, done.output)
         return done

@@ -19,7 +19,7 @@ from tests.blackbox.machine import is_reference
 from tests.cluster.load import put
 from tests.cluster.running import ROOT, ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.store.database import FORMAT
 from txvbcast.store.sqlite import dump, inspect
@@ -84,7 +84,7 @@ class Upgrade(UpgradeCase):
         for node in (self.new[1], self.earlier[1], self.new[1], self.new[2]):
             self.exchange(node)
             self.assertEqual(self.levels(), [])
-        refusal = self.assertRaises(Failed, self.cluster[1].api.send, "DELETE", "/v1/members/3")
+        refusal = self.assertRaises(CommandError, self.cluster[1].api.send, "DELETE", "/v1/members/3")
         self.assertIn("level", str(refusal))
         self.exchange(self.new[3])
         self.wait_risen()
@@ -128,7 +128,7 @@ class UsersAfterUpgrade(ClusterCase):
         self.run_cluster()
         for k, node in new.items():
             for asked in (1, 2) if k == 3 else ():
-                refusal = self.assertRaises(Failed, self.add, asked)
+                refusal = self.assertRaises(CommandError, self.add, asked)
                 self.assertIn("cannot change yet: node 3 runs an older version", str(refusal))
             cluster[k].stop()
             cluster.nodes[k] = node
@@ -140,11 +140,11 @@ class UsersAfterUpgrade(ClusterCase):
 
     def add(self, node_id: int) -> Any:
         """Add a user."""
-        return self.cluster[node_id].api.send("POST", "/v1/users", body={"name": "eve", "roles": ["read"]}).document()
+        return self.cluster[node_id].api.send("POST", "/v1/users", body={"name": "eve", "roles": ["read"]}).to_json()
 
     def users(self, node_id: int) -> Any:
         """All of them."""
-        return self.cluster[node_id].api.get("/v1/users").document()["users"]
+        return self.cluster[node_id].api.get("/v1/users").to_json()["users"]
 
 
 @extended

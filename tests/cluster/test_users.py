@@ -14,7 +14,7 @@ from click.testing import CliRunner
 
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS
 from txvbcast.cli.main import root
@@ -32,7 +32,7 @@ class UsersTests(ClusterCase):
         """Where commands find the node as this machine's root."""
         return self.cluster[node_id].api.url.removeprefix("https://")
 
-    def vbcast(self, node_id: int, *words: str, code: int = Exit.DONE, said: str = "") -> Any:
+    def vbcast(self, node_id: int, *words: str, code: int = ExitCode.DONE, said: str = "") -> Any:
         """What a command says with ``--json`` at a node.
 
         :param said: on its stdin.
@@ -66,13 +66,13 @@ class UsersTests(ClusterCase):
         self.vbcast(1, "role", "add", "app")
         self.vbcast(2, "role", "allow", "app", "write", "--prefix", "app/")
         self.vbcast(2, "role", "allow", "app", "read", "motd")
-        self.vbcast(2, "role", "forbid", "app", "--prefix", "motd", code=Exit.REFUSED)
+        self.vbcast(2, "role", "forbid", "app", "--prefix", "motd", code=ExitCode.REFUSED)
         self.vbcast(2, "role", "forbid", "app", "motd")
         self.vbcast(3, "user", "add", "eve", "--role", "app", "--password", said=f"{PASSWORD}\n")
         self.cluster[3].stop()
         token = self.vbcast(1, "user", "token", "eve", "--note", "for CI")["token"]
         self.vbcast(2, "user", "grant", "eve", "operate")
-        self.vbcast(2, "user", "revoke", "eve", "none", code=Exit.REFUSED)
+        self.vbcast(2, "user", "revoke", "eve", "none", code=ExitCode.REFUSED)
         self.restart(3)
         self.wait_home()
         found = self.users(1)
@@ -95,7 +95,7 @@ class UsersTests(ClusterCase):
         eve = self.vbcast(2, "user", "list")["users"][1]
         self.assertEqual(eve, {"name": "eve", "roles": ["operate"], "has_password": False, "tokens": []})
         self.vbcast(3, "user", "remove", "eve")
-        self.vbcast(1, "user", "remove", "admin", code=Exit.REFUSED)
+        self.vbcast(1, "user", "remove", "admin", code=ExitCode.REFUSED)
 
     @extended
     def test_own_password(self) -> None:
@@ -105,10 +105,10 @@ class UsersTests(ClusterCase):
         words = ("user", "password", "eve", "--own")
         self.vbcast(1, "user", "add", "eve", "--password", said="first\n")
         with mock.patch.dict(os.environ, VBCAST_CA=ca):
-            self.vbcast(1, *words, code=Exit.REFUSED, said="wrong\nsecond\n")
+            self.vbcast(1, *words, code=ExitCode.REFUSED, said="wrong\nsecond\n")
             self.vbcast(1, *words, said="first\nsecond\n")
-            self.vbcast(1, *words, code=Exit.REFUSED, said="first\nthird\n")
+            self.vbcast(1, *words, code=ExitCode.REFUSED, said="first\nthird\n")
         eve = Api(cluster[1].api.url, Credentials(ca)).logged_in("eve", "second")
         for name, body in (("eve", {"grant": ["admin"]}), ("admin", {"password": "x"})):
-            failed = self.assertRaises(Failed, eve.send, "PUT", f"/v1/users/{name}", body=body)
+            failed = self.assertRaises(CommandError, eve.send, "PUT", f"/v1/users/{name}", body=body)
             self.assertEqual(failed.kind, "forbidden")

@@ -7,7 +7,7 @@ from twisted.trial import unittest
 from tests.core.samples import context, effects, journal
 from txvbcast.config import LimitsConfig
 from txvbcast.core.admission import STOP_WAITS, UNHURRIED_PENDING
-from txvbcast.core.coordinator import Submissions
+from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.effects import ReplyOverloaded
 from txvbcast.core.inputs import Submitted
 from txvbcast.wire.messages import Mode
@@ -23,7 +23,7 @@ class ClientConnection(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.context = context(limits=LimitsConfig(wait_s=WAIT_S, flights=2))
-        self.submissions = Submissions(self.context, journal(self.context))
+        self.submissions = Coordinator(self.context, journal(self.context))
         self.submissions.on_master(1)
         self.tickets = 0
         self.worst_s = 0.0
@@ -38,9 +38,9 @@ class ClientConnection(unittest.SynchronousTestCase):
 
     def answer(self) -> int:
         """The first flight is ordered and applied; how many transactions that answers."""
-        if not self.submissions.under_way:
+        if not self.submissions.in_progress:
             return 0
-        flight = next(iter(self.submissions.under_way.values())).core
+        flight = next(iter(self.submissions.in_progress.values())).core
         self.worst_s = max(self.worst_s, self.context.now_s - (flight.deadline_s - TIMEOUT_S))
         count = flight.waiting_clients
         self.submissions.on_applied(flight.flight.id, 1)
@@ -54,7 +54,7 @@ class ClientConnection(unittest.SynchronousTestCase):
         for _ in range(rounds):
             self.context.now_s += ROUND_S
             credit = min(credit + capacity, capacity)
-            while credit > 0 and self.submissions.under_way:
+            while credit > 0 and self.submissions.in_progress:
                 credit -= self.answer()
             if self.submit(due):
                 refused += due

@@ -10,7 +10,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import config, entry, flight, only, stored
 from txvbcast.core import epochs, membership_table
-from txvbcast.core.compacted_prefix import Prefix, Seen, State
+from txvbcast.core.compacted_prefix import CompactedPrefix, OriginFlights, SnapshotInfo
 from txvbcast.core.context import TURN
 from txvbcast.core.effects import (
     Apply,
@@ -19,11 +19,11 @@ from txvbcast.core.effects import (
     Persist,
     Prepare,
     ReadLog,
-    ReadState,
+    ReadSnapshot,
+    ReceiveSnapshotChunk,
     Release,
     ReplyUnknown,
     Send,
-    TakeState,
 )
 from txvbcast.core.inputs import (
     LogRead,
@@ -31,8 +31,8 @@ from txvbcast.core.inputs import (
     Prepared,
     Received,
     Restored,
-    StateRead,
-    StateTaken,
+    SnapshotChunkStored,
+    SnapshotRead,
     StoredState,
     Submitted,
     TimerFired,
@@ -47,7 +47,7 @@ from txvbcast.wire.messages import (
     Entry,
     Fetch,
     FetchRefused,
-    FetchState,
+    FetchSnapshot,
     FlightId,
     Grant,
     Handoff,
@@ -58,8 +58,8 @@ from txvbcast.wire.messages import (
     Order,
     Propose,
     Run,
+    SnapshotChunk,
     Start,
-    StatePiece,
     Stored,
 )
 
@@ -237,25 +237,25 @@ class CandidateTests(PieceCase):
 class StateTests(PieceCase):
     """Entries that the others do not keep any more are answered with a state."""
 
-    def state(self, seq: int, epoch: int) -> State:
+    def state(self, seq: int, epoch: int) -> SnapshotInfo:
         """One that stands for entries of one epoch."""
         rows = tuple(membership_table.Member(node_id) for node_id in (1, 2, 3))
-        return State(Prefix(seq, 0, (Run(1, epoch),), rows, ()), "file")
+        return SnapshotInfo(CompactedPrefix(seq, 0, (Run(1, epoch),), rows, ()), "file")
 
-    def piece(self, state: State, offset: int = 0) -> StatePiece:
+    def piece(self, state: SnapshotInfo, offset: int = 0) -> SnapshotChunk:
         """Half of it."""
         prefix = state.prefix
-        return StatePiece(THIRD, THIRD, "its name", prefix.seq, prefix.epoch, 2, offset, b"x")
+        return SnapshotChunk(THIRD, THIRD, "its name", prefix.seq, prefix.epoch, 2, offset, b"x")
 
-    def take_state(self, state: State) -> list[Effect]:
+    def take_state(self, state: SnapshotInfo) -> list[Effect]:
         """What comes of it when it is loaded."""
-        for offset, wanted in ((0, [FetchState(THIRD, THIRD, "its name", 1)]), (1, [])):
-            (taking,) = only(TakeState, self.receive(1, self.piece(state, offset)))
+        for offset, wanted in ((0, [FetchSnapshot(THIRD, THIRD, "its name", 1)]), (1, [])):
+            (taking,) = only(ReceiveSnapshotChunk, self.receive(1, self.piece(state, offset)))
             self.assertEqual(self.receive(1, self.piece(state, offset)), [], "the same piece again")
             loaded = state if offset else None
-            out = self.replica.step(0.0, StateTaken(taking.piece.name, offset + 1, loaded))
+            out = self.replica.step(0.0, SnapshotChunkStored(taking.piece.name, offset + 1, loaded))
             if not offset:
-                self.assertEqual(self.sent(out, FetchState), wanted)
+                self.assertEqual(self.sent(out, FetchSnapshot), wanted)
         return out
 
     def test_installed(self) -> None:
@@ -292,11 +292,11 @@ class StateTests(PieceCase):
             self.begin(stored())
             self.take(3, Start(SECOND, 0, (Run(1, FIRST),), 9))
             for piece in pieces[:before]:
-                self.assertEqual(len(only(TakeState, self.receive(3, piece))), 1)
+                self.assertEqual(len(only(ReceiveSnapshotChunk, self.receive(3, piece))), 1)
             self.take(1, Claim(THIRD, ClaimWhy.HANDOVER, SECOND))
             out = [effect for piece in pieces[before:] for effect in self.receive(3, piece)]
-            out += self.replica.step(0.0, StateTaken("its name", 2, state))
-            self.assertEqual((only(TakeState, out), only(Install, out), only(Persist, out)), ([], [], []))
+            out += self.replica.step(0.0, SnapshotChunkStored("its name", 2, state))
+            self.assertEqual((only(ReceiveSnapshotChunk, out), only(Install, out), only(Persist, out)), ([], [], []))
 
     def test_prepared_flight_behind_it(self) -> None:
         """What was prepared here, and stands in the log behind the state, is performed and not aborted."""
@@ -317,7 +317,7 @@ class StateTests(PieceCase):
         self.own(8)
         self.take(1, Start(THIRD, 6, (Run(7, FIRST),), 9))  # it has more epochs than it names
         out = self.receive(1, self.piece(self.state(6, FIRST)))
-        self.assertEqual((only(TakeState, out), self.journal.tail), ([], 8))
+        self.assertEqual((only(ReceiveSnapshotChunk, out), self.journal.tail), ([], 8))
         self.assertEqual(self.sent(out, Fetch), [Fetch(THIRD, THIRD, 7, 9)])
 
     def test_served(self) -> None:
@@ -328,17 +328,19 @@ class StateTests(PieceCase):
         (asked,) = only(ReadLog, self.receive(3, Fetch(FIRST, FIRST, 3, 8)))
         self.journal.drop(5)
         for out in (self.replica.step(0.0, LogRead(asked.token, ())), self.receive(1, Fetch(FIRST, FIRST, 5, 8))):
-            (reading,) = only(ReadState, out)
+            (reading,) = only(ReadSnapshot, out)
             self.assertEqual((reading.name, reading.offset), ("", 0))
-        out = self.replica.step(0.0, StateRead(reading.token, "my name", 7, FIRST, 3, 0, b"abc"))
-        self.assertEqual(self.sent(out, StatePiece), [StatePiece(FIRST, FIRST, "my name", 7, FIRST, 3, 0, b"abc")])
+        out = self.replica.step(0.0, SnapshotRead(reading.token, "my name", 7, FIRST, 3, 0, b"abc"))
+        self.assertEqual(
+            self.sent(out, SnapshotChunk), [SnapshotChunk(FIRST, FIRST, "my name", 7, FIRST, 3, 0, b"abc")]
+        )
         self.assertEqual(len(only(ReadLog, self.receive(1, Fetch(FIRST, FIRST, 6, 8)))), 1)
 
     def test_no_state(self) -> None:
         """Who asks a member that has a whole log for a piece of a state is told to ask anew."""
         self.own(2)
-        out = self.receive(3, FetchState(FIRST, FIRST, "its name", 1))
-        self.assertEqual((len(self.sent(out, FetchRefused)), only(ReadState, out)), (1, []))
+        out = self.receive(3, FetchSnapshot(FIRST, FIRST, "its name", 1))
+        self.assertEqual((len(self.sent(out, FetchRefused)), only(ReadSnapshot, out)), (1, []))
 
     def test_own_flights(self) -> None:
         """What came of those in the state nobody here knows: their clients hear that."""
@@ -349,6 +351,6 @@ class StateTests(PieceCase):
         self.replica.step(0.0, TimerFired(TURN))
         self.take(1, Start(THIRD, 0, (Run(1, SECOND),), 9))
         state = self.state(6, SECOND)
-        seen = msgspec.structs.replace(state.prefix, seen=(Seen(2, 1, 1, (1,)),))
+        seen = msgspec.structs.replace(state.prefix, seen=(OriginFlights(2, 1, 1, (1,)),))
         out = self.take_state(msgspec.structs.replace(state, prefix=seen))
         self.assertEqual([[share.ticket for share in reply.shares] for reply in only(ReplyUnknown, out)], [[7]])

@@ -7,7 +7,7 @@ from twisted.trial import unittest
 from txvbcast.errors import StateDiffers
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import StateSum
+from txvbcast.wire.messages import SnapshotChecksum
 
 
 class SumsTests(unittest.TestCase):
@@ -22,7 +22,7 @@ class SumsTests(unittest.TestCase):
     def kept(self, world: World, seq: int, *checksums: int) -> None:
         """Each node has put a state on disk, with what has changed since the one before."""
         for node, checksum in zip(world.nodes.values(), checksums, strict=False):
-            node.driver.replica.sums.on_kept(StateSum(seq - 10, seq, 5, checksum))
+            node.driver.replica.sums.on_kept(SnapshotChecksum(seq - 10, seq, 5, checksum))
 
     def doubts(self, world: World) -> set[int]:
         """Up to where the nodes have said that nobody knows whose state is right."""

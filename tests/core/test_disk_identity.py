@@ -10,15 +10,15 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, E3_3, acts, config, effects, entry, journal, only, standing, stored
 from txvbcast.core.context import TICK, ReplicaContext
-from txvbcast.core.disk_identity import Disks
-from txvbcast.core.effects import Notify, Persist, ResetLinks, Send, TakeState
+from txvbcast.core.disk_identity import DiskRegistry
+from txvbcast.core.effects import Notify, Persist, ReceiveSnapshotChunk, ResetLinks, Send
 from txvbcast.core.inputs import Identity, Restored, TimerFired
-from txvbcast.core.journal import LIFE_BITS
+from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.membership_table import NAMES_KEPT, NO_DISK, Member, initial, is_same_disk, renamed, with_members
 from txvbcast.core.replica import Replica
-from txvbcast.core.signals import LifeKept
-from txvbcast.core.witness_snapshot import Copies
+from txvbcast.core.signals import IncarnationKept
+from txvbcast.core.witness_snapshot import WitnessSnapshots
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import (
@@ -31,14 +31,14 @@ from txvbcast.wire.messages import (
     MemberRow,
     MembersEntry,
     Role,
+    SnapshotChunk,
     Standing,
     StandingEntry,
-    StatePiece,
 )
 
 CATCHING_UP, FAILED, INACTIVE, NORMAL = Standing.CATCHING_UP, Standing.FAILED, Standing.INACTIVE, Standing.NORMAL
 #: The first incarnation of a member's second disk, and of its third.
-SECOND_LIFE, THIRD_LIFE = 1 << LIFE_BITS, 2 << LIFE_BITS
+SECOND_LIFE, THIRD_LIFE = 1 << INCARNATION_BITS, 2 << INCARNATION_BITS
 #: How many times slower a simulated disk is that answers after some seconds.
 STALLED = 10_000.0
 
@@ -65,7 +65,7 @@ class DisksCase(unittest.TestCase):
     def setUp(self) -> None:
         self.context = ReplicaContext(config(1), stored(disk_id="new-1", start=1))
         self.journal = journal(self.context)
-        self.disks = Disks(self.context, self.journal)
+        self.disks = DiskRegistry(self.context, self.journal)
 
     def link(self, peer: int, **known: Any) -> None:
         """A link is opened, as the replica hears of it."""
@@ -264,15 +264,15 @@ class Copying(DisksCase):
     def test_older_than_the_log(self) -> None:
         """One that ends before the log begins would leave a gap."""
         adopted = SimpleNamespace(transfer=None, adopted=True)
-        copies = Copies(self.context, self.journal, cast(Any, adopted), is_wanted=True, source=2)
+        copies = WitnessSnapshots(self.context, self.journal, cast(Any, adopted), is_wanted=True, source=2)
         for _ in range(9):
             self.append()
         self.journal.begin, self.journal.applied = 5, 9
         taken = []
         for seq in (4, 5, 9, 10):
             copies.name, copies.offset = "", 0
-            self.assertTrue(copies.on_piece(2, StatePiece(E1_1, E1_1, "state", seq, E1_1, 3, 0, b"all")))
-            taken += [each.piece.seq for each in only(TakeState, effects(self.context))]
+            self.assertTrue(copies.on_piece(2, SnapshotChunk(E1_1, E1_1, "state", seq, E1_1, 3, 0, b"all")))
+            taken += [each.piece.seq for each in only(ReceiveSnapshotChunk, effects(self.context))]
         self.assertEqual(taken, [5, 9])
 
 
@@ -407,7 +407,7 @@ class OwnDisk(DisksCase):
         self.assertEqual((persist.incarnation, persist.was), (SECOND_LIFE, ""))
         self.assertFalse(self.disks.is_named)
         self.journal.on_persisted(persist.token)
-        self.assertEqual(list(self.context.signals), [LifeKept(SECOND_LIFE)])
+        self.assertEqual(list(self.context.signals), [IncarnationKept(SECOND_LIFE)])
         self.assertEqual([self.disks.on_life_kept(SECOND_LIFE) for _ in range(2)], [True, False])
         self.assertEqual((self.context.incarnation, self.context.was), (SECOND_LIFE, ""))
 

@@ -11,7 +11,7 @@ from tests.core.samples import context, effects, examples, flight, journal, only
 from tests.properties import given
 from txvbcast.config import LimitsConfig
 from txvbcast.core.context import TURN
-from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Submissions
+from txvbcast.core.coordinator import ITEM_OVERHEAD_BYTES, LABEL_OVERHEAD_BYTES, Coordinator
 from txvbcast.core.effects import (
     ForgetResults,
     Prepare,
@@ -21,11 +21,11 @@ from txvbcast.core.effects import (
     ReplyUnknown,
     Send,
     SetTimer,
-    Share,
+    SubmissionSlice,
 )
 from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore, HeldFlight
 from txvbcast.core.inputs import Submitted
-from txvbcast.core.participant import Proposals
+from txvbcast.core.participant import Participant
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.labels import Request, requests
@@ -37,12 +37,12 @@ ALL = frozenset({1, 2, 3})
 
 
 #: The flight of these tests: two transactions from the middle of one submission, and all of another one.
-EVERYBODY = (Share(101, 5, 2), Share(102, 0, 1))
+EVERYBODY = (SubmissionSlice(101, 5, 2), SubmissionSlice(102, 0, 1))
 
 
-def place(number: int) -> Share:
+def place(number: int) -> SubmissionSlice:
     """The one transaction in that place of the flight."""
-    return Share(101, 5 + number, 1) if number < 2 else EVERYBODY[1]
+    return SubmissionSlice(101, 5 + number, 1) if number < 2 else EVERYBODY[1]
 
 
 class CoordinatorCase(unittest.TestCase):
@@ -55,7 +55,7 @@ class CoordinatorCase(unittest.TestCase):
         self.core = CoordinatorCore(
             self.context,
             self.flight,
-            unanswered=[(0, Share(101, 5, items - 1)), (items - 1, Share(102, 0, 1))],
+            unanswered=[(0, SubmissionSlice(101, 5, items - 1)), (items - 1, SubmissionSlice(102, 0, 1))],
             timeout_s=5.0,
             deadline_s=10.0,
             proposed_s=0.0,
@@ -372,7 +372,7 @@ class Decided(CoordinatorCase):
         self.vote(3, 1)
         self.led_to()
         self.machine.applied(12)
-        rest = (Share(101, 5, 1), Share(101, 7, 2), Share(102, 0, 1))
+        rest = (SubmissionSlice(101, 5, 1), SubmissionSlice(101, 7, 2), SubmissionSlice(102, 0, 1))
         self.assertEqual(self.led_to(), [ReplyCommitted(rest, (0, 1, 3), self.flight.id, 12)])
 
 
@@ -565,7 +565,7 @@ class SubmissionTests(unittest.SynchronousTestCase):
         and forgotten, was told to release it, and had to perform it a moment later.
         """
         shared = context(2)
-        connection = Proposals(shared, journal(shared))
+        connection = Participant(shared, journal(shared))
         proposed = flight(1, mode=Mode.TWO_PHASE)
         connection.on_propose(proposed, voting=True)
         connection.on_prepared(proposed.id, ())
@@ -582,7 +582,7 @@ class SubmissionsTests(unittest.SynchronousTestCase):
     def test_what_waits_for_a_master(self) -> None:
         """It leaves at the end of the turn in which somebody is found to order it, and not with the next tick."""
         shared = context(2)
-        connection = Submissions(shared, journal(shared))
+        connection = Coordinator(shared, journal(shared))
         connection.submit(Submitted(1, BROADCAST, (b"x",), 5.0))
         shared.turn_armed = False
         connection.dispatch()
@@ -590,7 +590,7 @@ class SubmissionsTests(unittest.SynchronousTestCase):
         connection.on_master(1)
         self.assertEqual(effects(shared), [SetTimer(TURN, 0.0)])
 
-    def proposals(self, connection: Submissions) -> list[Flight]:
+    def proposals(self, connection: Coordinator) -> list[Flight]:
         """The flights that this node has sent to node 1 since the last look."""
         sent = [each.message for each in only(Send, effects(connection.context)) if each.to == 1]
         return [message.flight for message in sent if isinstance(message, Propose)]
@@ -599,7 +599,7 @@ class SubmissionsTests(unittest.SynchronousTestCase):
         """Each transaction keeps its number where a batch is divided, and where dead flights are proposed anew."""
         room_bytes = 3 * (10 + ITEM_OVERHEAD_BYTES) + 2 * (LABEL_OVERHEAD_BYTES + 3)
         shared = context(2, limits=LimitsConfig(flight_bytes=room_bytes))
-        connection = Submissions(shared, journal(shared))
+        connection = Coordinator(shared, journal(shared))
         connection.on_master(1)
         items = tuple(b"%010d" % number for number in range(5))
         connection.submit(Submitted(1, TWO_PHASE, items[:1], 5.0, (Label(1, "kv", "x"),)))
@@ -625,7 +625,7 @@ class SubmissionsTests(unittest.SynchronousTestCase):
     def test_long_names(self) -> None:
         """They take room in a flight, so that it fits a frame."""
         shared = context(2, limits=LimitsConfig(flight_bytes=1000))
-        connection = Submissions(shared, journal(shared))
+        connection = Coordinator(shared, journal(shared))
         connection.on_master(1)
         labels = tuple(Label(1, "kv", f"{number}" + "\N{LATIN SMALL LETTER E WITH ACUTE}" * 100) for number in range(9))
         connection.submit(Submitted(1, BROADCAST, (b"",) * 9, 5.0, labels))

@@ -8,7 +8,7 @@ from twisted.trial import unittest
 from tests.core.samples import E1_1, context, effects, entry, journal
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
-from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, Server
+from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, FetchServer
 from txvbcast.core.context import TICK, TURN
 from txvbcast.core.effects import Apply, DropDatagrams, Effect, Persist, Prepare, ReadLog, Send, SetTimer
 from txvbcast.core.inputs import (
@@ -431,7 +431,7 @@ class ServerTests(unittest.SynchronousTestCase):
         log = journal(shared)
         log.append([entry(seq) for seq in range(1, 1001)])
         log.adopt(1000, (), E1_1)
-        server = Server(shared, log)
+        server = FetchServer(shared, log)
         effects(shared)
         for first, last in ((1, WINDOW_ENTRIES), (100, 99 + WINDOW_ENTRIES), (999, 1000)):
             server.on_fetch(2, Fetch(E1_1, E1_1, first, 5000))

@@ -16,10 +16,10 @@ from txvbcast.core.effects import (
     ReplyOverloaded,
     ReplyUnknown,
     Send,
-    Share,
+    SubmissionSlice,
     SubmitForwarded,
 )
-from txvbcast.core.forwarding import Batch, Forwarding
+from txvbcast.core.forwarding import Forwarding, PendingFlight
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.node.submissions import RESULTS_BYTES_MAX, _PeerSink
@@ -49,7 +49,7 @@ class SharesTests(unittest.SynchronousTestCase):
     )
     def test_take(self, counts: list[int], pieces: list[list[int]]) -> None:
         """Each transaction is taken once, by whichever piece comes first, and stays its client's."""
-        whole = [Share(ticket, 3, count) for ticket, count in enumerate(counts)]
+        whole = [SubmissionSlice(ticket, 3, count) for ticket, count in enumerate(counts)]
         owners = [(share.ticket, share.place + k) for share in whole for k in range(share.count)]
         left, unanswered = set(range(len(owners))), slices.placed(whole)
         for begin, end in pieces:
@@ -74,10 +74,10 @@ class ForwardingTests(unittest.SynchronousTestCase):
 
     def forward(self, *counts: int, labels: tuple[Label, ...] = ()) -> None:
         """Node 2 gets a batch of so many transactions of each client."""
-        whole = [Share(ticket, 0, count) for ticket, count in enumerate(counts, 1)]
+        whole = [SubmissionSlice(ticket, 0, count) for ticket, count in enumerate(counts, 1)]
         items = tuple(b"%d" % place for place in range(sum(counts)))
         labels = labels or (Label(len(items), "ledger"),)
-        batch = Batch(Mode.BROADCAST, 5.0, self.context.now_s + 2.0, items, labels, slices.placed(whole))
+        batch = PendingFlight(Mode.BROADCAST, 5.0, self.context.now_s + 2.0, items, labels, slices.placed(whole))
         self.forwarding.forward(2, NAME, batch)
         self.assertEqual(effects(self.context), [Send(2, Forward(NAME, Mode.BROADCAST, 1950, items, labels))])
 
@@ -108,24 +108,30 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.forwarding.on_committed(ForwardCommitted(NAME, 1, 40, 6, (b"b", b"c", b"d")))
         self.assertEqual(
             effects(self.context),
-            [ReplyForwarded(Share(1, 1, 1), 40, 6, (b"b",)), ReplyForwarded(Share(2, 0, 2), 40, 7, (b"c", b"d"))],
+            [
+                ReplyForwarded(SubmissionSlice(1, 1, 1), 40, 6, (b"b",)),
+                ReplyForwarded(SubmissionSlice(2, 0, 2), 40, 7, (b"c", b"d")),
+            ],
         )
         self.assertEqual(self.forwarding.waiting_clients, 3)
         self.forwarding.on_failed(ForwardFailed(NAME, (0, 1, 4, 5), ForwardFailure.ABORTED, "full", (3,)))
         self.assertEqual(
             effects(self.context),
-            [ReplyAborted((share,), "full", (3,)) for share in (Share(1, 0, 1), Share(2, 2, 1), Share(3, 0, 1))],
+            [
+                ReplyAborted((share,), "full", (3,))
+                for share in (SubmissionSlice(1, 0, 1), SubmissionSlice(2, 2, 1), SubmissionSlice(3, 0, 1))
+            ],
         )
-        self.assertEqual(self.forwarding.under_way, {})
+        self.assertEqual(self.forwarding.in_progress, {})
         self.forwarding.on_committed(ForwardCommitted(NAME, 0, 41, 0, (b"a",)))
         self.assertEqual(effects(self.context), [])
 
     def test_kinds_of_failure(self) -> None:
         """Each is told as what it is."""
         answers = {
-            ForwardFailure.NO_QUORUM: ReplyAborted((Share(1, 0, 1),), "why", (2,), no_quorum=True),
-            ForwardFailure.OVERLOADED: ReplyOverloaded((Share(1, 0, 1),), "why"),
-            ForwardFailure.OUTCOME_UNKNOWN: ReplyUnknown((Share(1, 0, 1),), "why", (2,)),
+            ForwardFailure.NO_QUORUM: ReplyAborted((SubmissionSlice(1, 0, 1),), "why", (2,), no_quorum=True),
+            ForwardFailure.OVERLOADED: ReplyOverloaded((SubmissionSlice(1, 0, 1),), "why"),
+            ForwardFailure.OUTCOME_UNKNOWN: ReplyUnknown((SubmissionSlice(1, 0, 1),), "why", (2,)),
         }
         for kind, answer in answers.items():
             self.forward(1)
@@ -139,10 +145,12 @@ class ForwardingTests(unittest.SynchronousTestCase):
         effects(self.context)
         self.assertEqual(self.forwarding.lose(3), [])
         (batch,) = self.forwarding.lose(2)
-        self.assertEqual(batch.unanswered, [(2, Share(2, 1, 1, in_doubt=True))])
+        self.assertEqual(batch.unanswered, [(2, SubmissionSlice(2, 1, 1, in_doubt=True))])
         reason = "the link to the node that submits it for this one is lost"
-        self.assertEqual(effects(self.context), [ReplyUnknown((Share(1, 0, 1), Share(3, 0, 1)), reason, (2,))])
-        self.assertEqual(self.forwarding.under_way, {})
+        self.assertEqual(
+            effects(self.context), [ReplyUnknown((SubmissionSlice(1, 0, 1), SubmissionSlice(3, 0, 1)), reason, (2,))]
+        )
+        self.assertEqual(self.forwarding.in_progress, {})
 
     def test_no_answer(self) -> None:
         """At the client's deadline."""
@@ -153,7 +161,7 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.context.now_s += 0.01
         self.forwarding.on_tick()
         reason = "no answer in time from the node that submits it for this one"
-        self.assertEqual(effects(self.context), [ReplyUnknown((Share(1, 0, 1),), reason, (2,))])
+        self.assertEqual(effects(self.context), [ReplyUnknown((SubmissionSlice(1, 0, 1),), reason, (2,))])
 
 
 class SinkTests(unittest.SynchronousTestCase):
@@ -273,7 +281,7 @@ class WorldTests(unittest.SynchronousTestCase):
         self.announce(world, 4)
         outcome = world.submit(4, b"a", Mode.TWO_PHASE, 5.0, "r")
         forwarding = world.nodes[4].driver.replica.submissions.forwarding
-        world.run_until(lambda: bool(forwarding.under_way), 1.0, "it is under way")
+        world.run_until(lambda: bool(forwarding.in_progress), 1.0, "it is under way")
         world.refuse = lambda node_id, tx: "full"
         world.network.break_link(4, 1, "for the test")
         world.run(1.0)
@@ -286,8 +294,8 @@ class WorldTests(unittest.SynchronousTestCase):
         self.announce(world, 3)
         outcomes = [world.submit(3, b"%0100d" % number) for number in range(100)]
         forwarding = world.nodes[3].driver.replica.submissions.forwarding
-        world.run_until(lambda: bool(forwarding.under_way), 1.0, "some are under way")
-        self.assertEqual(len(forwarding.under_way), 2)
+        world.run_until(lambda: bool(forwarding.in_progress), 1.0, "some are under way")
+        self.assertEqual(len(forwarding.in_progress), 2)
         world.run(0.5)
         self.assertEqual({outcome.kind for outcome in outcomes}, {"committed"})
 

@@ -29,7 +29,7 @@ from txvbcast.core import journal as journal_module
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.effects import ForgetResults, Persist, Send
 from txvbcast.core.journal import Journal, SeenFlights
-from txvbcast.core.membership_table import Member, Table, initial, with_standing
+from txvbcast.core.membership_table import Member, MembershipTable, initial, with_standing
 from txvbcast.core.signals import Advanced
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import Entry, FlightId, MembersEntry, Read, Run, Standing
@@ -424,7 +424,7 @@ class Model:
     disk_promised: int = 0
     writes: list[Persist] = attrs.field(factory=list)
 
-    def table(self, upto: int) -> Table:
+    def table(self, upto: int) -> MembershipTable:
         """The members as of an entry."""
         made = initial([1, 2, 3])
         for each in self.log[:upto]:

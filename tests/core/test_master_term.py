@@ -171,7 +171,7 @@ class Ordering(TermCase):
         self.assertEqual((self.told(), self.told()), ([3], []))
         self.commit()
         self.assertEqual(self.told(), [], "the master waits for nobody's word")
-        self.term.hasten(1)
+        self.term.notify_now(1)
         self.assertEqual((self.told(), self.told()), ([1], []))
 
     def test_everybody_hears_of_votes_and_standings_at_once(self) -> None:

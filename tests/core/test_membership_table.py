@@ -12,7 +12,7 @@ from txvbcast.core.membership_table import (
     NO_DISK,
     LeaveStep,
     Member,
-    Table,
+    MembershipTable,
     claim_rank,
     initial,
     is_quorum,
@@ -27,10 +27,12 @@ NORMAL, INACTIVE = Standing.NORMAL, Standing.INACTIVE
 CATCHING_UP, FAILED = Standing.CATCHING_UP, Standing.FAILED
 
 
-def table(*members: tuple[Standing, bool] | Standing) -> Table:
+def table(*members: tuple[Standing, bool] | Standing) -> MembershipTable:
     """Members 1, 2, 3 ... by standing and voter flag; who comes earlier has had its standing for longer."""
     pairs = [member if isinstance(member, tuple) else (member, True) for member in members]
-    return Table(tuple(Member(k, to, voter, since=0 if to is NORMAL else k) for k, (to, voter) in enumerate(pairs, 1)))
+    return MembershipTable(
+        tuple(Member(k, to, voter, since=0 if to is NORMAL else k) for k, (to, voter) in enumerate(pairs, 1))
+    )
 
 
 class TableTests(unittest.TestCase):
@@ -138,7 +140,9 @@ class ClaimRank(unittest.TestCase):
 class LeaveSteps(unittest.TestCase):
     """The next entry that lets a member be absent."""
 
-    def assert_steps(self, members: Table, node_id: int, *expected: LeaveStep, floor: int = 1) -> Table:
+    def assert_steps(
+        self, members: MembershipTable, node_id: int, *expected: LeaveStep, floor: int = 1
+    ) -> MembershipTable:
         """These entries are ordered, in this order; the last one is about ``node_id`` itself."""
         for seq, want in enumerate(expected, 100):
             step = leave_step(members, node_id, floor)
@@ -207,7 +211,7 @@ class LeaveSteps(unittest.TestCase):
         """By the seq of the entry that made it absent, not by id."""
         members = table(NORMAL, INACTIVE, INACTIVE, NORMAL, NORMAL)
         newer = attrs.evolve(members[2], since=50)
-        members = Table((members[1], newer, *members.members[2:]))
+        members = MembershipTable((members[1], newer, *members.members[2:]))
         after = self.assert_steps(members, 1, LeaveStep(3, False), LeaveStep(2, False), LeaveStep(1, True))
         self.assertEqual(after.voters, (1, 4, 5))
 

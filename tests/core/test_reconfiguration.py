@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
-from txvbcast.core.membership_table import NO_DISK, Member, Table, initial, with_members, with_standing
+from txvbcast.core.membership_table import NO_DISK, Member, MembershipTable, initial, with_members, with_standing
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import ChangeMember, MemberChange, MemberRow, MembersEntry, Role, Standing, StandingEntry
@@ -67,7 +67,7 @@ class TableTests(unittest.TestCase):
         """Those that name a disk say nothing of addresses where the log has none."""
         self.assertFalse(initial([1])[1].row().peer)
         member = Member(1, name="a", peer="b:1", role=Role.LEARNER)
-        self.assertEqual(Table((member,))[1].row(), member.row())
+        self.assertEqual(MembershipTable((member,))[1].row(), member.row())
         self.assertEqual(member.after(MemberRow(1, "", True, Standing.NORMAL, 0, 0, 1), 5), member)
 
 

@@ -7,16 +7,16 @@ from twisted.trial import unittest
 from tests.core.samples import E1_1, config, only, stored
 from txvbcast.core.effects import Effect, Send
 from txvbcast.core.follower import RETRY_S
-from txvbcast.core.inputs import Identity, Input, PeerUp, Received, Restored, StateTaken
+from txvbcast.core.inputs import Identity, Input, PeerUp, Received, Restored, SnapshotChunkStored
 from txvbcast.core.replica import Replica
-from txvbcast.wire.messages import Fetch, FetchRefused, FetchState, Run, Start, StatePiece
+from txvbcast.wire.messages import Fetch, FetchRefused, FetchSnapshot, Run, SnapshotChunk, Start
 
 START = Received(1, Start(E1_1, 0, (Run(1, E1_1),), 20))
 
 
 def asked(effects: list[Effect]) -> list[int]:
     """Return the members that are asked for entries or for a snapshot."""
-    return [send.to for send in only(Send, effects) if isinstance(send.message, Fetch | FetchState)]
+    return [send.to for send in only(Send, effects) if isinstance(send.message, Fetch | FetchSnapshot)]
 
 
 class SourceTests(unittest.SynchronousTestCase):
@@ -34,8 +34,8 @@ class SourceTests(unittest.SynchronousTestCase):
         return self.replica.step(0.0, event)
 
     def receive_corrupt(self, peer: int) -> list[int]:
-        self.step(Received(peer, StatePiece(E1_1, E1_1, f"of {peer}", 15, E1_1, 1, 0, b"x")))
-        return asked(self.step(StateTaken(f"of {peer}", 0, is_corrupt=True)))
+        self.step(Received(peer, SnapshotChunk(E1_1, E1_1, f"of {peer}", 15, E1_1, 1, 0, b"x")))
+        return asked(self.step(SnapshotChunkStored(f"of {peer}", 0, is_corrupt=True)))
 
     def tick(self, now_s: float) -> list[int]:
         self.replica.context.now_s = now_s

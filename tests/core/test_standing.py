@@ -11,7 +11,7 @@ from tests.core.samples import context, effects, examples, only, signals, standi
 from tests.properties import given
 from txvbcast.core.effects import Notify
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
-from txvbcast.core.standing import OwnLife, Peer
+from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.sim.state_tables import STATE_TABLES, Decision
 from txvbcast.wire.messages import Inactive, Standing, StandingEntry
 
@@ -251,7 +251,7 @@ class OwnLifeTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.context = context()
-        self.own = OwnLife.make(self.context)
+        self.own = OwnStanding.make(self.context)
 
     def told(self) -> list[tuple[object, ...]]:
         """(before, state, reason) of what operators heard; the other parts heard the same states."""

@@ -11,7 +11,7 @@ from tests.core.samples import context, effects
 from txvbcast.config import HeartbeatConfig, InactivityConfig
 from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeOpened
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
-from txvbcast.core.vm_changes import Change, Changes, silence_timeout_s
+from txvbcast.core.vm_changes import VmChange, VmChanges, silence_timeout_s
 
 
 class ChangesTests(unittest.TestCase):
@@ -24,7 +24,7 @@ class ChangesTests(unittest.TestCase):
             estimates_s={"reboot": 40.0},
         )
         self.context.now_s = 1000.0
-        self.changes = Changes(self.context)
+        self.changes = VmChanges(self.context)
 
     def begin(
         self,
@@ -33,7 +33,7 @@ class ChangesTests(unittest.TestCase):
         holdable: bool = True,
         facts: Mapping[str, object] | None = None,
         ticket: int = 7,
-    ) -> Change:
+    ) -> VmChange:
         """A change begins now."""
         return self.changes.begin(ChangeBegan(ticket, kind, expected_s, facts or {}, holdable, "operator"))
 

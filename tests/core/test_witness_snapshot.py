@@ -5,10 +5,18 @@ from __future__ import annotations
 from twisted.trial import unittest
 
 from tests.core.samples import E1_1, config, entry, only, stored
-from txvbcast.core.effects import Send, TakeState
-from txvbcast.core.inputs import Identity, PeerUp, Received, Restored, SnapshotCorrupt, StateKept, StateTaken
+from txvbcast.core.effects import ReceiveSnapshotChunk, Send
+from txvbcast.core.inputs import (
+    Identity,
+    PeerUp,
+    Received,
+    Restored,
+    SnapshotChunkStored,
+    SnapshotCorrupt,
+    SnapshotRetained,
+)
 from txvbcast.core.replica import Replica
-from txvbcast.wire.messages import FetchState, Start, StatePiece
+from txvbcast.wire.messages import FetchSnapshot, SnapshotChunk, Start
 
 
 class OlderSnapshotTests(unittest.SynchronousTestCase):
@@ -20,13 +28,13 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
         self.replica.step(0.0, Restored(tuple(entry(seq) for seq in range(1, 21)), last=True))
         self.replica.step(0.0, PeerUp(1, Identity(1, "disk-1")))
         self.replica.step(0.0, Received(1, Start(E1_1, 0, (), 20)))
-        self.replica.step(0.0, StateKept(15))
+        self.replica.step(0.0, SnapshotRetained(15))
         self.replica.copies.want()
         self.replica.copies.on_tick()
 
     def offer(self, seq):
-        piece = StatePiece(E1_1, E1_1, "snapshot", seq, E1_1, 1, 0, b"x")
-        return only(TakeState, self.replica.step(0.0, Received(1, piece)))
+        piece = SnapshotChunk(E1_1, E1_1, "snapshot", seq, E1_1, 1, 0, b"x")
+        return only(ReceiveSnapshotChunk, self.replica.step(0.0, Received(1, piece)))
 
     def test_snapshot_older_than_its_own_is_ignored(self):
         self.assertEqual(self.offer(11), [])
@@ -37,12 +45,14 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
     def asked(self, now_s):
         self.replica.context.now_s = now_s
         self.replica.copies.on_tick()
-        return [send.to for send in only(Send, self.replica.context.take_effects()) if type(send.message) is FetchState]
+        return [
+            send.to for send in only(Send, self.replica.context.take_effects()) if type(send.message) is FetchSnapshot
+        ]
 
     def test_corrupt_snapshot_is_copied_from_another_member(self):
         self.replica.step(0.0, PeerUp(2, Identity(1, "disk-2")))
         self.offer(18)
-        self.assertEqual(only(Send, self.replica.step(0.0, StateTaken("snapshot", 0, is_corrupt=True))), [])
+        self.assertEqual(only(Send, self.replica.step(0.0, SnapshotChunkStored("snapshot", 0, is_corrupt=True))), [])
         self.assertEqual(self.asked(60.0), [2])
 
     def test_own_corrupt_snapshot_is_replaced_by_a_copy_of_the_same_seq(self):

@@ -24,15 +24,15 @@ from twisted.trial import unittest
 
 from tests.test_tap import ROOT, TWISTD
 from tests.tiers import extended
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import write_cluster
 from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import EVENT_KINDS
 from txvbcast.config.file import load
 from txvbcast.daemon.systemd import Supervisor
-from txvbcast.security.cert_dir import Directory
-from txvbcast.security.identity import Node
+from txvbcast.security.cert_dir import CertDirectory
+from txvbcast.security.identity import NodeIdentity
 
 #: How long anything may take before a test gives up.
 TIMEOUT_S = 60.0
@@ -94,8 +94,8 @@ class ProcessTests(unittest.TestCase):
 
     def serves(self) -> bool:
         try:
-            return self.api.get("/v1/status").document()["master"] == 1
-        except Failed:
+            return self.api.get("/v1/status").to_json()["master"] == 1
+        except CommandError:
             return False
 
     def test_stopped_in_the_foreground(self) -> None:
@@ -226,11 +226,11 @@ class ProcessTests(unittest.TestCase):
             wait("it serves", self.serves)
             text = self.config.read_text()
             self.configure("log: {level: warn}\nleases: {hold_max: 2m}\nhooks: [{event: '*', command: ['true']}]")
-            told = self.api.send("POST", "/v1/reload").document()
+            told = self.api.send("POST", "/v1/reload").to_json()
             self.assertEqual(told, {"changed": ["hooks", "log.level"], "waiting": ["leases"]})
             self.assertEqual(self.api.get("/v1/status").objects("hooks")[0]["program"], "true")
             self.configure("nonsense: 1")
-            failed = self.assertRaises(Failed, self.api.send, "POST", "/v1/reload")
+            failed = self.assertRaises(CommandError, self.api.send, "POST", "/v1/reload")
             self.assertEqual(failed.kind, "aborted")
             self.assertIn("nonsense", failed.message)
             self.assertEqual(len(self.api.get("/v1/status").objects("hooks")), 1)
@@ -242,7 +242,7 @@ class ProcessTests(unittest.TestCase):
     def test_hang_up_with_a_certificate(self) -> None:
         """It is read again; one that cannot be used changes nothing."""
         cluster_id, now = load(self.config).cluster_id, datetime.datetime.now(datetime.UTC)
-        there, node = Directory(self.directory), Node(cluster_id, 1)
+        there, node = CertDirectory(self.directory), NodeIdentity(cluster_id, 1)
         there.found("test", cluster_id, now)
         there.add_node(node, now, [])
         self.configure("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}")
@@ -258,7 +258,7 @@ class ProcessTests(unittest.TestCase):
             self.assertEqual(self.valid_until(), end)
 
     def valid_until(self) -> str:
-        document: Any = self.api.get("/v1/status").document()["security"]
+        document: Any = self.api.get("/v1/status").to_json()["security"]
         return document["valid_until"]
 
     def test_hang_up_without_a_file(self) -> None:
@@ -309,7 +309,7 @@ class ProcessTests(unittest.TestCase):
                 pass
         while "goes on by itself when there is room" not in self.printed():
             self.assertIsNone(process.poll())
-            with contextlib.suppress(Failed):
+            with contextlib.suppress(CommandError):
                 self.api.send("PUT", "/v1/kv/filler", body=os.urandom(1 << 18), wait_s=1.0)
         return filler
 

@@ -21,7 +21,7 @@ from tests.fuzz.frames import Transport, check_decoder, check_return, check_word
 from tests.wire.samples import CLIENT_TYPICAL, CLUSTER_ID
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.api.native.session import PortFacts
+from txvbcast.api.native.session import PortInfo
 from txvbcast.wire.client_messages import (
     ClientHello,
     ClientMessage,
@@ -45,7 +45,7 @@ from txvbcast.wire.client_messages import (
 )
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 
-FACTS: Final = PortFacts(
+FACTS: Final = PortInfo(
     cluster_id=CLUSTER_ID,
     cluster_name="demo",
     node_id=1,

@@ -24,7 +24,7 @@ from tests.security.test_contexts import ONE
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.http.site import ApiSite
 from txvbcast.api.http2.frames import SETTINGS
-from txvbcast.api.listeners.listener_set import Doors
+from txvbcast.api.listeners.listener_set import ListenerSet
 from txvbcast.api.listeners.tls_sniffer import HANDSHAKE
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
@@ -69,11 +69,11 @@ class _Ports:
         self.resource, self.services = _Untouched(), Services()
         self.clients = ClientConnections(FakeNode(), (), client_frames.FACTS)
         self.logged: list[str] = []
-        doors = Doors(self.clock, ONE, False, "node.example", lambda node_id: True)
+        listeners = ListenerSet(self.clock, ONE, False, "node.example", lambda node_id: True)
         self.all = {
-            "http": doors.of_http(ApiSite(self.resource, 4096, 10, self.clock)),
-            "client": doors.of_clients(ClientPort(self.clients, self.clock)),
-            "etcd": doors.of_etcd(EtcdPort(self.services.methods(), {}, self.clock)),
+            "http": listeners.of_http(ApiSite(self.resource, 4096, 10, self.clock)),
+            "client": listeners.of_clients(ClientPort(self.clients, self.clock)),
+            "etcd": listeners.of_etcd(EtcdPort(self.services.methods(), {}, self.clock)),
         }
 
     def said(self, name: str, pieces: list[bytes]) -> bytes:

@@ -26,7 +26,7 @@ from txvbcast.config import Address, Config, ListenConfig, MemberConfig, Protoco
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.link import Link
-from txvbcast.net.link_manager import Links, configured, own_hello
+from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import HEADER_BYTES, PEERS, Family, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls, StillThere
@@ -227,7 +227,7 @@ class Notes:
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
         pass
 
-    def farewell(self, peer: int) -> str | None:
+    def removal_notice(self, peer: int) -> str | None:
         return None
 
     def speaks_for(self, peer: int, identity: Identity) -> bool:
@@ -266,7 +266,7 @@ class _Keeper:
 
     def __init__(self) -> None:
         self.clock: Any = MemoryReactorClock()
-        self.links = Links(config(), self.clock, linked=lambda peer, host: None)
+        self.links = LinkManager(config(), self.clock, linked=lambda peer, host: None)
         self.links.start(Notes())
         self.clock.tcpClients.clear()  # the link with node 1 is handed to them
         self.logged: list[str] = []

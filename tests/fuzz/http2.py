@@ -25,8 +25,8 @@ from txvbcast.api.http2.frames import (
     PING,
     PREFACE,
     SETTINGS,
-    ConnectionFault,
     FrameReader,
+    H2ConnectionError,
     frame,
 )
 from txvbcast.api.http2.headers import block_of
@@ -98,7 +98,7 @@ def _is_whole(data: bytes) -> bool:
 def divided(data: bytes) -> list[Any]:
     """The frames in an input, up to the first that is none."""
     frames: list[Any] = []
-    with suppress(ConnectionFault):
+    with suppress(H2ConnectionError):
         for each in FrameReader().read(PREFACE + data):
             frames.append(each)
     return frames

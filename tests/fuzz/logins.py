@@ -24,7 +24,7 @@ from tests.fuzz.bodies import Blind
 from tests.fuzz.frames import check_words, cut
 from txvbcast.api.http.site import ApiSite
 from txvbcast.api.listeners.authentication import PAUSE_S, Authenticator
-from txvbcast.security.access import NOBODY, Visitor
+from txvbcast.security.access import NOBODY, AuthContext
 from txvbcast.security.passwords import Passwords
 from txvbcast.security.users import User, Users
 
@@ -49,10 +49,10 @@ class _Hall(Resource):
 
     def __init__(self) -> None:
         super().__init__()
-        self.visitors: list[Visitor] = []
+        self.visitors: list[AuthContext] = []
 
     def render(self, request: Any) -> bytes:
-        self.visitors.append(request.visitor)
+        self.visitors.append(request.auth)
         return b"{}"
 
 
@@ -99,7 +99,7 @@ def check(data: bytes) -> None:
     """Nobody is taken for anybody, and each is answered as HTTP has it."""
     said = _port.said([piece for piece in cut(data, zlib.crc32(data)) if piece])
     visitors, _port.hall.visitors = _port.hall.visitors, []
-    assert all(visitor == NOBODY for visitor in visitors), visitors
+    assert all(auth == NOBODY for auth in visitors), visitors
     logged, _port.logged = _port.logged, []
     for line in logged:
         check_words(line)

@@ -10,7 +10,7 @@ import attrs
 import msgspec
 
 from txvbcast.api.http2 import headers
-from txvbcast.api.http2.writer import Outflow, OutStream
+from txvbcast.api.http2.writer import FrameWriter, OutStream
 from txvbcast.api.listeners import listener_set, tls_sniffer
 from txvbcast.api.native import session
 from txvbcast.config import schema, units
@@ -125,14 +125,14 @@ def _head_leaks() -> None:
 
 def _window_leaks() -> None:
     """A window that grows by some numbers lets another exception through."""
-    grow = Outflow.on_stream_window
+    grow = FrameWriter.on_stream_window
 
-    def leaky(outflow: Outflow, stream: OutStream, more_bytes: int) -> None:
+    def leaky(outflow: FrameWriter, stream: OutStream, more_bytes: int) -> None:
         if 65535 < more_bytes < 2**30:
             raise KeyError(more_bytes)
         grow(outflow, stream, more_bytes)
 
-    _replace(Outflow, "on_stream_window", leaky)
+    _replace(FrameWriter, "on_stream_window", leaky)
 
 
 # --- the first bytes of a connection -------------------------------------------------------

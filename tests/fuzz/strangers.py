@@ -25,10 +25,10 @@ from tests.wire.samples import TYPICAL
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.datagrams import Datagrams
 from txvbcast.net.link import Link
-from txvbcast.net.link_manager import Links
+from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.tls import STARTING_BYTES_MAX, Encryption
-from txvbcast.security.credentials import Credentials, Files
-from txvbcast.security.identity import Node
+from txvbcast.security.credentials import CredentialFiles, Credentials
+from txvbcast.security.identity import NodeIdentity
 from txvbcast.security.sealing import MAGIC, Seals
 from txvbcast.wire.codec import FrameDecoder
 from txvbcast.wire.datagram import encode_datagram
@@ -37,9 +37,9 @@ from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls
 #: What the link with node 3 has given, which nobody else knows.
 MATERIAL: Final = bytes(range(32))
 
-_SELF: Final = Node(config().cluster_id, OWN_ID)
+_SELF: Final = NodeIdentity(config().cluster_id, OWN_ID)
 _CREDENTIALS: Final = Credentials(
-    Files(*[Path("nowhere")] * 3), _SELF, (AUTHORITY.certify_node(_SELF, KEY.public_key(), NOW),), KEY,
+    CredentialFiles(*[Path("nowhere")] * 3), _SELF, (AUTHORITY.certify_node(_SELF, KEY.public_key(), NOW),), KEY,
     (AUTHORITY.certificate,),
 )  # fmt: skip
 
@@ -80,7 +80,7 @@ class _Ports:
     def __init__(self) -> None:
         self.clock: Any = MemoryReactorClock()
         self.encryption = Encryption(OWN_ID, _CREDENTIALS, has_plain=False)
-        self.links = Links(config(), self.clock, linked=lambda peer, host: None, encryption=self.encryption)
+        self.links = LinkManager(config(), self.clock, linked=lambda peer, host: None, encryption=self.encryption)
         self.links.start(_Notes())
         self.clock.tcpClients.clear()
         reactor = Reactor()

@@ -16,7 +16,7 @@ from txvbcast.kv import dirty_keys
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LEVEL, Mode
 
 #: Keys to put or to delete in one entry, how many rows are read next of each state, or another state.
@@ -43,7 +43,11 @@ class ChangesTests(unittest.TestCase):
         kv, written = KeyValueManager(), set[str]()
         if has_revisions:
             kv.on_level(LEVEL, 1)
-        readers: list[tuple[Iterator[tuple[str, Value | None]], dict[str, Value | None], dict[str, Value | None]]] = []
+        readers: list[
+            tuple[
+                Iterator[tuple[str, StoredValue | None]], dict[str, StoredValue | None], dict[str, StoredValue | None]
+            ]
+        ] = []
         for seq, (what, subject) in enumerate([*steps, ("take", None), ("read", None)], 2):
             if isinstance(subject, list):
                 put = {kv.store.name(key) for is_put, key in subject if is_put}

@@ -14,8 +14,8 @@ from twisted.trial import unittest
 
 from txvbcast.config.settings import LimitsConfig
 from txvbcast.errors import NoQuorum, OutcomeUnknown
-from txvbcast.kv.lessor import EXPIRE_BATCH_MAX, LOOK_S, LeaseClock
-from txvbcast.wire.kv_operations import Expire
+from txvbcast.kv.lessor import EXPIRE_BATCH_MAX, POLL_INTERVAL_S, Lessor
+from txvbcast.wire.kv_operations import ExpireLeases
 from txvbcast.wire.messages import Standing
 
 TIMEOUT_S = 1.0
@@ -73,7 +73,7 @@ class Master:
         """End leases."""
         if len(payload) > self.replica.context.config.limits.payload:
             raise ValueError("the payload is above limits.payload")
-        leases = msgspec.msgpack.decode(payload, type=Expire).leases
+        leases = msgspec.msgpack.decode(payload, type=ExpireLeases).leases
         self.batches.append(len(leases))
         for lease in leases:
             del self.keys.leases[lease]
@@ -92,7 +92,7 @@ class LeaseTests(unittest.TestCase):
         self.keys = Keys(leases={7: FULL_S, 8: FULL_S})
         self.master = Master(self.keys)
         self.clock = Clock()
-        self.leases = LeaseClock(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
+        self.leases = Lessor(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
         self.leases.start()
         self.addCleanup(self.leases.stop)
         self.go(1)
@@ -100,10 +100,10 @@ class LeaseTests(unittest.TestCase):
 
     def go(self, seconds: float) -> None:
         """Let time pass."""
-        for step in range(int(seconds / LOOK_S)):
-            if step * LOOK_S % 5 == 0:
+        for step in range(int(seconds / POLL_INTERVAL_S)):
+            if step * POLL_INTERVAL_S % 5 == 0:
                 self.leases.keep(8)
-            self.clock.advance(LOOK_S)
+            self.clock.advance(POLL_INTERVAL_S)
 
     def stand(self, member: int, standing: Standing, kind: str = "") -> None:
         """Have a member go, or be back."""
@@ -111,7 +111,7 @@ class LeaseTests(unittest.TestCase):
 
     def held(self) -> list[tuple[int, list[str]]]:
         """Because of which members which keys are kept, as the status says."""
-        return [(each["member"], each["keys"]) for each in self.leases.document()["held"]]
+        return [(each["member"], each["keys"]) for each in self.leases.to_json()["held"]]
 
     def test_runs_out(self) -> None:
         """Nobody is away, and who does not renew loses."""
@@ -189,10 +189,10 @@ class MassExpiryTests(unittest.TestCase):
         self.keys = Keys(leases={(1 << 62) + number: FULL_S for number in range(count)})
         self.master, self.clock = Master(self.keys), Clock()
         self.limit_payload(payload)
-        self.leases = LeaseClock(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
+        self.leases = Lessor(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
         self.leases.start()
         self.addCleanup(self.leases.stop)
-        self.clock.pump([LOOK_S] * int((FULL_S + TIMEOUT_S) / LOOK_S))
+        self.clock.pump([POLL_INTERVAL_S] * int((FULL_S + TIMEOUT_S) / POLL_INTERVAL_S))
         self.assertEqual(len(self.keys.leases), count)
 
     def limit_payload(self, payload: int) -> None:
@@ -201,30 +201,30 @@ class MassExpiryTests(unittest.TestCase):
     def test_batches_fit_the_payload_limit(self) -> None:
         for payload in (23, 24, 100, *range(155, 175), 1024):
             self.start(130, payload)
-            self.clock.advance(LOOK_S)
+            self.clock.advance(POLL_INTERVAL_S)
             self.assertEqual(self.keys.leases, {}, payload)
 
     def test_batches_are_limited_and_follow_each_other_without_a_pause(self) -> None:
         self.start(2 * EXPIRE_BATCH_MAX + 1)
-        self.clock.advance(LOOK_S)
+        self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(self.master.batches, [EXPIRE_BATCH_MAX, EXPIRE_BATCH_MAX, 1])
 
     def test_expiry_continues_after_submit_raises(self) -> None:
         self.start(3, payload=1)
-        self.clock.advance(LOOK_S)
+        self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 1)
         self.limit_payload(1024)
-        self.clock.advance(LOOK_S)
+        self.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(self.keys.leases, {})
 
     def test_lease_cannot_be_renewed_while_an_earlier_expiry_may_still_commit(self) -> None:
         self.start(1)
         errors = [OutcomeUnknown("no response")]
         patch = self.patch(self.master, "submit", lambda *_: fail(errors.pop() if errors else NoQuorum("no quorum")))
-        self.clock.pump([LOOK_S] * 2)
+        self.clock.pump([POLL_INTERVAL_S] * 2)
         renewed = self.leases.keep(1 << 62)
         self.clock.advance(0)
         self.assertNoResult(renewed)
         patch.restore()
-        self.clock.pump([LOOK_S] * 2)
+        self.clock.pump([POLL_INTERVAL_S] * 2)
         self.assertEqual(self.successResultOf(renewed).full_s, 0)

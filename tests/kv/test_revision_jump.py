@@ -17,10 +17,10 @@ from txvbcast.interfaces import Tx
 from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.store import REVISION_JUMP
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.kv_operations import SetKey
+from txvbcast.wire.kv_operations import PutOp
 from txvbcast.wire.messages import MEMBERS_LEVEL, Entry, MembersEntry, Mode
 
 #: A time in microseconds, as a restore uses for ``min_revision``.
@@ -29,7 +29,7 @@ NOW_US = 1_800_000_000_000_000
 
 def jump(kv: KeyValueManager, seq: int, min_revision: int = NOW_US) -> None:
     """Apply a log entry that makes the revision jump."""
-    Applications([kv]).apply(Entry(seq, EPOCH, members=MembersEntry((), min_revision=min_revision)), False)
+    ResourceManagers([kv]).apply(Entry(seq, EPOCH, members=MembersEntry((), min_revision=min_revision)), False)
 
 
 def jump_on(node: FakeNode) -> int:
@@ -57,14 +57,14 @@ class StoreTests(Case):
         self.assertEqual(self.kv.store.revision, NOW_US + REVISION_JUMP)
 
     def test_entry_without_a_minimum_changes_nothing(self) -> None:
-        Applications([self.kv]).apply(Entry(2, EPOCH, members=MembersEntry(())), False)
+        ResourceManagers([self.kv]).apply(Entry(2, EPOCH, members=MembersEntry(())), False)
         self.assertEqual(self.kv.store.revision, 1)
 
     def test_old_keys_keep_their_revisions_and_new_keys_lie_above(self) -> None:
         self.perform(put_payload("old", b""))
         self.jump()
         self.perform(put_payload("new", b""))
-        self.do(SetKey(b"lock", b"", 0))
+        self.do(PutOp(b"lock", b"", 0))
         created = {name: value.created for name, value in self.kv.store.values.items()}
         self.assertEqual(created, {"old": 2, "new": NOW_US + 1, "lock": NOW_US + 2})
 
@@ -74,7 +74,7 @@ class StoreTests(Case):
         self.assertEqual(self.limits(self.kv)[:4], (NOW_US, NOW_US, NOW_US, 3))
         self.perform(put_payload("a", b"2"))
         self.assertEqual(self.limits(self.kv)[:4], (NOW_US + 1, NOW_US, NOW_US, 3))
-        self.assertEqual(self.held(self.kv.store.history.place_behind(NOW_US)), {b"a": b"1"})
+        self.assertEqual(self.held(self.kv.store.history.position_after(NOW_US)), {b"a": b"1"})
 
     def test_history_after_the_jump_is_trimmed_as_usual(self) -> None:
         self.patch(history, "CHANGES", 10)

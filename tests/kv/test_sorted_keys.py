@@ -13,7 +13,7 @@ from tests.properties import given
 from txvbcast.interfaces import Run
 from txvbcast.kv import sorted_keys
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.kv.sorted_keys import RUN_KEYS, KeyOrder
+from txvbcast.kv.sorted_keys import RUN_KEYS, SortedKeys
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 
@@ -50,11 +50,11 @@ class KeyOrderTests(unittest.TestCase):
         numbers = list(range(10 * RUN_KEYS))
         random.Random(1).shuffle(numbers)
         self.keys = {Counted(f"{number:06}"): (b"", 1) for number in numbers}
-        self.order = KeyOrder(self.keys)  # type: ignore[arg-type]
+        self.order = SortedKeys(self.keys)  # type: ignore[arg-type]
 
     def test_short_steps(self) -> None:
         """Neither the first arrangement nor any key of a listing takes more work than sorting one run."""
-        steps = work_of_steps(self.order.arrange())
+        steps = work_of_steps(self.order.sort_keys())
         self.assertEqual(len(steps), 10)
         listed = work_of_steps(self.order.between("", None, ""))
         self.assertEqual(len(listed), len(self.keys) + 1)
@@ -62,11 +62,11 @@ class KeyOrderTests(unittest.TestCase):
 
     def test_little_is_new(self) -> None:
         """What has been arranged stays so, and keys that come later cost what they are."""
-        list(self.order.arrange())
+        list(self.order.sort_keys())
         list(self.order.between("", None, ""))
         self.keys[Counted("000000a")] = (b"", 2)
         self.order.added += 1
-        self.assertEqual(list(self.order.arrange()), [])
+        self.assertEqual(list(self.order.sort_keys()), [])
         Counted.compared = 0
         self.assertEqual(list(self.order.between("000000", "000001", "")), ["000000", "000000a"])
         self.assertLess(Counted.compared, COMPARISONS_MAX * RUN_KEYS)

@@ -17,21 +17,21 @@ from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.key_names import first_text, key_of, name_of
 from txvbcast.wire.kv import KvResult, decode_result, delete_payload, put_payload
 from txvbcast.wire.kv_operations import (
-    Choose,
     Command,
+    CommandFailure,
+    CommandResult,
     Compact,
     Compare,
-    Expire,
-    Failure,
-    Grant,
-    ReadKeys,
+    DeleteRangeOp,
+    ExpireLeases,
+    GrantLease,
+    PutOp,
+    RangeOp,
     Relation,
-    RemoveKeys,
-    Result,
-    Revoke,
-    SetKey,
+    RevokeLease,
     Target,
-    Transaction,
+    Txn,
+    TxnCommand,
     decode_outcome,
     encode_command,
 )
@@ -57,7 +57,7 @@ class Case(unittest.TestCase):
         run = Run("kv", Mode.BROADCAST, "1.1.1", self.seq, range(len(payloads)), payloads, (), epoch)
         return self.kv.commit_many(run)
 
-    def do(self, command: Command, epoch: int = EPOCH) -> Result:
+    def do(self, command: Command, epoch: int = EPOCH) -> CommandResult:
         """What comes of a command."""
         return decode_outcome(self.perform(encode_command(command), epoch=epoch)[0])
 
@@ -96,17 +96,17 @@ class Changes(Case):
         for name, value in writes:
             now = dict(was[max(was)])
             if value is not None:
-                revision = self.do(SetKey(name, value)).revision
+                revision = self.do(PutOp(name, value)).revision
                 now[name] = value
             else:
-                revision = self.do(RemoveKeys(name, name + b"\0")).revision
+                revision = self.do(DeleteRangeOp(name, name + b"\0")).revision
                 now.pop(name, None)
             was[revision] = now
         self.assertEqual(sorted(was), list(range(1, max(was) + 1)))
         for kv in (self.kv, self.again()):
             self.kv = kv
             for revision, expected in was.items():
-                place = kv.store.history.place_behind(revision)
+                place = kv.store.history.position_after(revision)
                 self.assertEqual(list(self.held(place).items()), sorted(expected.items()))
                 some = [key_of(each) for each, _ in kv.store.between(key, end, place)]
                 self.assertEqual(some, [each for each in sorted(expected) if key <= each and (not end or each < end)])
@@ -117,7 +117,7 @@ class Changes(Case):
         self.assertEqual(decode_result(second), KvResult(True, 2, 2))
         value = self.kv.store.values["k"]
         self.assertEqual((value.version, value.created, value.modified, value.count), (2, 2, 3, 2))
-        self.do(SetKey(b"k", b"3"))
+        self.do(PutOp(b"k", b"3"))
         self.assertEqual(self.kv.get("k"), (b"3", 3))
         self.assertEqual(decode_result(self.perform(delete_payload("k", 3))[0]), KvResult(True, 0, 3))
         self.assertEqual([change.after.count for change in self.kv.store.history.since(0)], [1, 2, 3, 0])
@@ -129,21 +129,21 @@ class Changes(Case):
             self.perform(put_payload("a", b""))
             if has_listed:
                 self.held()
-            self.perform(put_payload("b", b""), encode_command(RemoveKeys(b"b", b"c")), put_payload("c", b""))
+            self.perform(put_payload("b", b""), encode_command(DeleteRangeOp(b"b", b"c")), put_payload("c", b""))
             self.assertEqual((list(self.kv.store.values), list(self.held())), (["a", "c"], [b"a", b"c"]))
             self.perform(put_payload("d", b""))
-            self.perform(put_payload("e", b""), encode_command(RemoveKeys(b"x", b"y")))
+            self.perform(put_payload("e", b""), encode_command(DeleteRangeOp(b"x", b"y")))
             self.assertEqual(list(self.held()), [b"a", b"c", b"d", b"e"])
 
     def test_keys_from_before(self) -> None:
         """They have the seq that wrote them as revision, and are named by their bytes from then on."""
         self.kv = KeyValueManager()
         self.perform(put_payload("\0old", "1"), put_payload("old", "2"))
-        self.assertIn("is not an operation", self.do_early(SetKey(b"new", b"")).reason)
+        self.assertIn("is not an operation", self.do_early(PutOp(b"new", b"")).reason)
         self.kv.on_level(MEMBERS_LEVEL, 9)
         self.assertEqual(self.kv.get("\0old"), (b"1", 2))
         self.assertEqual(self.held(), {b"\0old": b"1", b"old": b"2"})
-        self.assertEqual(self.do(SetKey(b"old", b"3")).revision, 10)
+        self.assertEqual(self.do(PutOp(b"old", b"3")).revision, 10)
         value = self.again().store.values["old"]
         self.assertEqual((value.created, value.modified, value.count), (2, 10, 2))
         self.assertEqual((self.kv.store.compacted, self.kv.store.watched_from), (9, 10))
@@ -158,7 +158,7 @@ class Changes(Case):
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for number in range(100):
-            self.do(SetKey(b"%d" % (number % 7), b"v"))
+            self.do(PutOp(b"%d" % (number % 7), b"v"))
         for kv in (self.kv, self.again()):
             kept = [change.after.modified for change in kv.store.history.since(0)]
             self.assertEqual(kept, list(range(kept[0], 102)))
@@ -179,12 +179,12 @@ class Changes(Case):
         """Nodes compare what they have on disk, so one that was restarted has to begin new parts where others do."""
         self.patch(history, "PART_CHANGES", 5)
         for _ in range(5):
-            self.do(SetKey(b"a", b"v"))
+            self.do(PutOp(b"a", b"v"))
         restarted = self.again()
         other, seq = self.kv, self.seq
         for kv in (other, restarted):
             self.kv, self.seq = kv, seq
-            self.do(SetKey(b"a", b"v"))
+            self.do(PutOp(b"a", b"v"))
             self.assertEqual([(part.first, len(part.names)) for part in kv.store.history.parts], [(0, 5), (5, 1)])
 
     def test_same_history_after_a_start(self) -> None:
@@ -196,7 +196,7 @@ class Changes(Case):
             self.kv, self.seq = goes_on or KeyValueManager(), 1
             self.kv.on_level(MEMBERS_LEVEL, 1)
             for number in range(60):
-                self.do(SetKey(b"a", b"v" * (number * 7 % 40)))
+                self.do(PutOp(b"a", b"v" * (number * 7 % 40)))
                 if goes_on is None and number % 9 == 0:
                     self.kv = self.again()
             kept.append([part.first for part in self.kv.store.history.parts])
@@ -209,8 +209,8 @@ class Changes(Case):
         self.patch(history, "BYTES_MAX", 1000)
         self.patch(history, "PART_BYTES", 100)
         for key in (b"a", b"b"):
-            self.do(SetKey(key, b"v" * 600))
-        self.do(RemoveKeys(b"", None))
+            self.do(PutOp(key, b"v" * 600))
+        self.do(DeleteRangeOp(b"", None))
         for kv in (self.kv, self.again()):
             self.assertEqual((kv.store.compacted, kv.store.watched_from, kv.store.history.end), (3, 4, 4))
 
@@ -233,7 +233,7 @@ class Changes(Case):
         for _ in range(5):
             self.perform(put_payload("k", "v" * 10, if_version=99))
         self.assertEqual(self.again().store.history.parts, self.kv.store.history.parts)
-        self.do(SetKey(b"k", b"v"))
+        self.do(PutOp(b"k", b"v"))
         for kv in (self.kv, self.again()):
             self.assertEqual([(part.first, len(part.names)) for part in kv.store.history.parts], [(0, 1), (1, 0)])
 
@@ -241,7 +241,7 @@ class Changes(Case):
         """Changes come by the entry that has made them; which ones are all known is never said too early."""
         self.perform(put_payload("a", "1"), put_payload("b", "1"))
         self.do(Compact(1))
-        self.do(RemoveKeys(b"", None))
+        self.do(DeleteRangeOp(b"", None))
         entries = self.kv.store.history.entries
         self.assertEqual([(seq, [change.name for change in some]) for seq, some in entries(1)][1:], [(4, ["a", "b"])])
         self.assertEqual([seq for seq, _ in entries(2)], [4])
@@ -253,7 +253,7 @@ class Changes(Case):
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for _ in range(40):
-            self.do(SetKey(b"a", b"v"))
+            self.do(PutOp(b"a", b"v"))
         kept = [seq for seq, _ in entries(0)]
         self.assertEqual(self.kv.store.watched_after, kept[0])
 
@@ -261,30 +261,30 @@ class Changes(Case):
 class Transactions(Case):
     def test_all_or_nothing(self) -> None:
         """One revision for all; a step that cannot be done undoes those before it."""
-        done = self.do(Transaction((Choose((), 3), SetKey(b"a", b"1"), SetKey(b"b", b"2"), ReadKeys(b"a", None))))
+        done = self.do(TxnCommand((Txn((), 3), PutOp(b"a", b"1"), PutOp(b"b", b"2"), RangeOp(b"a", None))))
         self.assertEqual((done.revision, self.held()), (2, {b"a": b"1", b"b": b"2"}))
         assert done.done is not None
         self.assertEqual([step.place for step in done.done.steps[0].steps], [0, 1, 2])
         for step, failure in (
-            (SetKey(b"c", b"", 5), Failure.NO_SUCH_LEASE),
-            (SetKey(b"c", None), Failure.NO_SUCH_KEY),
-            (ReadKeys(b"c", None, 99), Failure.IN_FUTURE),
+            (PutOp(b"c", b"", 5), CommandFailure.NO_SUCH_LEASE),
+            (PutOp(b"c", None), CommandFailure.NO_SUCH_KEY),
+            (RangeOp(b"c", None, 99), CommandFailure.IN_FUTURE),
         ):
-            found = self.do(Transaction((Choose((), 2), SetKey(b"a", b"new"), step)))
+            found = self.do(TxnCommand((Txn((), 2), PutOp(b"a", b"new"), step)))
             self.assertEqual((found.failure, found.revision, self.held()[b"a"]), (failure, 2, b"1"))
 
     def test_compares_come_first(self) -> None:
         """A choice within a choice does not see what was written before it."""
         absent = Compare(b"k", b"k\0", Target.VERSION, Relation.EQUAL, 0)
-        inner = Choose((absent,), 1, 1)
-        steps = (Choose((absent,), 4), SetKey(b"k", b""), inner, SetKey(b"then", b""), SetKey(b"else", b""))
-        self.do(Transaction(steps))
+        inner = Txn((absent,), 1, 1)
+        steps = (Txn((absent,), 4), PutOp(b"k", b""), inner, PutOp(b"then", b""), PutOp(b"else", b""))
+        self.do(TxnCommand(steps))
         self.assertEqual(sorted(self.held()), [b"k", b"then"])
 
     def test_compares(self) -> None:
         """Every key of a span has to be so; a key that is not there has zeros, and no value."""
-        self.do(SetKey(b"a", b"1"))
-        self.do(SetKey(b"b", b"2"))
+        self.do(PutOp(b"a", b"1"))
+        self.do(PutOp(b"b", b"2"))
         for target, relation, operand, key, end, expected in (
             (Target.VALUE, Relation.GREATER, b"0", b"a", None, True),
             (Target.VALUE, Relation.EQUAL, b"1", b"a", None, False),
@@ -295,52 +295,52 @@ class Transactions(Case):
             (Target.LEASE, Relation.GREATER, -1, b"a", b"a\0", True),
         ):
             compare = Compare(key, end, target, relation, operand)
-            done = self.do(Transaction((Choose((compare,), 0),))).done
+            done = self.do(TxnCommand((Txn((compare,), 0),))).done
             assert done is not None
             self.assertEqual(done.steps[0].succeeded, expected, compare)
 
     def test_nonsense(self) -> None:
         """What no client would say changes nothing, on every node alike."""
         for steps in (
-            (Choose((), 2), SetKey(b"a", b"")),
-            (Choose((), 1, 1), Choose((), 1), SetKey(b"a", b"")),
-            (Choose((Compare(b"a", None, Target.VALUE, Relation.LESS, 5),), 0),),
-            (Choose((Compare(b"a", None, Target.LEASE, Relation.LESS, b""),), 0),),
-            tuple(Choose((), 200 - place) for place in range(201)),
+            (Txn((), 2), PutOp(b"a", b"")),
+            (Txn((), 1, 1), Txn((), 1), PutOp(b"a", b"")),
+            (Txn((Compare(b"a", None, Target.VALUE, Relation.LESS, 5),), 0),),
+            (Txn((Compare(b"a", None, Target.LEASE, Relation.LESS, b""),), 0),),
+            tuple(Txn((), 200 - place) for place in range(201)),
         ):
-            self.assertEqual(self.do(Transaction(steps)).failure, Failure.MALFORMED)
+            self.assertEqual(self.do(TxnCommand(steps)).failure, CommandFailure.MALFORMED)
         self.assertEqual(self.kv.store.revision, 1)
 
     def test_compacted(self) -> None:
         """What was before cannot be read."""
         for value in (b"1", b"2", b"3"):
-            self.do(SetKey(b"a", value))
-        self.assertEqual(self.do(Compact(3)).failure, Failure.NONE)
-        self.assertEqual(self.do(Compact(3)).failure, Failure.COMPACTED)
-        self.assertEqual(self.do(Compact(5)).failure, Failure.IN_FUTURE)
-        self.assertEqual(self.do(Transaction((Choose((), 1), ReadKeys(b"a", None, 2)))).failure, Failure.COMPACTED)
+            self.do(PutOp(b"a", value))
+        self.assertEqual(self.do(Compact(3)).failure, CommandFailure.NONE)
+        self.assertEqual(self.do(Compact(3)).failure, CommandFailure.COMPACTED)
+        self.assertEqual(self.do(Compact(5)).failure, CommandFailure.IN_FUTURE)
+        self.assertEqual(self.do(TxnCommand((Txn((), 1), RangeOp(b"a", None, 2)))).failure, CommandFailure.COMPACTED)
         self.assertEqual(self.again().store.compacted, 3)
 
 
 class Leases(Case):
     def test_keys_go_with_it(self) -> None:
         """All of them in one revision; those that were written again without it stay."""
-        self.do(Grant(7, 20))
-        self.assertEqual(self.do(Grant(7, 20)).failure, Failure.LEASE_EXISTS)
+        self.do(GrantLease(7, 20))
+        self.assertEqual(self.do(GrantLease(7, 20)).failure, CommandFailure.LEASE_EXISTS)
         for key in (b"b", b"a", b"stays"):
-            self.do(SetKey(key, b"", 7))
+            self.do(PutOp(key, b"", 7))
         self.perform(put_payload("stays", "1"))
         self.kv = self.again()
         self.assertEqual(self.kv.lease_times(), {7: 20})
-        revision = self.do(Revoke(7)).revision
+        revision = self.do(RevokeLease(7)).revision
         ended = [(change.name, change.after.modified) for change in self.kv.store.history.since(4)]
         self.assertEqual((ended, sorted(self.held())), ([("a", revision), ("b", revision)], [b"stays"]))
-        self.assertEqual(self.do(Revoke(7)).failure, Failure.NO_SUCH_LEASE)
+        self.assertEqual(self.do(RevokeLease(7)).failure, CommandFailure.NO_SUCH_LEASE)
 
     def test_runs_out_by_the_master_who_says_so(self) -> None:
         """Another one has given it its full time anew."""
-        self.do(Grant(7, 20))
-        self.do(Expire(EPOCH, (7,)), epoch=EPOCH + 1)
+        self.do(GrantLease(7, 20))
+        self.do(ExpireLeases(EPOCH, (7,)), epoch=EPOCH + 1)
         self.assertEqual(self.kv.lease_times(), {7: 20})
-        self.do(Expire(EPOCH, (5, 7)))
+        self.do(ExpireLeases(EPOCH, (5, 7)))
         self.assertEqual(self.kv.lease_times(), {})

@@ -12,15 +12,15 @@ from zope.interface import implementer
 
 from tests.cluster.ledger import flight_with, item
 from tests.core.samples import entry
-from txvbcast.client.external_manager import Serving, give_state, offer_state
-from txvbcast.client.recipes import Submission
+from txvbcast.client.external_manager import ExternalManagerRunner, give_state, offer_state
+from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
 from txvbcast.errors import Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.managers import loader
 from txvbcast.managers.external import work as program_work
-from txvbcast.managers.external.manager import ProgramManager
-from txvbcast.node.resource_managers import Applications
+from txvbcast.managers.external.manager import ExternalManager
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.messages import Flight, Mode, Refusal
 
@@ -75,8 +75,8 @@ class Node:
     """What is on one node."""
 
     def __init__(self, waits: bool) -> None:
-        self.manager = ProgramManager("journal", KEEP_BYTES, waits)
-        self.applications = Applications([self.manager, self.manager.state])
+        self.manager = ExternalManager("journal", KEEP_BYTES, waits)
+        self.resource_managers = ResourceManagers([self.manager, self.manager.state])
         self.rows: tuple[dict[str, Any], dict[str, Any]] = ({}, {})
 
     def write(self) -> None:
@@ -95,7 +95,7 @@ class Program:
     def __init__(self, world: World) -> None:
         self.world = world
         self.journal = Journal()
-        self.serving = Serving(self.journal)
+        self.serving = ExternalManagerRunner(self.journal)
         self.engagement: Any = None
         self.node = world.random.choice(world.nodes)
         self.answers: list[tuple[Tx, Any]] = []  # that the manager takes its time for
@@ -117,7 +117,7 @@ class Program:
         self.giving = iter(())
         self.journal.prepared.clear()
         self.journal.applied_seq = self.journal.performed[-1][0] if self.journal.performed else 0
-        self.serving = Serving(self.journal)
+        self.serving = ExternalManagerRunner(self.journal)
 
     def ask(self) -> bool:
         """Ask what there is to do, and do it; whether there was something."""
@@ -162,7 +162,7 @@ class Program:
                 wanted = flow.send(answer)
             except StopIteration as done:
                 return done.value
-            assert isinstance(wanted, Submission)
+            assert isinstance(wanted, SubmitStep)
             answer = Committed(1, 0, self.world.perform(flight_with(0, item(wanted.payload, rm=wanted.rm))))
             yield
 
@@ -183,7 +183,7 @@ class World:
     def perform(self, flight: Flight) -> bytes:
         """The next entry of the log; its first result."""
         self.seq += 1
-        done = [node.applications.apply(entry(self.seq, flight), dead=False) for node in self.nodes]
+        done = [node.resource_managers.apply(entry(self.seq, flight), dead=False) for node in self.nodes]
         assert done[0] == done[1]
         if flight.labels[0].rm == "journal":
             self.places += [[self.seq, index] for index in range(len(flight.items))]
@@ -203,7 +203,7 @@ class World:
         flight = self.make(*self.random.choices((b"even", b"odd"), (5, 1), k=2), mode=Mode.TWO_PHASE)
         told: list[tuple[Refusal, ...]] = []
         self.open[self.flights] = flight, told
-        self.nodes[0].applications.prepare(flight, told.append)
+        self.nodes[0].resource_managers.prepare(flight, told.append)
 
     def decide(self) -> None:
         """The others decide, perhaps without the first node's vote."""
@@ -211,7 +211,7 @@ class World:
             return
         flight, told = self.open.pop(self.random.choice(list(self.open)))
         if (told and told[0]) or self.random.random() < 0.3:
-            self.nodes[0].applications.release(flight.id)
+            self.nodes[0].resource_managers.release(flight.id)
         else:
             self.perform(flight)
 
@@ -293,5 +293,5 @@ class Options(unittest.TestCase):
     def test_taken(self) -> None:
         """The manager that takes its states has a name that says so."""
         manager = loader.load(PluginConfig("journal", "program", {"away": "wait", "keep": "2MiB"}))
-        assert isinstance(manager, ProgramManager)
+        assert isinstance(manager, ExternalManager)
         self.assertEqual(manager.state.name, state_manager("journal"))

@@ -10,18 +10,18 @@ from twisted.trial import unittest
 
 from tests.core.samples import entry, examples, flight
 from tests.properties import given
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.master_term import accepted_part
 from txvbcast.interfaces import Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import users
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.resource_managers import Applications
-from txvbcast.node.snapshot_format import VERSION, End, Head, pack_rows
+from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.snapshot_format import VERSION, DeltaHeader, End, pack_rows
 from txvbcast.node.witness import Witness
-from txvbcast.security.access import Right, Trust, Visitor
+from txvbcast.security.access import Action, AuthContext, Trust
 from txvbcast.security.users import Users
-from txvbcast.wire.key_range import EVERYTHING, Span
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.messages import MEMBERS_LEVEL, USERS_LEVEL, Entry, Label, Mode
 from txvbcast.wire.users import (
@@ -33,12 +33,12 @@ from txvbcast.wire.users import (
     ChangeRole,
     ChangeUser,
     Command,
-    Failure,
-    Outcome,
     Permission,
     RemoveRole,
     RemoveToken,
     RemoveUser,
+    UserFailure,
+    UserOutcome,
     decode_outcome,
     encode_command,
 )
@@ -47,8 +47,8 @@ from txvbcast.wire.users import (
 NAMES = ("admin", "eve", "bob")
 ROLES = ("read", "write", "operate", "admin", "app", "web")
 KEYS = (b"a", b"a\0", b"b", b"c")
-RIGHTS = (*((right, Span(key, key + b"\0")) for right in (Right.READ, Right.WRITE) for key in KEYS), *(
-    (right, EVERYTHING) for right in Right
+RIGHTS = (*((right, KeyRange(key, key + b"\0")) for right in (Action.READ, Action.WRITE) for key in KEYS), *(
+    (right, EVERYTHING) for right in Action
 ))  # fmt: skip
 
 names, roles, own = st.sampled_from(NAMES), st.sampled_from(ROLES), st.sampled_from(("app", "web", "read"))
@@ -84,7 +84,7 @@ class Member:
         self.users = Users()
         self.manager = UsersManager(self.users)
 
-    def do(self, command: Command) -> Outcome:
+    def do(self, command: Command) -> UserOutcome:
         self.seq += 1
         tx = Tx(USERS_MANAGER, encode_command(command), Mode.BROADCAST, "1.1.1", 0, self.seq)
         return decode_outcome(self.manager.commit(tx))
@@ -135,20 +135,20 @@ class Model:
                 for roles in self.roles_of.values():
                     roles.discard(name)
 
-    def may(self, name: str, right: Right, key: bytes | None) -> bool:
+    def may(self, name: str, right: Action, key: bytes | None) -> bool:
         """Whether somebody may do that with a key; None: with all there can be."""
         roles = self.roles_of.get(name, set())
         wanted = {
-            Right.READ: {"read", "write", "admin"},
-            Right.WRITE: {"write", "admin"},
-            Right.OPERATE: {"operate", "admin"},
-            Right.ADMIN: {"admin"},
+            Action.READ: {"read", "write", "admin"},
+            Action.WRITE: {"write", "admin"},
+            Action.OPERATE: {"operate", "admin"},
+            Action.ADMIN: {"admin"},
         }
         if roles & wanted[right]:
             return True
-        if key is None or right not in (Right.READ, Right.WRITE):
+        if key is None or right not in (Action.READ, Action.WRITE):
             return False
-        good = {Allowed.WRITE, Allowed.READ if right is Right.READ else Allowed.WRITE_ONLY}
+        good = {Allowed.WRITE, Allowed.READ if right is Action.READ else Allowed.WRITE_ONLY}
         return any(
             allowed in good and begin <= key and (end is None or key < end)
             for role in roles
@@ -181,7 +181,9 @@ class AgreementTests(unittest.SynchronousTestCase):
         for name in (*NAMES, "stranger"):
             for right, span in RIGHTS:
                 key = None if span is EVERYTHING else span.key
-                found = {member.users.may(Visitor(Trust.NAMED, name), right, span) for member in (steady, restarted)}
+                found = {
+                    member.users.may(AuthContext(Trust.NAMED, name), right, span) for member in (steady, restarted)
+                }
                 self.assertEqual(found, {model.may(name, right, key)}, (name, right, span))
         self.assertTrue(any("admin" in user.roles for user in steady.users.users.values()))
 
@@ -193,7 +195,7 @@ class CommandTests(unittest.SynchronousTestCase):
         self.member = Member()
         self.do = self.member.do
 
-    def refused(self, failure: Failure, command: Command, name: str = "") -> None:
+    def refused(self, failure: UserFailure, command: Command, name: str = "") -> None:
         before = self.member.state()
         outcome = self.do(command)
         self.assertEqual((outcome.failure, outcome.name or name), (failure, name or outcome.name))
@@ -203,41 +205,41 @@ class CommandTests(unittest.SynchronousTestCase):
         self.do(AddUser("eve"))
         self.do(AddRole("app", (Permission(Allowed.READ, b"a", b"b"),)))
         for failure, command, name in (
-            (Failure.USER_EXISTS, AddUser("eve"), "eve"),
-            (Failure.NO_SUCH_ROLE, AddUser("bob", roles=("read", "none")), "none"),
-            (Failure.NO_SUCH_USER, RemoveUser("bob"), "bob"),
-            (Failure.NO_SUCH_USER, ChangeUser("bob"), "bob"),
-            (Failure.NO_SUCH_USER, AddToken("bob", bytes(32)), "bob"),
-            (Failure.NOT_GRANTED, ChangeUser("eve", revoke=("app",)), "app"),
-            (Failure.LAST_ADMIN, ChangeUser("admin", grant=("read",), revoke=("admin",)), "admin"),
-            (Failure.LAST_ADMIN, RemoveUser("admin"), "admin"),
-            (Failure.NO_SUCH_TOKEN, RemoveToken("00"), "00"),
-            (Failure.ROLE_EXISTS, AddRole("app"), "app"),
-            (Failure.ROLE_EXISTS, AddRole("admin"), "admin"),
-            (Failure.ROLE_EXISTS, AddRole("root"), "root"),
-            (Failure.BUILT_IN, RemoveRole("read"), "read"),
-            (Failure.BUILT_IN, ChangeRole("write"), "write"),
-            (Failure.NO_SUCH_ROLE, ChangeRole("web"), "web"),
-            (Failure.NOT_ALLOWED, ChangeRole("app", forbid=((b"a", None),)), "app"),
+            (UserFailure.USER_EXISTS, AddUser("eve"), "eve"),
+            (UserFailure.NO_SUCH_ROLE, AddUser("bob", roles=("read", "none")), "none"),
+            (UserFailure.NO_SUCH_USER, RemoveUser("bob"), "bob"),
+            (UserFailure.NO_SUCH_USER, ChangeUser("bob"), "bob"),
+            (UserFailure.NO_SUCH_USER, AddToken("bob", bytes(32)), "bob"),
+            (UserFailure.NOT_GRANTED, ChangeUser("eve", revoke=("app",)), "app"),
+            (UserFailure.LAST_ADMIN, ChangeUser("admin", grant=("read",), revoke=("admin",)), "admin"),
+            (UserFailure.LAST_ADMIN, RemoveUser("admin"), "admin"),
+            (UserFailure.NO_SUCH_TOKEN, RemoveToken("00"), "00"),
+            (UserFailure.ROLE_EXISTS, AddRole("app"), "app"),
+            (UserFailure.ROLE_EXISTS, AddRole("admin"), "admin"),
+            (UserFailure.ROLE_EXISTS, AddRole("root"), "root"),
+            (UserFailure.BUILT_IN, RemoveRole("read"), "read"),
+            (UserFailure.BUILT_IN, ChangeRole("write"), "write"),
+            (UserFailure.NO_SUCH_ROLE, ChangeRole("web"), "web"),
+            (UserFailure.NOT_ALLOWED, ChangeRole("app", forbid=((b"a", None),)), "app"),
         ):
             self.refused(failure, command, name)
 
     def test_bounds(self) -> None:
         for name in ("USERS_MAX", "ROLES_MAX", "TOKENS_MAX", "PERMISSIONS_MAX"):
             self.patch(users, name, 1)
-        self.refused(Failure.TOO_MANY, AddUser("eve"), "there are 1 users")
+        self.refused(UserFailure.TOO_MANY, AddUser("eve"), "there are 1 users")
         self.do(AddToken("admin", bytes(32)))
-        self.refused(Failure.TOO_MANY, AddToken("admin", b"x" * 32))
+        self.refused(UserFailure.TOO_MANY, AddToken("admin", b"x" * 32))
         two = tuple(Permission(Allowed.READ, key, None) for key in (b"a", b"b"))
-        self.refused(Failure.TOO_MANY, AddRole("app", two))
+        self.refused(UserFailure.TOO_MANY, AddRole("app", two))
         self.do(AddRole("app"))
-        self.refused(Failure.TOO_MANY, AddRole("web"), "there are 1 roles")
+        self.refused(UserFailure.TOO_MANY, AddRole("web"), "there are 1 roles")
 
     def test_anything_else(self) -> None:
         """No payload stops a node."""
         for payload in (b"", b"\x00", encode_command(RemoveUser("x" * 65)), msgspec.msgpack.encode(["user-", 5])):
             tx = Tx(USERS_MANAGER, payload, Mode.BROADCAST, "1.1.1", 0, 9)
-            self.assertEqual(decode_outcome(self.member.manager.commit(tx)).failure, Failure.MALFORMED)
+            self.assertEqual(decode_outcome(self.member.manager.commit(tx)).failure, UserFailure.MALFORMED)
 
     def test_level(self) -> None:
         """Before every member understands it, nothing is taken, changed or on disk; the first user is there."""
@@ -246,7 +248,7 @@ class CommandTests(unittest.SynchronousTestCase):
         manager.on_level(MEMBERS_LEVEL, 1)
         self.assertIn("a node has run an older version", manager.objection)
         tx = Tx(USERS_MANAGER, encode_command(AddUser("eve")), Mode.BROADCAST, "1.1.1", 0, 2)
-        self.assertEqual(decode_outcome(manager.commit(tx)).failure, Failure.MALFORMED)
+        self.assertEqual(decode_outcome(manager.commit(tx)).failure, UserFailure.MALFORMED)
         self.assertEqual((set(users.users), manager.changed_rows()), ({"admin"}, {}))
         manager.restore_rows({}, 3)
         self.assertEqual((set(users.users), bool(manager.objection)), ({"admin"}, True))
@@ -260,7 +262,7 @@ class WitnessTests(unittest.SynchronousTestCase):
     def test_knows_the_users(self) -> None:
         """From the log, whatever else is in a flight; and from a state of others, of which it takes nothing else."""
         member, witness = Users(), Users()
-        members = Applications([KeyValueManager(), UsersManager(member)])
+        members = ResourceManagers([KeyValueManager(), UsersManager(member)])
         witnesses = Witness([UsersManager(witness)])
         for each in (members, witnesses):
             each.on_level(USERS_LEVEL, 1)
@@ -275,12 +277,12 @@ class WitnessTests(unittest.SynchronousTestCase):
         witnesses.apply(entry(4, flight(4, items=commands[:1], labels=(Label(1, USERS_MANAGER),))), dead=True)
         self.assertEqual((set(witness.users), witnesses.names), ({"admin", "eve", "bob"}, ()))
         late = Users()
-        applications = Witness([UsersManager(late)])
-        loaded = applications.empty()
-        loaded.add(Head(VERSION, Prefix(3, 0, (), (), ()), 0, (), (), 0.0), "state", 1)
+        resource_managers = Witness([UsersManager(late)])
+        loaded = resource_managers.empty()
+        loaded.add(DeltaHeader(VERSION, CompactedPrefix(3, 0, (), (), ()), 0, (), (), 0.0), "state", 1)
         for part in members.cut():
             for rows in pack_rows(part.name, part.rows):
                 loaded.add(rows, "state", 2)
         loaded.add(End(0, 0), "state", 3)
-        applications.restore(loaded)
+        resource_managers.restore(loaded)
         self.assertEqual((late.users, set(loaded.parts)), (member.users, {USERS_MANAGER}))

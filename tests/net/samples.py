@@ -24,7 +24,7 @@ from txvbcast.cli.local_cluster import claim_base_port
 from txvbcast.config import Address, Config, ListenConfig, MemberConfig, ProtocolConfig
 from txvbcast.core.inputs import Identity
 from txvbcast.net.link import Link
-from txvbcast.net.link_manager import Links, configured, own_hello
+from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import Hello, Message
@@ -158,7 +158,7 @@ class Notes:
         self.diverged.append((peer, identity.disk_id, reason))
         self._changed()
 
-    def farewell(self, peer: int) -> str | None:
+    def removal_notice(self, peer: int) -> str | None:
         return self.farewells.get(peer)
 
     def identity(self) -> Identity:
@@ -232,7 +232,7 @@ class _AcceptByHand(Factory):
 
 
 #: How often the conditions are looked at that a test waits for.
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 
 
 class NetCase(unittest.TestCase):
@@ -252,7 +252,7 @@ class NetCase(unittest.TestCase):
         globalLogPublisher.addObserver(observer)
         self.addCleanup(globalLogPublisher.removeObserver, observer)
         looking = LoopingCall(self.changed)  # at what changes without a word
-        looking.start(LOOK_S, now=False)
+        looking.start(POLL_INTERVAL_S, now=False)
         self.addCleanup(looking.stop)
 
     def _on_log(self, event: Any) -> None:
@@ -361,7 +361,7 @@ class MemoryCase(unittest.TestCase):
         self.clock: Any = MemoryReactorClock()
         self.notes = Notes(lambda: None, identity(self.own_id))
         self.linked: list[tuple[int, str]] = []
-        self.links = Links(
+        self.links = LinkManager(
             config(self.own_id, PAIR), self.clock, lambda *up: self.linked.append(up), link_bytes_max=3_000_000
         )
         self.links.listen(LOOPBACK, 1001)

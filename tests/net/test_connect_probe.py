@@ -14,7 +14,7 @@ from twisted.trial import unittest
 from tests.net.samples import ByHand, MemoryCase, NetCase, Notes, config, hello, members, reactor
 from txvbcast.config import Address
 from txvbcast.net import connect_probe
-from txvbcast.net.connect_probe import Knocks
+from txvbcast.net.connect_probe import ConnectProber
 from txvbcast.net.network import Network
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import HelloRefused
@@ -22,7 +22,7 @@ from txvbcast.wire.messages import HelloRefused
 
 async def rest(network: Network) -> None:
     """Wait until no knocking is under way any more."""
-    while network._links._knocks._under_way:
+    while network._links._knocks._in_progress:
         await deferLater(reactor, 0)
 
 
@@ -102,7 +102,7 @@ class OverSockets(NetCase):
     async def test_stop(self) -> None:
         network, notes, accepted = await self.lost()
         await network.stop()
-        self.assertEqual(network._links._knocks._under_way, {})
+        self.assertEqual(network._links._knocks._in_progress, {})
         await self.until(lambda: accepted[0].lost)
         self.assertEqual((len(accepted), notes.refused), (1, []))
 
@@ -142,7 +142,7 @@ class Hosts(unittest.TestCase):
     def setUp(self) -> None:
         self.clock: Any = MemoryReactorClock()
         self.refused: list[int] = []
-        self.knocks = Knocks(self.clock, self.refused.append)
+        self.knocks = ConnectProber(self.clock, self.refused.append)
         self.patch(connect_probe, "resolve", lambda *_: succeed(("192.0.2.1", "192.0.2.2")))
         self.knocks.knock(2, Address("two.example", 8410))
 

@@ -19,7 +19,7 @@ from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net import datagrams, listening
-from txvbcast.net.datagrams import Datagrams, Tally
+from txvbcast.net.datagrams import Datagrams, ErrorCounter
 from txvbcast.net.network import Network
 from txvbcast.net.resolver import resolve
 from txvbcast.wire.datagram import encode_datagram
@@ -174,8 +174,8 @@ class Counting(unittest.TestCase):
     """What is logged of troubles without end."""
 
     def test_each_doubling_is_logged(self) -> None:
-        tally = Tally("a trouble")
-        with mock.patch.object(Tally, "log") as log:
+        tally = ErrorCounter("a trouble")
+        with mock.patch.object(ErrorCounter, "log") as log:
             for _ in range(1000):
                 tally.note("why")
         self.assertEqual([call.kwargs["count"] for call in log.warn.call_args_list], [2**n for n in range(10)])
@@ -313,7 +313,7 @@ class Names(unittest.TestCase):
     def test_no_socket_of_the_right_family(self) -> None:
         self.start("10.0.0.1")
         self.resolver.answer("fd00::2")
-        with mock.patch.object(Tally, "log") as log:
+        with mock.patch.object(ErrorCounter, "log") as log:
             self.assertEqual(self.send(2), [])
         self.assertEqual(log.warn.call_args.kwargs["reason"], "node 2 has no address that this node's sockets reach")
 
@@ -384,7 +384,7 @@ class Listening(unittest.TestCase):
         with mock.patch.object(listening, "log") as log:
             while self.reactor.seconds() < listening.WAIT_S:
                 self.assertNoResult(started)
-                self.reactor.advance(listening.LOOK_S)
+                self.reactor.advance(listening.POLL_INTERVAL_S)
                 self.resolver.answer(*answer)
         self.assertEqual(log.warn.call_count, 0)  # it was told before
 
@@ -393,20 +393,20 @@ class Listening(unittest.TestCase):
         self.errors["10.0.0.1"] = errno.EADDRNOTAVAIL
         with mock.patch.object(listening, "log") as log:
             _, started = self.start("10.0.0.1")
-            self.reactor.advance(listening.LOOK_S)
+            self.reactor.advance(listening.POLL_INTERVAL_S)
         ((template,), facts) = log.warn.call_args
         self.assertEqual((log.warn.call_count, template), (1, "{error}; it may come: waiting for up to {limit}"))
         self.assertEqual(facts["limit"], "1m")
         self.assertNoResult(started)
         self.errors.clear()
-        self.reactor.advance(listening.LOOK_S)
+        self.reactor.advance(listening.POLL_INTERVAL_S)
         self.successResultOf(started)
         self.assertEqual(self.reactor.bound, [("TCP", "10.0.0.1", 8410), ("UDP", "10.0.0.1", 8410)])
 
     def test_a_name_that_resolves_late(self) -> None:
         _, started = self.start("one.example")
         self.resolver.answer()
-        self.reactor.advance(listening.LOOK_S)
+        self.reactor.advance(listening.POLL_INTERVAL_S)
         self.resolver.answer("10.0.0.1")
         self.successResultOf(started)
 
@@ -424,7 +424,7 @@ class Listening(unittest.TestCase):
         network, started = self.start("10.0.0.1")
         self.successResultOf(network.stop())
         self.errors.clear()
-        self.reactor.advance(listening.LOOK_S)
+        self.reactor.advance(listening.POLL_INTERVAL_S)
         self.successResultOf(started)
         self.assertEqual(self.reactor.bound, [])
 

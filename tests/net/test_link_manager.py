@@ -36,7 +36,7 @@ from txvbcast.core.inputs import Identity
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net import dialler, link, link_manager, rejections
 from txvbcast.net.link import Link
-from txvbcast.net.link_manager import Links, configured, own_hello
+from txvbcast.net.link_manager import LinkManager, configured, own_hello
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import Flight, FlightId, Hello, HelloRefused, Message, Mode, Propose, Read
 
@@ -351,14 +351,14 @@ class ByHandCase(NetCase):
     async def test_who_leaves_without_a_word_is_not_told_of(self) -> None:
         network, _, address, listed = await self.node()
         for left in ("loseConnection", "abortConnection"):
-            visitor = await self.dial(address)
-            getattr(visitor.tcp, left)()
-            while not visitor.lost or network._links._open:
+            auth = await self.dial(address)
+            getattr(auth.tcp, left)()
+            while not auth.lost or network._links._open:
                 await self.turn()
         self.assertEqual(self.logged, [])
-        visitor = await self.dial(address)
-        visitor.tcp.write(encode_frame(hello(2, listed))[:-1])
-        visitor.tcp.loseConnection()
+        auth = await self.dial(address)
+        auth.tcp.write(encode_frame(hello(2, listed))[:-1])
+        auth.tcp.loseConnection()
         await self.until(lambda: self.log_has("no link with a peer at", "it closed the connection"))
 
     async def test_the_dialling_side_waits_for_the_other_hello(self) -> None:
@@ -655,7 +655,7 @@ class InMemory(MemoryCase):
         self.assertEqual([note[0] for note in self.notes.said], ["up", "down"])
 
     def test_a_lower_id_may_not_dial(self) -> None:
-        second = Links(config(2, PAIR), self.clock, lambda *_: None)
+        second = LinkManager(config(2, PAIR), self.clock, lambda *_: None)
         second.start(self.notes)
         self.assertEqual(
             second.objection(hello(1, PAIR), None),
@@ -708,7 +708,7 @@ class InMemory(MemoryCase):
         return [formatEvent(event) for event in events if event["log_level"] > LogLevel.debug]
 
     def test_nobody_is_accepted_before_the_start(self) -> None:
-        early = Links(config(1, PAIR), self.clock, lambda *_: None)
+        early = LinkManager(config(1, PAIR), self.clock, lambda *_: None)
         early.listen(LOOPBACK, 1001)
         self.assertIsNone(self.clock.tcpServers[1][1].buildProtocol(None))
 
@@ -743,7 +743,7 @@ class Dialling(unittest.TestCase):
     def setUp(self) -> None:
         self.clock: Any = MemoryReactorClock()
         self.notes = Notes(lambda: None, identity(2))
-        self.links = Links(config(2, PAIR), self.clock, lambda *_: None, chance=lambda: 0.0)
+        self.links = LinkManager(config(2, PAIR), self.clock, lambda *_: None, chance=lambda: 0.0)
         self.links.start(self.notes)
 
     def refuse(self) -> None:

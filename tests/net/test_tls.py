@@ -21,7 +21,7 @@ from txvbcast.net import link, link_manager, tls
 from txvbcast.net.network import Network
 from txvbcast.net.tls import STARTING_BYTES_MAX
 from txvbcast.security.credentials import Credentials
-from txvbcast.security.identity import Node
+from txvbcast.security.identity import NodeIdentity
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import HelloRefused, Message, Read, StartTls
@@ -37,7 +37,7 @@ DEMAND = (
 
 def own(node_id: int, cluster_id: str = CLUSTER) -> Credentials:
     """What a node shows of itself."""
-    return shown(Node(cluster_id, node_id))
+    return shown(NodeIdentity(cluster_id, node_id))
 
 
 class TlsCase(NetCase):
@@ -255,7 +255,7 @@ class Certificates(ModesCase):
     async def test_another_authority(self) -> None:
         for wrong in (1, 2):
             await self.check(
-                shown(Node(CLUSTER, wrong), OTHER),
+                shown(NodeIdentity(CLUSTER, wrong), OTHER),
                 wrong,
                 "the other end's certificate is not of an authority that this end believes: "
                 "compare the ca files of both ends",
@@ -265,7 +265,7 @@ class Certificates(ModesCase):
     async def test_expired(self) -> None:
         for wrong in (1, 2):
             await self.check(
-                shown(Node(CLUSTER, wrong), now=NOW - 731 * DAY),
+                shown(NodeIdentity(CLUSTER, wrong), now=NOW - 731 * DAY),
                 wrong,
                 "the other end's certificate has expired: renew it",
                 "the other end found this end's certificate expired: renew it",
@@ -274,7 +274,7 @@ class Certificates(ModesCase):
     async def test_not_yet_valid(self) -> None:
         for wrong in (1, 2):
             await self.check(
-                shown(Node(CLUSTER, wrong), now=NOW + 3 * DAY),
+                shown(NodeIdentity(CLUSTER, wrong), now=NOW + 3 * DAY),
                 wrong,
                 "the other end's certificate is not valid yet: compare the clocks of both ends",
                 "the other end does not accept this end's certificate: compare their clocks, or renew it",

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 from txvbcast.config import InactivityConfig, ProtocolConfig, QuorumConfig
 from txvbcast.interfaces import Clearance
 from txvbcast.node.absences import Absences
-from txvbcast.node.deferrable_changes import HeldChange, Notice
+from txvbcast.node.deferrable_changes import DeferrableChange, Notice
 from txvbcast.sim.world import World
 
 
@@ -31,7 +31,7 @@ class AbsencesCase(unittest.SynchronousTestCase):
         """Of that node."""
         return self.world.nodes[node_id].driver.absences
 
-    def hold(self, node_id: int, hold_s: float = 10.0, **more: Any) -> HeldChange:
+    def hold(self, node_id: int, hold_s: float = 10.0, **more: Any) -> DeferrableChange:
         """A change that can be held; its answer goes to ``heard``."""
         driver = self.world.nodes[node_id].driver
         held = driver.absences.hold(Notice("migrate_out", {}, "test", True, hold_s, expected_s=2.0, **more))
@@ -121,7 +121,7 @@ class Turns(AbsencesCase):
     def test_begun_while_the_core_is_busy(self) -> None:
         """By somebody who hears of an event, in a step: each has its own name, and can be ended at once."""
         driver = self.world.nodes[2].driver
-        begun: list[HeldChange] = []
+        begun: list[DeferrableChange] = []
 
         def begin(event: object) -> None:
             unsubscribe()
@@ -218,7 +218,7 @@ class Questions(AbsencesCase):
 class ThirdParties(AbsencesCase):
     """What one node says of another."""
 
-    def tell(self, teller: int, member: int, expected_s: float = 3.0) -> HeldChange:
+    def tell(self, teller: int, member: int, expected_s: float = 3.0) -> DeferrableChange:
         """The word of an operator of another node."""
         driver = self.world.nodes[teller].driver
         held = driver.absences.hold(Notice("freeze", {}, "test", False, None, member, expected_s))

@@ -10,19 +10,19 @@ import msgspec
 from twisted.trial import unittest
 
 from tests.store.samples import entries
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.errors import StoreError
 from txvbcast.node.backup_format import (
     FIRST_LINE,
+    BackupHeader,
     Complete,
     Content,
-    LogPiece,
-    Title,
+    LogChunk,
     mark_without_quorum,
     pack,
     unpack,
 )
-from txvbcast.node.snapshot_format import VERSION, End, Frame, Head, Packer, Rows, pack_frame, pack_rows
+from txvbcast.node.snapshot_format import VERSION, DeltaHeader, End, Frame, Packer, Rows, pack_frame, pack_rows
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry, Run
 
@@ -31,9 +31,9 @@ SEED = 20_261
 
 def run(since: int, seq: int) -> list[Frame]:
     """What has changed from one seq to another, but for the end."""
-    prefix = Prefix(seq, 0, (Run(1, 65537),), (), ())
+    prefix = CompactedPrefix(seq, 0, (Run(1, 65537),), (), ())
     return [
-        Head(VERSION, prefix, since, (), (), 1.5),
+        DeltaHeader(VERSION, prefix, since, (), (), 1.5),
         *pack_rows("kv", [(f"key {seq}", (b"value", seq)), ("gone", None)]),
     ]
 
@@ -47,9 +47,9 @@ def packed(runs: Iterable[list[Frame]]) -> bytes:
     return data
 
 
-def title(seq: int, state: bytes = b"") -> Title:
+def title(seq: int, state: bytes = b"") -> BackupHeader:
     """Of a backup of three nodes."""
-    return Title(seq, "name", "id", 2, (1, 2, 3), 7.25, len(state))
+    return BackupHeader(seq, "name", "id", 2, (1, 2, 3), 7.25, len(state))
 
 
 def pieces(first: int, last: int) -> Iterator[tuple[bytes, ...]]:
@@ -89,7 +89,7 @@ class Whole(BackupCase):
         for size in (1, 7, 1000, len(self.data)):
             found = list(unpack(self.data[at : at + size] for at in range(0, len(self.data), size)))
             self.assertEqual((found[0], type(found[-1])), (self.title, Complete))
-            frames = [each for each in found if isinstance(each, Head | Rows)]
+            frames = [each for each in found if isinstance(each, DeltaHeader | Rows)]
             self.assertEqual(frames, [*run(0, 3), *run(3, 5)])
             self.assertEqual(tuple(each for each in found if isinstance(each, Entry)), entries(6, 10))
 
@@ -142,7 +142,7 @@ class Damaged(BackupCase):
 
     def test_version_1(self) -> None:
         """It is read as it is; one that only says so was damaged."""
-        log = [pack_frame(LogPiece(piece))[0] for piece in pieces(6, 10)]
+        log = [pack_frame(LogChunk(piece))[0] for piece in pieces(6, 10)]
         earlier = again(b"txvbcast backup 1\n", pack_frame(self.title)[0], self.state, *log)
         self.assertEqual(list(unpack([earlier]))[:-1], list(unpack([self.data]))[:-1])
         self.check_refused(self.data.replace(b"backup 2\n", b"backup 1\n"), "SHA-256")
@@ -153,7 +153,7 @@ class Damaged(BackupCase):
         head = FIRST_LINE + pack_frame(title(10, gap))[0]
         self.check_refused(again(head, gap), "lacks a part: what has changed since 3")
         head = FIRST_LINE + pack_frame(self.title)[0] + self.state
-        log = [pack_frame(LogPiece(piece))[0] for piece in pieces(6, 10)]
+        log = [pack_frame(LogChunk(piece))[0] for piece in pieces(6, 10)]
         self.assertEqual(again(head, *log), self.data)
         self.check_refused(again(head, log[0], log[2]), "entry 8 of the log is missing")
         self.check_refused(again(head, *log[:2]), "it ends with entry 9 of the log in place of 10")

@@ -11,18 +11,24 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.node.test_snapshotter import Node, StatesCase, Sum, prefix
-from txvbcast.core.effects import ReadState
-from txvbcast.core.inputs import SnapshotCorrupt, SnapshotUnreadable, StateKept, StateRead, StateTaken
+from txvbcast.core.effects import ReadSnapshot
+from txvbcast.core.inputs import (
+    SnapshotChunkStored,
+    SnapshotCorrupt,
+    SnapshotRead,
+    SnapshotRetained,
+    SnapshotUnreadable,
+)
 from txvbcast.errors import CorruptStore
 from txvbcast.interfaces import IIncrementalResourceManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node import snapshot_merge, snapshot_transfer
 from txvbcast.node.block_checksums import BLOCK_BYTES, BlockChecksums
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.security.users import Users
 from txvbcast.store.snapshot_files import read_verified
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.messages import LEVEL, StatePiece
+from txvbcast.wire.messages import LEVEL, SnapshotChunk
 
 
 def flipped(data: bytes, offset: int) -> bytes:
@@ -69,7 +75,7 @@ class CorruptSnapshotTests(StatesCase):
 
     def fill(self) -> None:
         node = self.node
-        node.applications.on_level(LEVEL, 1)
+        node.resource_managers.on_level(LEVEL, 1)
         for seq in range(2, 41):
             node.apply(seq, put_payload(f"key{seq % 30}", b"%d" % seq * 5000))
         node.states.cut(prefix(40))
@@ -80,16 +86,16 @@ class CorruptSnapshotTests(StatesCase):
         self.file, self.intact = node.names, node.files[node.names]
 
     def corrupt(self) -> None:
-        self.node.files[self.file] = flipped(self.intact, 2 * snapshot_transfer.PIECE_BYTES + 5)
+        self.node.files[self.file] = flipped(self.intact, 2 * snapshot_transfer.CHUNK_BYTES + 5)
 
-    def send(self) -> list[StateRead]:
+    def send(self) -> list[SnapshotRead]:
         """Request one chunk after the other, until the end or a rejection."""
-        chunks: list[StateRead] = []
+        chunks: list[SnapshotRead] = []
         while not chunks or chunks[-1].offset + len(chunks[-1].data) < chunks[-1].size:
             name, offset = (chunks[-1].name, chunks[-1].offset + len(chunks[-1].data)) if chunks else ("", 0)
-            self.node.states.sender.read(ReadState(7, name, offset))
+            self.node.states.sender.read(ReadSnapshot(7, name, offset))
             self.node.settle()
-            if not isinstance(self.node.told[-1], StateRead):
+            if not isinstance(self.node.told[-1], SnapshotRead):
                 break
             chunks.append(self.node.told.pop())
         return chunks
@@ -100,7 +106,7 @@ class CorruptSnapshotTests(StatesCase):
         self.assertIn(SnapshotCorrupt(), node.told)
         node.states.cut(prefix(seq))
         node.settle()
-        self.assertEqual(node.told[-1], StateKept(seq))
+        self.assertEqual(node.told[-1], SnapshotRetained(seq))
         self.assertTrue(node.names.startswith(f"0-{seq}-") and " " not in node.names, node.names)
         self.assertEqual({chunk.seq for chunk in self.send()}, {seq})
         self.assert_restorable()
@@ -113,14 +119,20 @@ class CorruptSnapshotTests(StatesCase):
     def assert_restorable(self) -> None:
         def data(node: Node) -> Any:
             store = node.kv.store
-            return store.values, store.revision, store.history.parts, node.sum.value, node.applications.outcome("s#42")
+            return (
+                store.values,
+                store.revision,
+                store.history.parts,
+                node.sum.value,
+                node.resource_managers.outcome("s#42"),
+            )
 
         self.assertTrue(data(self.node.again()) == data(self.node))
 
     def test_corrupt_chunk_is_not_sent(self) -> None:
         self.corrupt()
         self.assertTrue(
-            b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshot_transfer.PIECE_BYTES]
+            b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshot_transfer.CHUNK_BYTES]
         )
         self.assertEqual(self.node.told, [SnapshotCorrupt(), SnapshotUnreadable(7)])
         self.assertEqual(self.send(), [])
@@ -161,11 +173,11 @@ class CorruptSnapshotTests(StatesCase):
 
     def test_corruption_found_while_a_delta_is_written_is_replaced_afterwards(self) -> None:
         self.node.files[self.file] = b""
-        self.node.states.sender.read(ReadState(7, "", 0))
+        self.node.states.sender.read(ReadSnapshot(7, "", 0))
         self.node.states.cut(prefix(42))
         self.node.settle()
         told = [type(each) for each in self.node.told if not isinstance(each, SnapshotUnreadable)]
-        self.assertEqual(told, [SnapshotCorrupt, StateKept, SnapshotCorrupt])
+        self.assertEqual(told, [SnapshotCorrupt, SnapshotRetained, SnapshotCorrupt])
         self.assert_replaced(42)
 
     def test_backup_that_finds_corruption_has_the_snapshot_replaced(self) -> None:
@@ -180,7 +192,7 @@ class CorruptSnapshotTests(StatesCase):
         self.assert_replaced(42)
 
     def test_full_snapshot_keeps_users_unchangeable_below_their_level(self) -> None:
-        users, _ = Applications([UsersManager(Users())]).full_snapshot()
+        users, _ = ResourceManagers([UsersManager(Users())]).full_snapshot()
         restored = UsersManager(Users())
         restored.restore_rows(dict(users.rows), 1)
         self.assertIn("cannot change yet", restored.objection)
@@ -193,21 +205,21 @@ class CorruptSnapshotTests(StatesCase):
         self.node.states.cut(prefix(42))
         self.node.settle()
         self.assertEqual(
-            ([type(told) for told in self.node.told], self.node.failures), ([SnapshotUnreadable, StateKept], [])
+            ([type(told) for told in self.node.told], self.node.failures), ([SnapshotUnreadable, SnapshotRetained], [])
         )
         ((_, reason),) = self.node.events
         self.assertIn("resource manager sum cannot list its rows", reason)
 
-    def receive(self, receiver: Node, name: str, data: bytes) -> StateTaken:
-        receiver.states.receiver.take(StatePiece(1, 1, name, 40, 1, len(self.intact), 0, data))
+    def receive(self, receiver: Node, name: str, data: bytes) -> SnapshotChunkStored:
+        receiver.states.receiver.take(SnapshotChunk(1, 1, name, 40, 1, len(self.intact), 0, data))
         receiver.settle()
         return receiver.told.pop()
 
     def test_receiver_rejects_a_corrupt_snapshot_and_keeps_one_file(self) -> None:
         receiver = Node(self.clock, {})
         for data in (flipped(self.intact, 5000), b""):
-            self.assertEqual(self.receive(receiver, "bad", data), StateTaken("bad", 0, is_corrupt=True))
-            self.assertIsNone(receiver.states.document()["receiving_bytes"])
+            self.assertEqual(self.receive(receiver, "bad", data), SnapshotChunkStored("bad", 0, is_corrupt=True))
+            self.assertIsNone(receiver.states.to_json()["receiving_bytes"])
         self.assertTrue(receiver.files == {self.receive(receiver, "good", self.intact).state.files: self.intact})
 
     def test_same_snapshot_received_again_within_a_second_gets_another_file(self) -> None:

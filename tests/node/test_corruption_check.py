@@ -27,12 +27,12 @@ from txvbcast.wire.messages import (
     NODE_ID_MAX,
     U64_MAX,
     ChangeMember,
+    ChecksumGroup,
     Heartbeat,
     MemberChange,
     Role,
+    SnapshotChecksum,
     Standing,
-    StateSum,
-    SumGroup,
 )
 
 #: Random runs of the simulator. Together they have restarts, snapshot transfers, upgrades, witnesses and new members.
@@ -186,8 +186,8 @@ class OnDemandTests(CheckCase):
 
     def test_largest_heartbeat_fits_in_a_datagram(self) -> None:
         most = U64_MAX
-        state_sum = StateSum(most, most, most, most)
-        groups = (SumGroup(state_sum, (NODE_ID_MAX,) * 16),) * GROUPS_MAX
+        state_sum = SnapshotChecksum(most, most, most, most)
+        groups = (ChecksumGroup(state_sum, (NODE_ID_MAX,) * 16),) * GROUPS_MAX
         beat = Heartbeat(
             most, most, most, most, most, Standing.CATCHING_UP, most, most, "x" * 16, True, state_sum, groups
         )

@@ -11,7 +11,7 @@ from twisted.trial import unittest
 from tests.properties import given, settings
 from txvbcast.errors import Committed
 from txvbcast.node import dedup
-from txvbcast.node.dedup import RequestWindow
+from txvbcast.node.dedup import DedupTable
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Label
 
@@ -109,7 +109,7 @@ class WindowTests(unittest.SynchronousTestCase):
     @given(entries=st.lists(st.lists(ASKED, min_size=1, max_size=4), max_size=12))
     def test_as_if_one_by_one(self, entries: list[list[Asked | None]]) -> None:
         """Repeats, answers and what is over, after every entry."""
-        window, plain = RequestWindow(), Plain()
+        window, plain = DedupTable(), Plain()
         for seq, asked in enumerate(entries, 1):
             labels, plainly = labels_for(asked), [request for request, _ in one_by_one(asked)]
             self.assertEqual(list(requests(labels)), plainly)
@@ -129,7 +129,7 @@ class WindowTests(unittest.SynchronousTestCase):
 
     def test_heard_before_it_is_asked(self) -> None:
         """What a client says it has heard the outcome of is performed once and forgotten."""
-        window = RequestWindow()
+        window = DedupTable()
         asked = [Label(3, "kv", "a", first=1, done=9)]
         self.assertEqual(window.take(asked), frozenset())
         window.keep(1, [b"one", b"two", b"three"], [b"1", b"2", b"3"])
@@ -139,7 +139,7 @@ class WindowTests(unittest.SynchronousTestCase):
     def test_cost(self) -> None:
         """What is asked side by side is kept as one."""
         self.patch(dedup, "ANSWERS_MAX", 65_536)
-        window = RequestWindow()
+        window = DedupTable()
         for seq in range(1, 6):
             window.take([Label(1000, "kv", "a", seq * 1000)])
             window.keep(seq, [b""] * 1000, [b""] * 1000)
@@ -149,7 +149,7 @@ class WindowTests(unittest.SynchronousTestCase):
         """They are digested only where a client keeps its answers waiting."""
         self.patch(dedup, "PAYLOADS_BYTES_MAX", 4 * (1 + dedup._OBJECT_BYTES))
         digested: list[bytes] = []
-        window = RequestWindow(lambda payload: digested.append(payload) or 0)
+        window = DedupTable(lambda payload: digested.append(payload) or 0)
         for heard in (True, False):
             for number in range(1, 10):
                 window.take([Label(1, "kv", f"heard {heard}", number, done=number - 1 if heard else 0)])
@@ -173,10 +173,10 @@ class OnDisk(unittest.SynchronousTestCase):
     )
     def test_same_again(self, entries: list[list[Asked | None]], more: list[list[Asked | None]]) -> None:
         """It is as it was when it was cut, whatever is taken before it is read; and goes on as the first one would."""
-        window, plain, again = RequestWindow(), Plain(), RequestWindow()
+        window, plain, again = DedupTable(), Plain(), DedupTable()
         seq = 0
 
-        def take(into: RequestWindow, asked: list[Asked | None], seq: int) -> frozenset[int]:
+        def take(into: DedupTable, asked: list[Asked | None], seq: int) -> frozenset[int]:
             results = [b"%d.%d" % (seq, place) for place in range(len(one_by_one(asked)))]
             repeats = into.take(labels_for(asked))
             into.keep(seq, results, results)

@@ -14,17 +14,17 @@ from tests.cluster.ledger import Ledger, flight_with, item
 from tests.core.samples import config, context, entry, standing, stored
 from txvbcast.config import LimitsConfig
 from txvbcast.core import effects, inputs
-from txvbcast.core.effects import Effect, Share
+from txvbcast.core.effects import Effect, SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.journal import Journal
-from txvbcast.core.membership_table import Table
+from txvbcast.core.membership_table import MembershipTable
 from txvbcast.core.standing import Peers
-from txvbcast.core.vm_changes import Changes
+from txvbcast.core.vm_changes import VmChanges
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.node import absence_records, absences
-from txvbcast.node.absence_records import Change
+from txvbcast.node.absence_records import ChangeReceipt
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.submissions import _DeferredSink
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, FlightId, Label, Message, Mode, Read, Refusal, Standing
@@ -45,8 +45,8 @@ class Core:
         self.does: dict[type, Does] = {}
         self.context = context(incarnation=3)
         self.peers = Peers(self.context)
-        self.changes = Changes(self.context)
-        self.journal = Journal(self.context, Table(()))
+        self.changes = VmChanges(self.context)
+        self.journal = Journal(self.context, MembershipTable(()))
 
     def step(self, now_s: float, event: Input) -> list[Effect]:
         """As the replica's."""
@@ -123,7 +123,7 @@ class DriverCase(unittest.TestCase):
             stored(incarnation=3),
             self.around,
             self.around,
-            Applications([self.ledger]),
+            ResourceManagers([self.ledger]),
             self.clock,
             lambda: 5000.0,
             self.halts.append,
@@ -346,7 +346,9 @@ class Submitting(ScriptedCase):
         (first, one), (second, other) = self.submit(b"a"), self.submit(b"b")
         name = self.perform(1, 12, b"b", b"a")
         self.assert_waits(one, other)
-        self.happens(effects.ReplyCommitted((Share(second, 0, 1), Share(first, 0, 1)), (0, 1), name, 12))
+        self.happens(
+            effects.ReplyCommitted((SubmissionSlice(second, 0, 1), SubmissionSlice(first, 0, 1)), (0, 1), name, 12)
+        )
         self.assertEqual(self.successResultOf(one), Committed(12, 1, b"did a"))
         self.assertEqual(self.successResultOf(other), Committed(12, 0, b"did b"))
         seen = self.driver.figures.committed[Mode.BROADCAST]
@@ -358,7 +360,9 @@ class Submitting(ScriptedCase):
         cancelled.cancel()
         self.failureResultOf(cancelled, CancelledError)
         name = self.perform(1, 12, b"a", b"b", b"c")
-        self.happens(effects.ReplyCommitted((Share(gone, 0, 1), Share(last, 0, 1)), (1, 2), name, 12))
+        self.happens(
+            effects.ReplyCommitted((SubmissionSlice(gone, 0, 1), SubmissionSlice(last, 0, 1)), (1, 2), name, 12)
+        )
         self.assertEqual(self.successResultOf(waiting), Committed(12, 2, b"did c"))
 
     def test_results_are_kept_for_own_flights_only(self) -> None:
@@ -377,7 +381,7 @@ class Submitting(ScriptedCase):
 
     def test_other_answers(self) -> None:
         """Each kind with its reason and whom it speaks of."""
-        answers: list[tuple[Callable[[tuple[Share, ...]], Effect], type[Exception], str]] = [
+        answers: list[tuple[Callable[[tuple[SubmissionSlice, ...]], Effect], type[Exception], str]] = [
             (lambda shares: effects.ReplyAborted(shares, "no stock", (2, 3)), Aborted, "no stock (node 2, 3)"),
             (lambda shares: effects.ReplyAborted(shares, "alone", no_quorum=True), NoQuorum, "alone"),
             (lambda shares: effects.ReplyUnknown(shares, "late", (2,)), OutcomeUnknown, "late (node 2)"),
@@ -385,10 +389,12 @@ class Submitting(ScriptedCase):
         ]
         for make, kind, reason in answers:
             (first, one), (second, other) = self.submit(), self.submit()
-            self.happens(make((Share(first, 0, 1), Share(second, 0, 1))))
+            self.happens(make((SubmissionSlice(first, 0, 1), SubmissionSlice(second, 0, 1))))
             self.assert_fails(one, kind, reason)
             self.assert_fails(other, kind, reason)
-            self.happens(make((Share(first, 0, 1), Share(second, 0, 1))))  # nobody is there any more
+            self.happens(
+                make((SubmissionSlice(first, 0, 1), SubmissionSlice(second, 0, 1)))
+            )  # nobody is there any more
         self.assertEqual(set(self.driver.figures.failed.values()), {2})
 
     def test_outcome(self) -> None:
@@ -445,7 +451,7 @@ class ChangesCase(ScriptedCase):
         length_s = began.expected_s or 10.0
         return [effects.ChangeOpened(began.ticket, self.numbers, 1, began.kind, began.source, length_s, "fixed")]
 
-    def begin(self, **more: Any) -> Deferred[Change]:
+    def begin(self, **more: Any) -> Deferred[ChangeReceipt]:
         """A change of kind freeze."""
         return self.driver.absences.begin("freeze", **more)
 
@@ -483,14 +489,14 @@ class Changing(ChangesCase):
         deferred = self.begin()
         self.assert_waits(deferred)
         self.happens(effects.ChangeAnswered(1, True))
-        self.assertEqual(self.successResultOf(deferred), Change(1, 10.0, True, ""))
+        self.assertEqual(self.successResultOf(deferred), ChangeReceipt(1, 10.0, True, ""))
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
     def test_unsafe(self) -> None:
         """Or that it cannot be afforded."""
         deferred = self.begin()
         self.happens(effects.ChangeAnswered(1, False, "too few"))
-        self.assertEqual(self.successResultOf(deferred), Change(1, 10.0, False, "too few"))
+        self.assertEqual(self.successResultOf(deferred), ChangeReceipt(1, 10.0, False, "too few"))
 
     def test_no_answer(self) -> None:
         """After the time to wait, and not before; what is said later is shown all the same."""
@@ -498,7 +504,7 @@ class Changing(ChangesCase):
         self.clock.advance(1.99)
         self.assert_waits(deferred)
         self.clock.advance(0.02)
-        self.assertEqual(self.successResultOf(deferred), Change(1, 10.0, False, ""))
+        self.assertEqual(self.successResultOf(deferred), ChangeReceipt(1, 10.0, False, ""))
         self.assertFalse(self.driver.absences.documents()[0]["confirmed"])
         self.happens(effects.ChangeAnswered(1, True))
         self.assertTrue(self.driver.absences.documents()[0]["confirmed"])
@@ -696,7 +702,7 @@ class Halting(ChangesCase):
         self.assert_fails(client, OutcomeUnknown, STOPPED)
         self.assert_fails(reader, NoQuorum, STOPPED)
         self.assert_fails(mover, OutcomeUnknown, STOPPED)
-        self.assertEqual(self.successResultOf(changer), Change(1, 10.0, False, ""))
+        self.assertEqual(self.successResultOf(changer), ChangeReceipt(1, 10.0, False, ""))
         self.assertIsNone(self.successResultOf(stopper))
 
     def test_nothing_runs_after(self) -> None:
@@ -766,7 +772,7 @@ class Halting(ChangesCase):
         self.heard()
         self.happens(
             effects.Persist(1),
-            effects.ReplyAborted((Share(1, 0, 1),), "no stock"),
+            effects.ReplyAborted((SubmissionSlice(1, 0, 1),), "no stock"),
             effects.Send(2, Read(1)),
             effects.SetTimer("a", 1.0),
         )
@@ -850,7 +856,7 @@ class OneNode(DriverCase):
             stored(),
             self.around,
             self.around,
-            Applications([]),
+            ResourceManagers([]),
             self.clock,
             lambda: 0.0,
             self.halts.append,

@@ -21,7 +21,7 @@ from txvbcast.errors import Aborted, Committed, OutcomeUnknown, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node import dedup
 from txvbcast.node.manager_votes import REASON_CHARS_MAX
-from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import U64_MAX, Entry, Flight, Label, Mode, Refusal, Standing
 
@@ -43,18 +43,18 @@ class ApplicationsCase(unittest.TestCase):
 
     def setUp(self) -> None:
         self.ledger = Ledger()
-        self.applications = Applications([self.ledger])
+        self.resource_managers = ResourceManagers([self.ledger])
         self.votes: list[tuple[Refusal, ...]] = []
 
     def prepare(self, some_flight: Flight) -> None:
         """Ask for the votes."""
-        self.applications.prepare(some_flight, self.votes.append)
+        self.resource_managers.prepare(some_flight, self.votes.append)
 
     def apply(
         self, what: Flight, seq: int = 1, accepted: tuple[int, ...] | None = None, dead: bool = False
     ) -> list[Any]:
         """The log has decided; the results."""
-        performed = self.applications.apply(Entry(seq, 1, flight=accepted_part(what, accepted)), dead)
+        performed = self.resource_managers.apply(Entry(seq, 1, flight=accepted_part(what, accepted)), dead)
         committed = [Committed(seq, index, result) for index, result in enumerate(performed.results)]
         return [performed.repeats.get(index, each) for index, each in enumerate(committed)]
 
@@ -115,7 +115,7 @@ class Voting(ApplicationsCase):
         self.assertEqual(self.votes, [(Refusal(0, f"{failed}by zero"), Refusal(1, f"{failed}disk full"))])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(len(self.flushLoggedErrors(OSError)), 1)
-        self.applications.release(asked().id)
+        self.resource_managers.release(asked().id)
         self.assertEqual(self.heard()[-1], ("abort", b"c"))
         self.assertEqual(len(self.ledger.transactions), 4, "what failed to vote has prepared nothing")
 
@@ -157,8 +157,8 @@ class Voting(ApplicationsCase):
     def test_each_manager_by_name(self) -> None:
         """A transaction goes to the one that it names, in voting, performing and aborting."""
         other = Ledger("other")
-        self.applications = Applications([other, self.ledger])
-        self.assertEqual(self.applications.names, ("ledger", "other"))
+        self.resource_managers = ResourceManagers([other, self.ledger])
+        self.assertEqual(self.resource_managers.names, ("ledger", "other"))
         both = asked(item(b"a"), item(b"b", rm="other"), item(b"c", rm="other"))
         self.prepare(both)
         self.apply(both, accepted=(0, 1))
@@ -197,9 +197,9 @@ class Settling(ApplicationsCase):
         """Only what said yes is aborted, and once."""
         self.prepare(self.flight)
         self.heard()
-        self.applications.release(self.flight.id)
+        self.resource_managers.release(self.flight.id)
         self.assertEqual(self.heard(), [("abort", b"a"), ("abort", b"c")])
-        self.applications.release(self.flight.id)
+        self.resource_managers.release(self.flight.id)
         self.assertEqual(self.heard(), [])
 
     def test_dead(self) -> None:
@@ -212,12 +212,12 @@ class Settling(ApplicationsCase):
     def test_never_asked(self) -> None:
         """Mode broadcast, or decided while this node was away."""
         self.assertEqual(len(self.apply(self.flight)), 3)
-        self.applications.release(self.flight.id)
+        self.resource_managers.release(self.flight.id)
         self.assertEqual([what for what, _ in self.heard()], ["commit"] * 3)
 
     def test_standing(self) -> None:
         """Concerns no manager."""
-        self.assertEqual(self.applications.apply(entry(1, standing(2, Standing.FAILED)), False), Performed())
+        self.assertEqual(self.resource_managers.apply(entry(1, standing(2, Standing.FAILED)), False), ApplyResult())
         self.assertEqual(self.heard(), [])
 
     def test_yes_after_release(self) -> None:
@@ -226,7 +226,7 @@ class Settling(ApplicationsCase):
         self.ledger.answers[b"c"] = lambda: late
         self.prepare(self.flight)
         self.heard()
-        self.applications.release(self.flight.id)
+        self.resource_managers.release(self.flight.id)
         self.assertEqual(self.heard(), [("abort", b"a")])
         late.callback(True)
         self.assertEqual((self.heard(), self.votes), ([("abort", b"c")], []))
@@ -236,7 +236,7 @@ class Settling(ApplicationsCase):
         late = Deferred[bool]()
         self.ledger.answers[b"c"] = lambda: late
         self.prepare(self.flight)
-        self.applications.release(self.flight.id)
+        self.resource_managers.release(self.flight.id)
         self.heard()
         late.callback(False)
         self.assertEqual((self.heard(), self.votes), ([], []))
@@ -274,14 +274,14 @@ class Settling(ApplicationsCase):
         for abort, kind in ((lambda tx: 1 // 0, ZeroDivisionError), (later, OSError)):
             self.patch(self.ledger, "abort", abort)
             self.prepare(self.flight)
-            self.applications.release(self.flight.id)
+            self.resource_managers.release(self.flight.id)
             self.assertEqual(len(self.flushLoggedErrors(kind)), 2)
 
     def test_exception_from_commit(self) -> None:
         """Is not swallowed: this manager's state is not the others' any more.  It says where it came from."""
         for error in (ZeroDivisionError("a defect"), SystemExit(3), MemoryError()):
             for ledger, which in ((Ledger(), "transaction 1 (request id r1)"), (BatchLedger(), "transactions 0 to 1")):
-                self.applications = Applications([ledger])
+                self.resource_managers = ResourceManagers([ledger])
                 ledger.commit = partial(self.broken_commit, error)  # type: ignore[method-assign]
                 with self.assertRaises(type(error)) as caught:
                     self.apply(asked(item(b"a"), item(b"b", "r1"), number=7), 12)
@@ -343,7 +343,7 @@ class Performing(ApplicationsCase):
     def test_manager_that_has_it_already(self) -> None:
         """A manager that keeps its state on disk does not perform twice what it had at start."""
         self.ledger = Ledger(applied_seq=5)
-        self.applications = Applications([self.ledger])
+        self.resource_managers = ResourceManagers([self.ledger])
         for seq in (4, 5, 6):
             self.apply(asked(item(b"a"), number=seq), seq)
         self.assertEqual([tx.seq for tx in self.ledger.transactions], [6])
@@ -355,7 +355,7 @@ class Performing(ApplicationsCase):
             self.ledger.applied_seq = tx.seq
             return Ledger.commit(self.ledger, tx)
 
-        self.applications = Applications([self.ledger, Ledger("stock")])
+        self.resource_managers = ResourceManagers([self.ledger, Ledger("stock")])
         self.ledger.commit = commit  # type: ignore[method-assign]
         self.apply(asked(item(b"a"), item(b"b", rm="stock"), item(b"c")), 1)
         self.assertEqual(self.heard(), [("commit", b"a"), ("commit", b"c")])
@@ -367,7 +367,7 @@ class Together(ApplicationsCase):
     def setUp(self) -> None:
         super().setUp()
         self.ledger = BatchLedger()
-        self.applications = Applications([self.ledger])
+        self.resource_managers = ResourceManagers([self.ledger])
 
     def test_votes(self) -> None:
         """As if it were asked one by one; what is given up is aborted, but not what it has refused."""
@@ -387,14 +387,14 @@ class Together(ApplicationsCase):
         failed = "resource manager ledger failed to vote: integer division or modulo by zero"
         self.assertEqual(self.votes, [(Refusal(0, failed), Refusal(1, failed))])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
-        self.applications.release(asked().id)
+        self.resource_managers.release(asked().id)
         self.assertEqual(self.heard(), [])
 
     def test_answers_that_do_not_fit(self) -> None:
         """One too few: nobody knows whose they are, so the node stops."""
-        applications = Applications([self.ledger])
+        resource_managers = ResourceManagers([self.ledger])
         for name, act in (("prepare_many", self.prepare), ("commit_many", self.apply)):
-            self.applications = applications
+            self.resource_managers = resource_managers
             self.patch(self.ledger, name, lambda run: [b""])
             with self.assertRaises(ValueError) as caught:
                 act(asked(item(b"a"), item(b"b")))
@@ -439,13 +439,15 @@ class Numbered(ApplicationsCase):
         self.ask(1, 2, 3)
         self.assertEqual(self.ask(2, 1, 3), [Committed(2, 0, b"did 1"), Committed(1, 1, b"did 3")])
         self.assertEqual(self.heard(), [("commit", b"2"), ("commit", b"3"), ("commit", b"1")])
-        self.assertEqual(self.applications.outcome("client#2"), Committed(1, 0, b"did 2"))
+        self.assertEqual(self.resource_managers.outcome("client#2"), Committed(1, 0, b"did 2"))
 
     def test_what_its_client_has_heard_is_forgotten(self) -> None:
         """And never performed again."""
         self.ask(1, 1, 2, 3)
         self.ask(2, 4, done=2)
-        self.assertEqual([self.applications.outcome(f"client#{k}") is None for k in (1, 2, 3)], [True, True, False])
+        self.assertEqual(
+            [self.resource_managers.outcome(f"client#{k}") is None for k in (1, 2, 3)], [True, True, False]
+        )
         self.heard()
         self.assert_forgotten(self.ask(3, 2, done=2))
 
@@ -455,7 +457,7 @@ class Numbered(ApplicationsCase):
         self.ask(1, 1, 2)
         self.ask(2, 3, 4, 5)
         self.assertEqual(
-            [self.applications.outcome(f"client#{k}") is None for k in range(1, 6)], [True, True] + [False] * 3
+            [self.resource_managers.outcome(f"client#{k}") is None for k in range(1, 6)], [True, True] + [False] * 3
         )
         self.heard()
         self.assert_forgotten(self.ask(3, 1))
@@ -465,19 +467,19 @@ class Numbered(ApplicationsCase):
         self.patch(dedup, "SESSIONS_MAX", 2)
         for seq, name in enumerate(("x", "y", "x", "z"), 1):
             self.apply(asked(item(b"a", f"{name}#{seq}"), number=seq, mode=Mode.BROADCAST), seq)
-        found = [self.applications.outcome(name) is None for name in ("x#1", "y#2", "x#3", "z#4")]
+        found = [self.resource_managers.outcome(name) is None for name in ("x#1", "y#2", "x#3", "z#4")]
         self.assertEqual(found, [False, True, False, False])
 
     def test_a_wide_gap(self) -> None:
         """A client that counts in leaps costs no more than one that does not."""
         self.ask(1, 1)
         self.ask(2, 10**15, done=10**15 - 1)
-        self.assertIsNone(self.applications.outcome("client#1"))
-        self.assertEqual(self.applications.outcome(f"client#{10**15}"), Committed(2, 0, b"did %d" % 10**15))
+        self.assertIsNone(self.resource_managers.outcome("client#1"))
+        self.assertEqual(self.resource_managers.outcome(f"client#{10**15}"), Committed(2, 0, b"did %d" % 10**15))
 
     def test_refused_in_part(self) -> None:
         """Those that are left keep their numbers and get their own results; a repeat gets the first one."""
-        self.applications = Applications([BatchLedger()])
+        self.resource_managers = ResourceManagers([BatchLedger()])
         batch = flight(
             items=(b"7", b"8", b"9", b"10", b"x"), labels=(Label(4, "ledger", "client", 7), Label(1, "ledger"))
         )
@@ -486,7 +488,7 @@ class Numbered(ApplicationsCase):
             [Committed(4, 0, b"did 8"), Committed(4, 1, b"did 10"), Committed(4, 2, b"did x")],
         )
         self.assertEqual(
-            [self.applications.outcome(f"client#{k}") for k in range(7, 11)],
+            [self.resource_managers.outcome(f"client#{k}") for k in range(7, 11)],
             [None, Committed(4, 0, b"did 8"), None, Committed(4, 1, b"did 10")],
         )
         again = msgspec.structs.replace(batch, id=msgspec.structs.replace(batch.id, number=2), mode=Mode.TWO_PHASE)
@@ -508,11 +510,11 @@ class Repeats(ApplicationsCase):
     def test_repeat(self) -> None:
         """Gets the first result, wherever it was handed in, and is performed once."""
         first = self.apply(asked(item(b"a"), item(b"b", "r1")), 4)
-        self.assertEqual(self.applications.outcome("r1"), Committed(4, 1, b"did b"))
+        self.assertEqual(self.resource_managers.outcome("r1"), Committed(4, 1, b"did b"))
         self.heard()
         self.assertEqual(self.apply(asked(item(b"b", "r1"), number=2), 5), first[1:])
         self.assertEqual(self.heard(), [])
-        self.assertIsNone(self.applications.outcome("r2"))
+        self.assertIsNone(self.resource_managers.outcome("r2"))
 
     def test_no_request_id(self) -> None:
         """Two transactions without a name are two transactions."""
@@ -529,7 +531,7 @@ class Repeats(ApplicationsCase):
 
     def test_another_transaction(self) -> None:
         """Under a name that is taken it is refused, and not performed; the first one can still be asked for."""
-        self.applications = Applications([self.ledger, Ledger("stock")])
+        self.resource_managers = ResourceManagers([self.ledger, Ledger("stock")])
         self.apply(asked(item(b"a"), item(b"b", "r1"), item(b"c", "r2"), item(b"d", "r2")), 4)
         self.heard()
         for seq, other in enumerate((item(b"other", "r1"), item(b"b", "r1", rm="stock")), 5):
@@ -540,7 +542,7 @@ class Repeats(ApplicationsCase):
         (answer,) = self.apply(asked(item(b"d", "r2"), number=9), 9)
         self.assertIsInstance(answer, Aborted)
         self.assertEqual(self.apply(asked(item(b"b", "r1"), number=10), 10), [Committed(4, 1, b"did b")])
-        self.assertEqual(self.applications.outcome("r1"), Committed(4, 1, b"did b"))
+        self.assertEqual(self.resource_managers.outcome("r1"), Committed(4, 1, b"did b"))
 
     def test_another_transaction_under_a_number(self) -> None:
         """Each number of a batch has the digest of its own payload, also when those before it are forgotten."""
@@ -575,7 +577,7 @@ class Repeats(ApplicationsCase):
     def test_dead_entry_names_no_request(self) -> None:
         """What took no effect is not a first time."""
         self.apply(asked(item(b"a", "r1")), 4, dead=True)
-        self.assertIsNone(self.applications.outcome("r1"))
+        self.assertIsNone(self.resource_managers.outcome("r1"))
         self.assertEqual(self.apply(asked(item(b"a", "r1"), number=2), 5), [Committed(5, 0, b"did a")])
 
     def test_window(self) -> None:
@@ -583,9 +585,9 @@ class Repeats(ApplicationsCase):
         self.patch(dedup, "ANSWERS_MAX", 3)
         for number, name in enumerate(("r1", "r2", "r3", "r1"), 1):
             self.apply(asked(item(b"a", name), number=number), number)
-        self.assertEqual([self.applications.outcome(f"r{k}") is None for k in (1, 2, 3)], [False] * 3)
+        self.assertEqual([self.resource_managers.outcome(f"r{k}") is None for k in (1, 2, 3)], [False] * 3)
         self.apply(asked(item(b"a", "r4"), number=5), 5)
-        forgotten = [self.applications.outcome(f"r{k}") is None for k in (1, 2, 3, 4)]
+        forgotten = [self.resource_managers.outcome(f"r{k}") is None for k in (1, 2, 3, 4)]
         self.assertEqual(forgotten, [False, True, False, False])
         self.heard()
         self.assertEqual(self.apply(asked(item(b"a", "r2"), number=6), 6), [Committed(6, 0, b"did a")])
@@ -600,7 +602,7 @@ class Repeats(ApplicationsCase):
         self.heard()
         self.assertEqual(self.apply(repeat, 3), [Committed(3, 0, b"did x"), Committed(1, 0, b"did a")])
         self.assertEqual(self.heard(), [("abort", b"a"), ("commit", b"x")])
-        self.assertEqual([self.applications.outcome(f"r{k}") is None for k in (1, 2, 3)], [False, True, False])
+        self.assertEqual([self.resource_managers.outcome(f"r{k}") is None for k in (1, 2, 3)], [False, True, False])
 
 
 def _same(answer: Any) -> Any:
@@ -631,7 +633,7 @@ class SettlingInGeneral(unittest.TestCase):
         """Every yes ends in one commit or abort, and what said no is never aborted."""
         self.patch(dedup, "ANSWERS_MAX", 2)
         ledger = Ledger()
-        applications = Applications([ledger])
+        resource_managers = ResourceManagers([ledger])
         late: list[tuple[Deferred[bool], bool]] = []
         waiting: list[tuple[Flight, list[Case], str]] = []
         answers: dict[bytes, bool] = {}
@@ -642,10 +644,10 @@ class SettlingInGeneral(unittest.TestCase):
             if decision == "some":
                 places = places[::2]
             if decision == "release" or not places:
-                applications.release(what.id)
+                resource_managers.release(what.id)
             else:
                 seq = what.id.number
-                applications.apply(Entry(seq, 1, flight=accepted_part(what, tuple(places))), decision == "dead")
+                resource_managers.apply(Entry(seq, 1, flight=accepted_part(what, tuple(places))), decision == "dead")
 
         for number, (its_cases, decision, at_once) in enumerate(flights, 1):
             items = []
@@ -658,7 +660,7 @@ class SettlingInGeneral(unittest.TestCase):
                     late.append((answer, case.yes))
                 items.append(item(payload, case.request_id))
             waiting.append((asked(*items, number=number), its_cases, decision))
-            applications.prepare(waiting[-1][0], lambda refused: None)
+            resource_managers.prepare(waiting[-1][0], lambda refused: None)
             while late and random.random() < 0.5:
                 answer, yes = late.pop(random.randrange(len(late)))
                 answer.callback(yes)

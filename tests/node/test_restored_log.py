@@ -9,10 +9,10 @@ from twisted.trial import unittest
 
 from tests.core.samples import E1_1, E2_2, context, entry, flight, journal, standing
 from txvbcast.core import epochs
-from txvbcast.core.compacted_prefix import Prefix
-from txvbcast.core.journal import LIFE_BITS, Journal
+from txvbcast.core.compacted_prefix import CompactedPrefix
+from txvbcast.core.journal import INCARNATION_BITS, Journal
 from txvbcast.core.membership_table import RESTORED
-from txvbcast.node.backup_format import Title
+from txvbcast.node.backup_format import BackupHeader
 from txvbcast.node.restored_log import RestoredLog
 from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing
 
@@ -59,9 +59,11 @@ class RestoredLogTests(unittest.TestCase):
     """Into clusters of another size."""
 
     def setUp(self) -> None:
-        self.title = Title(8, "old", "id", 2, (1, 2, 3), 0.0, 0)
+        self.title = BackupHeader(8, "old", "id", 2, (1, 2, 3), 0.0, 0)
 
-    def restored(self, entries: Iterable[Entry], nodes: int, prefix: Prefix | None = None) -> tuple[Entry, ...]:
+    def restored(
+        self, entries: Iterable[Entry], nodes: int, prefix: CompactedPrefix | None = None
+    ) -> tuple[Entry, ...]:
         """All but the last entry."""
         log = RestoredLog(self.title, range(1, nodes + 1))
         self.prefix = log.begin_with(prefix) if prefix is not None else None
@@ -89,7 +91,7 @@ class RestoredLogTests(unittest.TestCase):
             new.begin_with(self.prefix, 0.0)
             self.assertEqual({**before, **performed(new, found)}, LIVE, cut)
             new.restore((self.last,))
-            self.assertGreater(new.next_life(1), max(seen.incarnation for seen in new.prefix().seen))
+            self.assertGreater(new.next_incarnation(1), max(seen.incarnation for seen in new.prefix().seen))
 
     def test_flights_are_applied_at_their_original_level(self) -> None:
         self.assertEqual(levels(journal(context()), UPGRADED), LEVELS)
@@ -147,4 +149,4 @@ class RestoredLogTests(unittest.TestCase):
         """No flight has the name of one that the new node may propose by itself."""
         for each in self.restored(LOG, 1):
             if each.flight is not None:
-                self.assertEqual(each.flight.id.incarnation, 1 << LIFE_BITS)
+                self.assertEqual(each.flight.id.incarnation, 1 << INCARNATION_BITS)

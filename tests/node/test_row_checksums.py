@@ -13,16 +13,16 @@ from zope.interface import implementer
 from txvbcast.interfaces import IIncrementalResourceManager, ITable, Tx
 from txvbcast.kv import history, sorted_keys
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.managers.external.manager import ProgramManager
+from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node import row_checksums
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.row_checksums import TrackedTable, checksum_steps
 from txvbcast.security.users import User, Users
-from txvbcast.wire.external_messages import Offer, Piece, encode_state_message
+from txvbcast.wire.external_messages import Chunk, Offer, encode_state_message
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.kv_operations import Compact, Grant, RemoveKeys, Revoke, SetKey, encode_command
-from txvbcast.wire.messages import LEVEL, Entry, Flight, FlightId, Label, Mode, StateSum
+from txvbcast.wire.kv_operations import Compact, DeleteRangeOp, GrantLease, PutOp, RevokeLease, encode_command
+from txvbcast.wire.messages import LEVEL, Entry, Flight, FlightId, Label, Mode, SnapshotChecksum
 from txvbcast.wire.users import USERS_MANAGER, AddRole, AddUser, RemoveUser
 from txvbcast.wire.users import encode_command as encode_users_command
 
@@ -93,23 +93,23 @@ class Managers:
 
     def __init__(self) -> None:
         self.kv, self.users, self.ledger = KeyValueManager(), Users(), Ledger()
-        self.program = ProgramManager("served")
+        self.program = ExternalManager("served")
         self.all: list[Any] = [self.kv, UsersManager(self.users), self.ledger, self.program, self.program.state]
 
 
 def random_transaction(random: Random, seq: int) -> tuple[str, bytes]:
     """Return a resource manager's name and a payload for it, given that the log has about ``seq`` entries."""
     key, lease, value = f"k{random.randrange(30)}", random.randint(1, 3), random.randbytes(random.randrange(40))
-    piece = Piece("giver", random.randrange(2), max(1, seq // 10 * 10), value, random.random() < 0.5)
+    piece = Chunk("giver", random.randrange(2), max(1, seq // 10 * 10), value, random.random() < 0.5)
     return random.choice(
         [
             *[("kv", put_payload(key, value))] * 4,
             ("kv", put_payload("\0" + key, value)),
             ("kv", delete_payload(key)),
-            ("kv", encode_command(SetKey(key.encode(), value, lease))),
-            ("kv", encode_command(RemoveKeys(key.encode(), b"k2"))),
-            ("kv", encode_command(Grant(lease, 60))),
-            ("kv", encode_command(random.choice([Revoke(lease), Compact(random.randint(0, seq))]))),
+            ("kv", encode_command(PutOp(key.encode(), value, lease))),
+            ("kv", encode_command(DeleteRangeOp(key.encode(), b"k2"))),
+            ("kv", encode_command(GrantLease(lease, 60))),
+            ("kv", encode_command(random.choice([RevokeLease(lease), Compact(random.randint(0, seq))]))),
             (USERS_MANAGER, encode_users_command(random.choice([AddUser(key), RemoveUser(key), AddRole(key)]))),
             *[("ledger", key.encode())] * 2,
             ("served", value),
@@ -118,7 +118,7 @@ def random_transaction(random: Random, seq: int) -> tuple[str, bytes]:
     )
 
 
-def finish(steps: Iterator[StateSum | None]) -> StateSum:
+def finish(steps: Iterator[SnapshotChecksum | None]) -> SnapshotChecksum:
     """Run the remaining steps of a checksum."""
     *_, last = steps
     assert last is not None
@@ -130,8 +130,8 @@ class Node:
 
     def __init__(self, seed: int, entries: int = 200) -> None:
         self.managers = Managers()
-        self.applications = Applications(self.managers.all)
-        self.applications.on_level(LEVEL, 1)
+        self.resource_managers = ResourceManagers(self.managers.all)
+        self.resource_managers.on_level(LEVEL, 1)
         self.seq, self._random = 1, Random(seed)
         self.advance(entries)
 
@@ -142,10 +142,10 @@ class Node:
     def apply(self, rm: str, payload: bytes) -> None:
         self.seq += 1
         flight = Flight(FlightId(1, 1, self.seq), Mode.BROADCAST, 0, 1, (payload,), labels=(Label(1, rm),))
-        self.applications.apply(Entry(self.seq, 1, flight), False)
+        self.resource_managers.apply(Entry(self.seq, 1, flight), False)
 
-    def checksum(self) -> StateSum:
-        return finish(self.applications.checksum(self.seq))
+    def checksum(self) -> SnapshotChecksum:
+        return finish(self.resource_managers.checksum(self.seq))
 
 
 def _replace_value(managers: Managers, **fields: Any) -> None:
@@ -189,7 +189,7 @@ class ApplicationsTests(unittest.TestCase):
         self.patch(history, "PART_CHANGES", 5)
         for seed in range(20):
             busy = Node(seed)
-            for step in busy.applications.checksum(busy.seq):
+            for step in busy.resource_managers.checksum(busy.seq):
                 result = step
                 busy.advance(3)
             self.assertEqual(result, Node(seed).checksum(), seed)
@@ -201,7 +201,7 @@ class ApplicationsTests(unittest.TestCase):
             node.apply("kv", put_payload(str(number), b""))
         expected, rows = dict(node.managers.kv.store.values), node.managers.kv.all_rows()
         self.assertIsNone(next(rows))
-        node.apply("kv", encode_command(RemoveKeys(b"", None)))
+        node.apply("kv", encode_command(DeleteRangeOp(b"", None)))
         node.apply("kv", put_payload("new", b""))
         self.assertCountEqual(filter(None, rows), expected.items())
 
@@ -209,17 +209,17 @@ class ApplicationsTests(unittest.TestCase):
         node = Node(1, 0)
         for number in range(5000):
             node.apply("kv", put_payload(str(number), b""))
-        self.assertGreater(len(list(node.applications.checksum(node.seq))), 5000 // 400)
+        self.assertGreater(len(list(node.resource_managers.checksum(node.seq))), 5000 // 400)
 
     def test_nodes_with_other_managers_are_not_comparable(self) -> None:
-        sums = [finish(Applications([KeyValueManager(name)]).checksum(1)) for name in ("kv", "other")]
+        sums = [finish(ResourceManagers([KeyValueManager(name)]).checksum(1)) for name in ("kv", "other")]
         self.assertNotEqual(sums[0].place, sums[1].place)
 
 
 class TrackedTableTests(unittest.TestCase):
     """Snapshots and checks share one stream of changed rows."""
 
-    def expected(self, table: Table) -> StateSum:
+    def expected(self, table: Table) -> SnapshotChecksum:
         """Return the checksum of a node that has loaded the table's rows from a snapshot."""
         restored = TrackedTable(Table())
         restored.restore_rows({key: (float(row[0]),) for key, row in sorted(table.rows.items())}, 1)
@@ -242,7 +242,7 @@ class TrackedTableTests(unittest.TestCase):
                 yield
             self.assertEqual({key: row for key, row in on_disk.items() if row}, expected)
 
-        def check(steps: Iterator[StateSum | None], expected: StateSum) -> Iterator[None]:
+        def check(steps: Iterator[SnapshotChecksum | None], expected: SnapshotChecksum) -> Iterator[None]:
             for step in steps:
                 self.assertIn(step, (None, expected))
                 yield

@@ -16,27 +16,27 @@ from zope.interface import implementer
 
 from tests.core.samples import E1_1, E2_2, examples, flight
 from tests.properties import given
-from txvbcast.core.compacted_prefix import Prefix, Seen
-from txvbcast.core.effects import Persist, ReadState
-from txvbcast.core.inputs import Input, StateKept, StateRead, StateTaken
+from txvbcast.core.compacted_prefix import CompactedPrefix, OriginFlights
+from txvbcast.core.effects import Persist, ReadSnapshot
+from txvbcast.core.inputs import Input, SnapshotChunkStored, SnapshotRead, SnapshotRetained
 from txvbcast.core.membership_table import Member
 from txvbcast.errors import Committed, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.kv import history
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.node import pacer, snapshot_merge, snapshot_transfer
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import FRAME_BYTES, PACKED_FRAMES, PLAIN_ROWS, Unpacker, pack_rows
-from txvbcast.node.snapshotter import States
-from txvbcast.runtime.sharded_set import KeySet
+from txvbcast.node.snapshotter import Snapshotter
+from txvbcast.runtime.sharded_set import ShardedSet
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, LEVEL, Entry, Label, Run, StatePiece
+from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, LEVEL, Entry, Label, Run, SnapshotChunk
 
 
-def prefix(seq: int) -> Prefix:
+def prefix(seq: int) -> CompactedPrefix:
     """A log up to ``seq``."""
-    return Prefix(seq, 10 * seq, (Run(1, E1_1),), (Member(1), Member(2)), (Seen(1, 1, 1, (seq,)),))
+    return CompactedPrefix(seq, 10 * seq, (Run(1, E1_1),), (Member(1), Member(2)), (OriginFlights(1, 1, 1, (seq,)),))
 
 
 @implementer(IResourceManager)
@@ -77,9 +77,9 @@ class Node:
         self.told: list[Input] = []
         self.events: list[tuple[str, str]] = []
         self.failures: list[BaseException] = []
-        self.applications = Applications([self.kv, self.sum])
-        self.states = States(
-            1, self.applications, MemoryFiles(files, clock, lambda: 0.0), self.persist, clock, clock.seconds,
+        self.resource_managers = ResourceManagers([self.kv, self.sum])
+        self.states = Snapshotter(
+            1, self.resource_managers, MemoryFiles(files, clock, lambda: 0.0), self.persist, clock, clock.seconds,
             self.told.append, lambda kind, reason, facts: self.events.append((kind, reason)), self.failures.append,
         )  # fmt: skip
 
@@ -92,7 +92,7 @@ class Node:
     def apply(self, seq: int, payload: bytes, rm: str = "kv", session: str = "s") -> None:
         """Perform an entry."""
         label = Label(1, rm, session, seq)
-        self.applications.apply(Entry(seq, E1_1, flight=flight(seq, items=(payload,), labels=(label,))), False)
+        self.resource_managers.apply(Entry(seq, E1_1, flight=flight(seq, items=(payload,), labels=(label,))), False)
 
     def settle(self) -> None:
         """Until there is nothing more to do."""
@@ -149,8 +149,10 @@ class Making(StatesCase):
         self.assertEqual(set(node.files), set(node.names.split()))
         again = node.again()
         self.assertEqual((again.kv.applied_seq, tuple(again.kv.items()), again.sum.value), kept)
-        self.assertEqual(again.applications.outcome(f"s#{kept[0]}"), node.applications.outcome(f"s#{kept[0]}"))
-        self.assertIsInstance(again.applications.outcome(f"s#{kept[0]}"), Committed)
+        self.assertEqual(
+            again.resource_managers.outcome(f"s#{kept[0]}"), node.resource_managers.outcome(f"s#{kept[0]}")
+        )
+        self.assertIsInstance(again.resource_managers.outcome(f"s#{kept[0]}"), Committed)
 
     @examples(60)
     @given(st.randoms(use_true_random=False), st.integers(0, 6))
@@ -161,7 +163,7 @@ class Making(StatesCase):
         node, plain, seq = Node(self.clock, {}), Node(self.clock, {}), 1
         for number in range(6):
             for each in (node, plain) if number in (0, rises) else ():
-                each.applications.on_level(BRIEF_HISTORY_LEVEL - (number != rises), seq)
+                each.resource_managers.on_level(BRIEF_HISTORY_LEVEL - (number != rises), seq)
             for _ in range(chance.choice([1, 5, 40])):
                 seq, key = seq + 1, str(chance.randrange(8))
                 payload = put_payload(key, b"%d" % seq) if chance.random() < 0.7 else delete_payload(key)
@@ -178,7 +180,7 @@ class Making(StatesCase):
         """Programs of earlier levels want each change with the value before it and the one behind it."""
         for level, expected in ((BRIEF_HISTORY_LEVEL - 1, 20), (BRIEF_HISTORY_LEVEL, 10)):
             node = Node(self.clock, {})
-            node.applications.on_level(level, 1)
+            node.resource_managers.on_level(level, 1)
             for seq in range(2, 12):
                 node.apply(seq, put_payload("k", b"a value"))
             node.states.cut(prefix(11))
@@ -235,7 +237,7 @@ class Making(StatesCase):
 
     def kept(self) -> list[int]:
         """The entries whose states the core has heard to be on disk."""
-        return [told.seq for told in self.node.told if isinstance(told, StateKept)]
+        return [told.seq for told in self.node.told if isinstance(told, SnapshotRetained)]
 
     def test_one_at_a_time(self) -> None:
         """A state that is due while one is made is left out, and what it would have had is in the next."""
@@ -265,9 +267,9 @@ class Making(StatesCase):
     def test_short_steps_where_all_is_known(self) -> None:
         """Rows that a later run has, too, are passed over frame by frame."""
         looks = [0]  # in each step
-        without, wait = KeySet.without, pacer.Pacer.wait
+        without, wait = ShardedSet.without, pacer.Pacer.wait
 
-        def counted(known: KeySet, keys: Any) -> tuple[str, ...]:
+        def counted(known: ShardedSet, keys: Any) -> tuple[str, ...]:
             looks[-1] += 1
             return without(known, keys)
 
@@ -275,7 +277,7 @@ class Making(StatesCase):
             looks.append(0)
             return wait(made, what)
 
-        self.patch(KeySet, "without", counted)
+        self.patch(ShardedSet, "without", counted)
         self.patch(pacer.Pacer, "wait", waited)
         for cut in range(1, 4):
             for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):  # one key stays as it is, so runs have to be merged
@@ -314,11 +316,11 @@ class Making(StatesCase):
             node.settle()
             node.states.cut(prefix(2))
             node.settle()
-        self.assertEqual((node.told, len(events)), ([StateKept(1)], 1))
+        self.assertEqual((node.told, len(events)), ([SnapshotRetained(1)], 1))
         self.clock.advance(20)
         node.states.cut(prefix(3))
         node.settle()
-        self.assertEqual(node.told, [StateKept(1), StateKept(3)])
+        self.assertEqual(node.told, [SnapshotRetained(1), SnapshotRetained(3)])
 
 
 class Loading(StatesCase):
@@ -356,8 +358,8 @@ class Loading(StatesCase):
         self.node.settle()
         node = Node(self.clock, self.node.files, self.node.names)
         node.sum.name = "other"
-        node.applications = Applications([node.kv, node.sum])
-        node.states._applications = node.applications
+        node.resource_managers = ResourceManagers([node.kv, node.sum])
+        node.states._resource_managers = node.resource_managers
         files = ((name, iter([self.node.files[name]])) for name in self.node.names.split())
         error = self.assertRaises(StoreError, node.states.load, files)
         self.assertIn("without resource manager other", str(error))
@@ -382,7 +384,7 @@ class Loading(StatesCase):
 class Sending(StatesCase):
     def setUp(self) -> None:
         super().setUp()
-        self.patch(snapshot_transfer, "PIECE_BYTES", 1000)
+        self.patch(snapshot_transfer, "CHUNK_BYTES", 1000)
         for seq in range(1, 300):
             self.node.apply(seq, put_payload(f"key{seq}", b"value" * 10))
             if not seq % 99:
@@ -391,21 +393,21 @@ class Sending(StatesCase):
         self.other = Node(self.clock, {})
         self.node.told.clear()
 
-    def piece(self, name: str, offset: int) -> StatePiece:
+    def piece(self, name: str, offset: int) -> SnapshotChunk:
         """What the first node gives."""
-        self.node.states.sender.read(ReadState(1, name, offset))
+        self.node.states.sender.read(ReadSnapshot(1, name, offset))
         self.node.settle()
         read = self.node.told.pop()
-        assert isinstance(read, StateRead)
-        return StatePiece(E2_2, E2_2, read.name, read.seq, read.epoch, read.size, read.offset, read.data)
+        assert isinstance(read, SnapshotRead)
+        return SnapshotChunk(E2_2, E2_2, read.name, read.seq, read.epoch, read.size, read.offset, read.data)
 
-    def take(self, name: str = "", offset: int = 0, pieces_max: int = 1000) -> StateTaken:
+    def take(self, name: str = "", offset: int = 0, pieces_max: int = 1000) -> SnapshotChunkStored:
         """Let the other one take pieces, until it has all, or so many."""
         for _ in range(pieces_max):
             self.other.states.receiver.take(self.piece(name, offset))
             self.other.settle()
             taken = self.other.told.pop()
-            assert isinstance(taken, StateTaken)
+            assert isinstance(taken, SnapshotChunkStored)
             name, offset = taken.name, taken.offset
             if taken.state is not None or not offset:
                 break
@@ -503,7 +505,9 @@ class Sending(StatesCase):
         self.other.states.receiver.take(piece)
         self.other.states.receiver.take(piece)
         self.other.settle()
-        self.assertEqual([told.offset for told in self.other.told if isinstance(told, StateTaken)], [len(piece.data)])
+        self.assertEqual(
+            [told.offset for told in self.other.told if isinstance(told, SnapshotChunkStored)], [len(piece.data)]
+        )
 
     def test_behind_the_end(self) -> None:
         """A member that asks for more than there is gets the state from its beginning."""
@@ -530,4 +534,4 @@ class Sending(StatesCase):
         with capturedLogs() as events:
             self.other.states.receiver.take(replace(first, data=bytes(len(first.data))))
             self.other.settle()
-        self.assertEqual((self.other.told, len(events)), ([StateTaken(first.name, 0, is_corrupt=True)], 1))
+        self.assertEqual((self.other.told, len(events)), ([SnapshotChunkStored(first.name, 0, is_corrupt=True)], 1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.task import Clock
 from twisted.trial import unittest
 
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 
 
 class TurnTest(unittest.TestCase):
@@ -13,7 +13,7 @@ class TurnTest(unittest.TestCase):
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.turn = Turn(self.clock)
+        self.turn = EndOfTurnQueue(self.clock)
         self.called: list[str] = []
 
     def ask(self, name: str) -> None:

@@ -7,8 +7,8 @@ from typing import Final
 
 from cryptography import x509
 
-from txvbcast.security.ca import Authority, new_authority, new_key
-from txvbcast.security.identity import Node, User
+from txvbcast.security.ca import CertificateAuthority, new_authority, new_key
+from txvbcast.security.identity import NodeIdentity, UserIdentity
 
 CLUSTER: Final = "0123456789abcdef0123456789abcdef"
 NOW: Final = datetime.datetime(2030, 2, 3, 4, 5, 6, tzinfo=datetime.UTC)
@@ -20,11 +20,13 @@ KEY: Final = new_key()
 OTHER_KEY: Final = new_key()
 
 
-def node(node_id: int = 3, cluster_id: str = CLUSTER, authority: Authority = AUTHORITY) -> x509.Certificate:
+def node(node_id: int = 3, cluster_id: str = CLUSTER, authority: CertificateAuthority = AUTHORITY) -> x509.Certificate:
     """A certificate for :data:`KEY`."""
-    return authority.certify_node(Node(cluster_id, node_id), KEY.public_key(), NOW, ["alpha.example.org", "192.0.2.1"])
+    return authority.certify_node(
+        NodeIdentity(cluster_id, node_id), KEY.public_key(), NOW, ["alpha.example.org", "192.0.2.1"]
+    )
 
 
-def user(name: str = "eve", cluster_id: str = CLUSTER, authority: Authority = AUTHORITY) -> x509.Certificate:
+def user(name: str = "eve", cluster_id: str = CLUSTER, authority: CertificateAuthority = AUTHORITY) -> x509.Certificate:
     """A certificate for :data:`KEY`."""
-    return authority.certify_user(User(cluster_id, name), KEY.public_key(), NOW)
+    return authority.certify_user(UserIdentity(cluster_id, name), KEY.public_key(), NOW)

@@ -12,11 +12,13 @@ from OpenSSL import crypto
 from twisted.trial import unittest
 
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, node, user
-from txvbcast.security.ca import BACKDATED, Authority, hosts_of, new_authority
-from txvbcast.security.identity import Node
+from txvbcast.security.ca import BACKDATED, CertificateAuthority, hosts_of, new_authority
+from txvbcast.security.identity import NodeIdentity
 
 
-def verify(certificate: x509.Certificate, *authorities: Authority, chain: Sequence[x509.Certificate] = ()) -> None:
+def verify(
+    certificate: x509.Certificate, *authorities: CertificateAuthority, chain: Sequence[x509.Certificate] = ()
+) -> None:
     """What OpenSSL says by the letter of RFC 5280."""
     store = crypto.X509Store()
     store.set_time(NOW)
@@ -45,8 +47,8 @@ class AuthorityTests(unittest.TestCase):
         self.assertEqual(common_name(new_authority("é" * 33, CLUSTER, NOW).certificate), "é" * 32)
 
     def test_makes_no_further_authorities(self) -> None:
-        usurper = Authority(node(3), KEY)
-        issued = usurper.certify_node(Node(CLUSTER, 4), KEY.public_key(), NOW)
+        usurper = CertificateAuthority(node(3), KEY)
+        issued = usurper.certify_node(NodeIdentity(CLUSTER, 4), KEY.public_key(), NOW)
         self.assertRaises(crypto.X509StoreContextError, verify, issued, AUTHORITY, chain=[node(3)])
         constraints = AUTHORITY.certificate.extensions.get_extension_for_class(x509.BasicConstraints)
         self.assertEqual((constraints.critical, constraints.value.path_length), (True, 0))
@@ -83,9 +85,9 @@ class CertificateTests(unittest.TestCase):
     def test_hosts(self) -> None:
         """Each once, as a certificate can hold it; and what was read can be issued again."""
         hosts = ["fe80::1%eth0", "alpha.", "::1", "localhost"]
-        certificate = AUTHORITY.certify_node(Node(CLUSTER, 3), KEY.public_key(), NOW, hosts)
+        certificate = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), NOW, hosts)
         self.assertEqual(hosts_of(certificate), ("alpha", "localhost", "fe80::1", "::1", "127.0.0.1"))
-        again = AUTHORITY.certify_node(Node(CLUSTER, 3), KEY.public_key(), NOW, hosts_of(certificate))
+        again = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), NOW, hosts_of(certificate))
         self.assertEqual(set(hosts_of(again)), set(hosts_of(certificate)))
 
     def test_ends_with_its_authority(self) -> None:
@@ -94,7 +96,7 @@ class CertificateTests(unittest.TestCase):
 
     def test_times_are_in_utc(self) -> None:
         there = NOW.astimezone(datetime.timezone(datetime.timedelta(hours=9)))
-        certificate = AUTHORITY.certify_node(Node(CLUSTER, 3), KEY.public_key(), there)
+        certificate = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), there)
         self.assertEqual(certificate.not_valid_before_utc, NOW - BACKDATED)
 
     def test_serial_numbers_differ(self) -> None:

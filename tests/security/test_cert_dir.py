@@ -10,20 +10,20 @@ from tests.security.samples import CLUSTER, DAY, NOW
 from txvbcast.errors import ConfigError
 from txvbcast.security import cert_dir
 from txvbcast.security.ca import hosts_of
-from txvbcast.security.cert_dir import ADMIN, Directory
+from txvbcast.security.cert_dir import ADMIN, CertDirectory
 from txvbcast.security.credentials import Credentials, load
-from txvbcast.security.identity import Node, User
+from txvbcast.security.identity import NodeIdentity, UserIdentity
 
 
 class DirectoryTests(unittest.TestCase):
     """As for a new cluster of two nodes."""
 
     def setUp(self) -> None:
-        self.there = Directory(Path(self.mktemp()))
+        self.there = CertDirectory(Path(self.mktemp()))
         self.there.path.mkdir()
         self.there.found("rack", CLUSTER, NOW)
         for node_id in (10, 9):
-            self.there.add_node(Node(CLUSTER, node_id), NOW, ["alpha.example.org"])
+            self.there.add_node(NodeIdentity(CLUSTER, node_id), NOW, ["alpha.example.org"])
         self.there.add_user(ADMIN, NOW)
 
     def load(self, name: str) -> Credentials:
@@ -34,8 +34,8 @@ class DirectoryTests(unittest.TestCase):
         names = {path.name for path in self.there.path.iterdir()}
         each = ("ca", "node9", "node10", "admin")
         self.assertEqual(names, {f"{name}.pem" for name in each} | {f"{name}-key.pem" for name in each})
-        self.assertEqual(self.load("node9").principal, Node(CLUSTER, 9))
-        self.assertEqual(self.load("admin").principal, User(CLUSTER, "admin"))
+        self.assertEqual(self.load("node9").principal, NodeIdentity(CLUSTER, 9))
+        self.assertEqual(self.load("admin").principal, UserIdentity(CLUSTER, "admin"))
 
     def test_nothing_is_overwritten(self) -> None:
         error = self.assertRaises(ConfigError, self.there.add_user, "admin", NOW)
@@ -98,7 +98,7 @@ class DirectoryTests(unittest.TestCase):
         self.there.retire()
 
     def test_the_key_of_another_authority(self) -> None:
-        other = Directory(Path(self.mktemp()))
+        other = CertDirectory(Path(self.mktemp()))
         other.path.mkdir()
         other.found("rack", CLUSTER, NOW)
         other.ca_key.replace(self.there.ca_key)

@@ -19,28 +19,33 @@ from twisted.trial import unittest
 from zope.interface import implementer
 
 from tests.security.samples import CLUSTER, DAY, KEY
-from txvbcast.security.ca import Authority, new_authority
-from txvbcast.security.contexts import HTTP_PROTOCOLS, NodeTLS, PortTLS, ProgramTLS, keying_material, peer_of
-from txvbcast.security.credentials import Credentials, Files
-from txvbcast.security.identity import Node, Principal, User
+from txvbcast.security.ca import CertificateAuthority, new_authority
+from txvbcast.security.contexts import HTTP_PROTOCOLS, ClientTLS, NodeTLS, PortTLS, keying_material, peer_of
+from txvbcast.security.credentials import CredentialFiles, Credentials
+from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity
 from txvbcast.security.tls_errors import explain
 
 NOW = datetime.datetime.now(datetime.UTC)
 RACK = new_authority("rack", CLUSTER, NOW)
 OTHER = new_authority("rack", CLUSTER, NOW)
-NOWHERE = Files(*[Path("nowhere")] * 3)
+NOWHERE = CredentialFiles(*[Path("nowhere")] * 3)
 
 
 def shown(
-    principal: Principal, authority: Authority = RACK, believed: tuple[Authority, ...] = (RACK,), now: Any = NOW
+    principal: Principal,
+    authority: CertificateAuthority = RACK,
+    believed: tuple[CertificateAuthority, ...] = (RACK,),
+    now: Any = NOW,
 ) -> Credentials:
     """Credentials as if they had been read, and never checked."""
-    certify: Any = authority.certify_node if isinstance(principal, Node) else authority.certify_user
+    certify: Any = authority.certify_node if isinstance(principal, NodeIdentity) else authority.certify_user
     certificate = certify(principal, KEY.public_key(), now)
     return Credentials(NOWHERE, principal, (certificate,), KEY, tuple(each.certificate for each in believed))
 
 
-ONE, TWO, EVE = (shown(principal) for principal in (Node(CLUSTER, 1), Node(CLUSTER, 2), User(CLUSTER, "eve")))
+ONE, TWO, EVE = (
+    shown(principal) for principal in (NodeIdentity(CLUSTER, 1), NodeIdentity(CLUSTER, 2), UserIdentity(CLUSTER, "eve"))
+)
 
 
 @implementer(IHandshakeListener)
@@ -122,9 +127,9 @@ class NodeTests(Tests):
         """They hold from the next connection on; the present ones go on."""
         server = NodeTLS(TWO)
         old, _ = await self.met(server, NodeTLS(ONE))
-        server.use(shown(Node(CLUSTER, 4)))
+        server.use(shown(NodeIdentity(CLUSTER, 4)))
         new, _ = await self.met(server, NodeTLS(ONE))
-        self.assertEqual((peer_of(old.transport), peer_of(new.transport)), (TWO.principal, Node(CLUSTER, 4)))
+        self.assertEqual((peer_of(old.transport), peer_of(new.transport)), (TWO.principal, NodeIdentity(CLUSTER, 4)))
 
     async def test_old_and_new_authority(self) -> None:
         """While both are believed, each node may change over when it likes."""
@@ -157,11 +162,11 @@ class NodeTests(Tests):
 
     async def test_another_cluster(self) -> None:
         """Both may be of one company's authority."""
-        stranger = shown(Node("feed", 1))
+        stranger = shown(NodeIdentity("feed", 1))
         ours, theirs = await self.refused(NodeTLS(stranger), NodeTLS(TWO))
         self.assertEqual(ours, f"the other end is node 1 of cluster feed, and this is cluster {CLUSTER}")
         self.assertEqual(theirs, "the other end refused this end's certificate, for a reason that stands in its log")
-        theirs, ours = await self.refused(NodeTLS(TWO), ProgramTLS([RACK.certificate], credentials=stranger))
+        theirs, ours = await self.refused(NodeTLS(TWO), ClientTLS([RACK.certificate], credentials=stranger))
         self.assertEqual(ours, f"the other end is node 1 of cluster feed, and this is cluster {CLUSTER}")
         self.assertEqual(theirs, "the other end refused this end's certificate, for a reason that stands in its log")
 
@@ -172,7 +177,7 @@ class NodeTests(Tests):
         self.assertIn("the other end's certificate is not for this use", ours)
 
     async def test_no_certificate(self) -> None:
-        theirs, ours = await self.refused(NodeTLS(TWO), ProgramTLS(TWO.authorities))
+        theirs, ours = await self.refused(NodeTLS(TWO), ClientTLS(TWO.authorities))
         self.assertEqual(theirs, "the other end wants a certificate, and this end has none")
         self.assertEqual(ours, "the other end showed no certificate")
 
@@ -181,23 +186,23 @@ class PortTests(Tests):
     """Programs at a node's port."""
 
     async def test_with_a_certificate(self) -> None:
-        program, port = await self.met(PortTLS(ONE), ProgramTLS(EVE.authorities, CLUSTER, EVE))
+        program, port = await self.met(PortTLS(ONE), ClientTLS(EVE.authorities, CLUSTER, EVE))
         self.assertEqual((peer_of(program.transport), peer_of(port.transport)), (ONE.principal, EVE.principal))
 
     async def test_without(self) -> None:
-        _, port = await self.met(PortTLS(ONE), ProgramTLS(ONE.authorities))
+        _, port = await self.met(PortTLS(ONE), ClientTLS(ONE.authorities))
         self.assertIsNone(peer_of(port.transport))
 
     async def test_refused(self) -> None:
-        _, ours = await self.refused(PortTLS(ONE), ProgramTLS(ONE.authorities, None, shown(EVE.principal, OTHER)))
+        _, ours = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, None, shown(EVE.principal, OTHER)))
         self.assertIn("is not of an authority that this end believes", ours)
-        _, ours = await self.refused(PortTLS(ONE), ProgramTLS(ONE.authorities, None, shown(User("feed", "eve"))))
+        _, ours = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, None, shown(UserIdentity("feed", "eve"))))
         self.assertIn("the other end is user eve of cluster feed", ours)
 
     async def test_a_program_looks_at_the_node(self) -> None:
-        ours, _ = await self.refused(PortTLS(ONE), ProgramTLS([OTHER.certificate]))
+        ours, _ = await self.refused(PortTLS(ONE), ClientTLS([OTHER.certificate]))
         self.assertIn("is not of an authority that this end believes", ours)
-        ours, _ = await self.refused(PortTLS(ONE), ProgramTLS(ONE.authorities, "feed"))
+        ours, _ = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, "feed"))
         self.assertEqual(ours, f"the other end is node 1 of cluster {CLUSTER}, and this is cluster feed")
 
     async def test_alpn(self) -> None:
@@ -207,7 +212,7 @@ class PortTests(Tests):
             (b"smtp",): None,
             (): None,
         }.items():
-            program, port = await self.met(PortTLS(ONE, HTTP_PROTOCOLS), ProgramTLS(ONE.authorities, protocols=spoken))
+            program, port = await self.met(PortTLS(ONE, HTTP_PROTOCOLS), ClientTLS(ONE.authorities, protocols=spoken))
             self.assertEqual(
                 (program.transport.negotiatedProtocol, port.transport.negotiatedProtocol), (chosen, chosen)
             )

@@ -16,12 +16,12 @@ from tests.core.samples import examples
 from tests.properties import given
 from tests.security.samples import AUTHORITY, CLUSTER, DAY, KEY, NOW, OTHER_AUTHORITY, OTHER_KEY, node, user
 from txvbcast.errors import ConfigError
-from txvbcast.security.ca import Authority, new_key
-from txvbcast.security.credentials import Credentials, Files, load
+from txvbcast.security.ca import CertificateAuthority, new_key
+from txvbcast.security.credentials import CredentialFiles, Credentials, load
 from txvbcast.security.files import PrivateKey, write_certificates, write_key
-from txvbcast.security.identity import Node, User
+from txvbcast.security.identity import NodeIdentity, UserIdentity
 
-NODE = Node(CLUSTER, 3)
+NODE = NodeIdentity(CLUSTER, 3)
 DER = node().public_bytes(Encoding.DER)
 
 
@@ -31,12 +31,14 @@ class CredentialsTests(unittest.TestCase):
     def setUp(self) -> None:
         directory = Path(self.mktemp())
         directory.mkdir()
-        self.files = Files(directory / "ca.pem", directory / "node3.pem", directory / "node3-key.pem")
+        self.files = CredentialFiles(directory / "ca.pem", directory / "node3.pem", directory / "node3-key.pem")
         write_certificates(self.files.ca, [AUTHORITY.certificate])
         write_certificates(self.files.certificate, [node(3)])
         write_key(self.files.key, KEY)
 
-    def load(self, *chain: x509.Certificate, now: datetime.datetime = NOW, expected: Node | None = NODE) -> Credentials:
+    def load(
+        self, *chain: x509.Certificate, now: datetime.datetime = NOW, expected: NodeIdentity | None = NODE
+    ) -> Credentials:
         if chain:
             write_certificates(self.files.certificate, chain)
         return load(self.files, now, expected)
@@ -57,7 +59,7 @@ class LoadTests(CredentialsTests):
         self.assertNotIn("key=<", repr(credentials))
 
     def test_user(self) -> None:
-        self.assertEqual(self.load(user("eve"), expected=None).principal, User(CLUSTER, "eve"))
+        self.assertEqual(self.load(user("eve"), expected=None).principal, UserIdentity(CLUSTER, "eve"))
 
     def test_another_key(self) -> None:
         write_key(self.files.key, OTHER_KEY)
@@ -141,9 +143,9 @@ class CompanyTests(CredentialsTests):
     def setUp(self) -> None:
         super().setUp()
         self.root_key = new_key()
-        self.root = Authority(self.authority("root", self.root_key, 1000), self.root_key)
+        self.root = CertificateAuthority(self.authority("root", self.root_key, 1000), self.root_key)
         key = new_key()
-        self.below = Authority(self.authority("below", key), key)
+        self.below = CertificateAuthority(self.authority("below", key), key)
 
     def authority(self, name: str, key: PrivateKey, days: int = 10) -> x509.Certificate:
         names = [x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, each)]) for each in ("root", name)]
@@ -163,7 +165,7 @@ class CompanyTests(CredentialsTests):
     def test_one_between_that_has_expired(self) -> None:
         write_certificates(self.files.ca, [self.root.certificate])
         renewed = self.authority("below", self.below.key, 100)
-        own = node(authority=Authority(renewed, self.below.key))
+        own = node(authority=CertificateAuthority(renewed, self.below.key))
         said = self.refusal(own, self.below.certificate, now=NOW + 11 * DAY)
         self.assertIn("vouches for it (CN=below: certificate has expired)", said)
 

@@ -13,7 +13,7 @@ from twisted.trial import unittest
 from tests.security.samples import DAY
 from tests.security.test_contexts import NOW, ONE
 from txvbcast.security import expiry
-from txvbcast.security.expiry import LOOK_S, Validity
+from txvbcast.security.expiry import POLL_INTERVAL_S, ExpiryMonitor
 
 
 class ValidityTests(unittest.TestCase):
@@ -21,7 +21,7 @@ class ValidityTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.clock: Any = Clock()
-        self.validity = Validity(ONE, self.clock)
+        self.validity = ExpiryMonitor(ONE, self.clock)
         self.end = ONE.chain[0].not_valid_after_utc
 
     def at(self, now: datetime.datetime) -> Any:
@@ -30,7 +30,7 @@ class ValidityTests(unittest.TestCase):
     def warnings(self) -> list[str]:
         """What is logged in a day."""
         with capturedLogs() as events:
-            self.clock.advance(LOOK_S)
+            self.clock.advance(POLL_INTERVAL_S)
         return [formatEvent(event) for event in events]
 
     def test_warned_of_each_day(self) -> None:
@@ -49,7 +49,7 @@ class ValidityTests(unittest.TestCase):
 
     def test_document(self) -> None:
         with self.at(self.end - DAY):
-            self.assertEqual(self.validity.document(), {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000})
+            self.assertEqual(self.validity.to_json(), {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000})
         with self.at(self.end + DAY):
-            self.assertEqual(self.validity.document()["valid_ms"], -86_400_000)
+            self.assertEqual(self.validity.to_json()["valid_ms"], -86_400_000)
         self.assertGreater(self.end, NOW)

@@ -12,7 +12,15 @@ from tests.core.samples import examples
 from tests.properties import given
 from tests.security.samples import AUTHORITY, CLUSTER, KEY, NOW, OTHER_AUTHORITY, node, user
 from txvbcast.config.validation import NAME_CHARS_MAX
-from txvbcast.security.identity import USER_BYTES_MAX, Node, User, cluster_of, parse_uri, principal_of, uri_of
+from txvbcast.security.identity import (
+    USER_BYTES_MAX,
+    NodeIdentity,
+    UserIdentity,
+    cluster_of,
+    parse_uri,
+    principal_of,
+    uri_of,
+)
 
 NAMES = st.text(st.characters(codec="utf-8", exclude_categories=["C", "Z"]), min_size=1, max_size=NAME_CHARS_MAX)
 
@@ -34,18 +42,18 @@ class PrincipalTests(unittest.TestCase):
         return str(self.assertRaises(ValueError, principal_of, certificate))
 
     def test_node(self) -> None:
-        self.assertEqual(principal_of(node(3)), Node(CLUSTER, 3))
-        self.assertEqual(principal_of(crypto.X509.from_cryptography(node(3))), Node(CLUSTER, 3))
+        self.assertEqual(principal_of(node(3)), NodeIdentity(CLUSTER, 3))
+        self.assertEqual(principal_of(crypto.X509.from_cryptography(node(3))), NodeIdentity(CLUSTER, 3))
 
     def test_user(self) -> None:
-        self.assertEqual(principal_of(user("Zoë / ops")), User(CLUSTER, "Zoë / ops"))
+        self.assertEqual(principal_of(user("Zoë / ops")), UserIdentity(CLUSTER, "Zoë / ops"))
 
     def test_who_issued_it_does_not_count(self) -> None:
-        self.assertEqual(principal_of(node(authority=OTHER_AUTHORITY)), Node(CLUSTER, 3))
+        self.assertEqual(principal_of(node(authority=OTHER_AUTHORITY)), NodeIdentity(CLUSTER, 3))
 
     def test_other_uris_do_not_count(self) -> None:
         names = [x509.UniformResourceIdentifier(uri) for uri in ("spiffe://example.org/x", "txvbcast://c/node/1")]
-        self.assertEqual(principal_of(with_names(*names)), Node("c", 1))
+        self.assertEqual(principal_of(with_names(*names)), NodeIdentity("c", 1))
 
     def test_nobody(self) -> None:
         self.assertIn("names no node and no user", self.refusal(with_names()))
@@ -70,20 +78,20 @@ class UriTests(unittest.TestCase):
         return str(self.assertRaises(ValueError, parse_uri, uri))
 
     def test_written(self) -> None:
-        self.assertEqual(uri_of(Node(CLUSTER, 3)), f"txvbcast://{CLUSTER}/node/3")
-        self.assertEqual(uri_of(User("a/b", "é x")), "txvbcast://a%2Fb/user/%C3%A9%20x")
+        self.assertEqual(uri_of(NodeIdentity(CLUSTER, 3)), f"txvbcast://{CLUSTER}/node/3")
+        self.assertEqual(uri_of(UserIdentity("a/b", "é x")), "txvbcast://a%2Fb/user/%C3%A9%20x")
 
     @given(NAMES, st.integers(1, 65535))
     @examples()
     def test_any_node(self, cluster_id: str, node_id: int) -> None:
-        self.assertEqual(parse_uri(uri_of(Node(cluster_id, node_id))), Node(cluster_id, node_id))
+        self.assertEqual(parse_uri(uri_of(NodeIdentity(cluster_id, node_id))), NodeIdentity(cluster_id, node_id))
 
     @given(NAMES, NAMES.filter(lambda name: len(name.encode()) <= USER_BYTES_MAX))
     @examples()
     def test_any_user(self, cluster_id: str, name: str) -> None:
-        uri = uri_of(User(cluster_id, name))
+        uri = uri_of(UserIdentity(cluster_id, name))
         self.assertTrue(uri.isascii())
-        self.assertEqual(parse_uri(uri), User(cluster_id, name))
+        self.assertEqual(parse_uri(uri), UserIdentity(cluster_id, name))
 
     @given(st.text() | st.text("%/abC012").map("txvbcast://{}".format))
     @examples()

@@ -19,7 +19,7 @@ from tests.core.samples import examples
 from tests.properties import given
 from tests.security.test_contexts import ONE, OTHER, TWO, shown
 from txvbcast.runtime.sockets import prepare, send
-from txvbcast.security.contexts import NodeTLS, PortTLS, ProgramTLS, keying_material, peer_of
+from txvbcast.security.contexts import ClientTLS, NodeTLS, PortTLS, keying_material, peer_of
 from txvbcast.security.tls_errors import explain
 from txvbcast.security.transport import _Records, start_tls
 
@@ -92,7 +92,7 @@ class Older(Dialling):
     """It speaks TLS 1.2 at most, with a port that takes that."""
 
     def tls(self) -> Any:
-        creator = ProgramTLS(ONE.authorities, credentials=ONE)
+        creator = ClientTLS(ONE.authorities, credentials=ONE)
         creator._context.set_min_proto_version(SSL.TLS1_2_VERSION)
         creator._context.set_max_proto_version(SSL.TLS1_2_VERSION)
         return creator

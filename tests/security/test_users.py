@@ -14,18 +14,18 @@ from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.errors import Forbidden, Overloaded
 from txvbcast.security import passwords, sessions
-from txvbcast.security.access import LOCAL, NOBODY, OPEN, Right, Trust, Unknown, Visitor
+from txvbcast.security.access import LOCAL, NOBODY, OPEN, Action, AuthContext, Trust, Unauthenticated
 from txvbcast.security.passwords import Passwords
-from txvbcast.security.permissions import Keys
+from txvbcast.security.permissions import KeyRangeSet
 from txvbcast.security.users import Token, User, Users
-from txvbcast.wire.key_range import EVERYTHING, Span, with_prefix
+from txvbcast.wire.key_range import EVERYTHING, KeyRange, with_prefix
 from txvbcast.wire.users import Allowed, Permission
 
 #: All keys that there are in a small world, and the places between them.
 WORLD = [bytes([a, *rest]) for a in b"abc" for rest in ([], [0], [1], [255])]
 BOUNDS = st.sampled_from([b"\0", *WORLD, b"c\xff\0", b"d"])
-SPANS = st.builds(Span, BOUNDS, st.none() | BOUNDS)
-EVE = Visitor(Trust.NAMED, "eve")
+SPANS = st.builds(KeyRange, BOUNDS, st.none() | BOUNDS)
+EVE = AuthContext(Trust.NAMED, "eve")
 
 
 def at_once(work: Callable[..., Any], *args: Any) -> Deferred[Any]:
@@ -33,7 +33,7 @@ def at_once(work: Callable[..., Any], *args: Any) -> Deferred[Any]:
     return succeed(work(*args))
 
 
-def keys_in(span: Span) -> set[bytes]:
+def keys_in(span: KeyRange) -> set[bytes]:
     return {key for key in WORLD if span.has(key)}
 
 
@@ -42,26 +42,26 @@ class KeysTests(unittest.SynchronousTestCase):
 
     @examples(300)
     @given(spans=st.lists(SPANS, max_size=5), asked=SPANS)
-    def test_against_sets(self, spans: list[Span], asked: Span) -> None:
+    def test_against_sets(self, spans: list[KeyRange], asked: KeyRange) -> None:
         """What is there has every key that was asked for; and if all are there, nothing is missing between them."""
-        keys, there = Keys(spans), set().union(*map(keys_in, spans))
+        keys, there = KeyRangeSet(spans), set().union(*map(keys_in, spans))
         if keys.have(asked):
             self.assertLessEqual(keys_in(asked), there)
         for key in WORLD:
-            self.assertEqual(keys.have(Span(key, key + b"\0")), key in there)
+            self.assertEqual(keys.have(KeyRange(key, key + b"\0")), key in there)
 
     def test_joined(self) -> None:
         """Spans that touch have together what none has alone."""
-        keys = Keys([Span(b"b", b"c"), Span(b"a", b"b"), Span(b"c", None)])
-        self.assertTrue(keys.have(Span(b"a", None)))
-        self.assertFalse(keys.have(Span(b"`", b"b")))
-        self.assertFalse(Keys([Span(b"a", b"b"), Span(b"b\0", None)]).have(Span(b"a", None)))
+        keys = KeyRangeSet([KeyRange(b"b", b"c"), KeyRange(b"a", b"b"), KeyRange(b"c", None)])
+        self.assertTrue(keys.have(KeyRange(b"a", None)))
+        self.assertFalse(keys.have(KeyRange(b"`", b"b")))
+        self.assertFalse(KeyRangeSet([KeyRange(b"a", b"b"), KeyRange(b"b\0", None)]).have(KeyRange(b"a", None)))
 
     def test_everything(self) -> None:
-        keys = Keys([EVERYTHING])
-        for span in (EVERYTHING, Span(b"", None), with_prefix(b""), Span(b"\0", b"\1")):
+        keys = KeyRangeSet([EVERYTHING])
+        for span in (EVERYTHING, KeyRange(b"", None), with_prefix(b""), KeyRange(b"\0", b"\1")):
             self.assertTrue(keys.have(span))
-        self.assertFalse(Keys([Span(b"\1", None)]).have(EVERYTHING))
+        self.assertFalse(KeyRangeSet([KeyRange(b"\1", None)]).have(EVERYTHING))
 
 
 class UsersCase(unittest.TestCase):
@@ -71,11 +71,11 @@ class UsersCase(unittest.TestCase):
         self.now_s = 1000.0
         self.users = Users(Passwords(at_once, lambda: self.now_s), lambda: self.now_s)
 
-    def have(self, name: str, *roles: str, **more: Any) -> Visitor:
+    def have(self, name: str, *roles: str, **more: Any) -> AuthContext:
         """A user with these roles."""
         self.users.put(name, User(roles, **more))
         self.users.settle()
-        return Visitor(Trust.NAMED, name)
+        return AuthContext(Trust.NAMED, name)
 
     def refusal(self, call: Callable[..., Any], *args: Any) -> str:
         return str(self.assertRaises(Forbidden, call, *args))
@@ -87,23 +87,23 @@ class RightsTests(UsersCase):
     def test_built_in(self) -> None:
         """Each has what is below it, and operating is beside the keys."""
         for role, may in (
-            ("read", {Right.READ}),
-            ("write", {Right.READ, Right.WRITE}),
-            ("operate", {Right.OPERATE}),
-            ("admin", set(Right)),
+            ("read", {Action.READ}),
+            ("write", {Action.READ, Action.WRITE}),
+            ("operate", {Action.OPERATE}),
+            ("admin", set(Action)),
         ):
-            visitor = self.have("somebody", role)
-            self.assertEqual({right for right in Right if self.users.may(visitor, right)}, may)
-            self.users.check_known(visitor)
+            auth = self.have("somebody", role)
+            self.assertEqual({right for right in Action if self.users.may(auth, right)}, may)
+            self.users.check_known(auth)
 
     def test_trusted(self) -> None:
-        for visitor in (OPEN, LOCAL, Visitor(Trust.LOCAL)):
-            for right in Right:
-                self.users.check(visitor, right)
-            self.users.check_known(visitor)
+        for auth in (OPEN, LOCAL, AuthContext(Trust.LOCAL)):
+            for right in Action:
+                self.users.check(auth, right)
+            self.users.check_known(auth)
 
     def test_first_user(self) -> None:
-        self.users.check(Visitor(Trust.NAMED, "admin"), Right.ADMIN)
+        self.users.check(AuthContext(Trust.NAMED, "admin"), Action.ADMIN)
 
     def test_spans(self) -> None:
         """Of several roles together; who may only write does not read."""
@@ -111,17 +111,17 @@ class RightsTests(UsersCase):
         self.users.roles["w"] = (Permission(Allowed.WRITE_ONLY, b"w", b"x"),)
         eve = self.have("eve", "a", "w")
         for right, span, may in (
-            (Right.WRITE, with_prefix(b"a/b"), True),
-            (Right.READ, with_prefix(b"a/"), True),
-            (Right.WRITE, with_prefix(b"a"), False),
-            (Right.READ, Span(b"r", b"r\0"), True),
-            (Right.WRITE, Span(b"r", b"r\0"), False),
-            (Right.WRITE, with_prefix(b"w"), True),
-            (Right.READ, with_prefix(b"w"), False),
-            (Right.OPERATE, EVERYTHING, False),
+            (Action.WRITE, with_prefix(b"a/b"), True),
+            (Action.READ, with_prefix(b"a/"), True),
+            (Action.WRITE, with_prefix(b"a"), False),
+            (Action.READ, KeyRange(b"r", b"r\0"), True),
+            (Action.WRITE, KeyRange(b"r", b"r\0"), False),
+            (Action.WRITE, with_prefix(b"w"), True),
+            (Action.READ, with_prefix(b"w"), False),
+            (Action.OPERATE, EVERYTHING, False),
         ):
             self.assertEqual(self.users.may(eve, right, span), may, (right, span))
-        self.users.check_some(eve, Right.WRITE)
+        self.users.check_some(eve, Action.WRITE)
         self.users.check_known(eve)
 
     def test_refusals(self) -> None:
@@ -129,29 +129,27 @@ class RightsTests(UsersCase):
         eve = self.have("eve")
         for arguments, said in (
             (
-                (Right.WRITE, Span(b"app/x", b"app/x\0")),
+                (Action.WRITE, KeyRange(b"app/x", b"app/x\0")),
                 "user eve may not write 'app/x': 'vbcast user grant eve ROLE' ",
             ),
-            ((Right.READ, with_prefix(b"app/")), "user eve may not read keys that start with 'app/': "),
-            ((Right.READ,), "user eve may not read all keys: "),
-            ((Right.READ, Span(b"a", b"\xff")), r"user eve may not read keys from 'a' on to before '\\xff': "),
-            ((Right.OPERATE,), "(absences, the master, backups): 'vbcast user grant eve operate' allows it"),
-            ((Right.ADMIN,), "change members, users and roles: 'vbcast user grant eve admin' allows it"),
+            ((Action.READ, with_prefix(b"app/")), "user eve may not read keys that start with 'app/': "),
+            ((Action.READ,), "user eve may not read all keys: "),
+            ((Action.READ, KeyRange(b"a", b"\xff")), r"user eve may not read keys from 'a' on to before '\\xff': "),
+            ((Action.OPERATE,), "(absences, the master, backups): 'vbcast user grant eve operate' allows it"),
+            ((Action.ADMIN,), "change members, users and roles: 'vbcast user grant eve admin' allows it"),
         ):
             self.assertIn(said, self.refusal(self.users.check, eve, *arguments))
         self.assertIn("may not see anything", self.refusal(self.users.check_known, eve))
-        self.assertIn("may not write any key", self.refusal(self.users.check_some, eve, Right.WRITE))
-        self.assertIn("it is not known who asks", self.refusal(self.users.check, NOBODY, Right.READ))
-        stranger = Visitor(Trust.NAMED, "a b")
+        self.assertIn("may not write any key", self.refusal(self.users.check_some, eve, Action.WRITE))
+        self.assertIn("it is not known who asks", self.refusal(self.users.check, NOBODY, Action.READ))
+        stranger = AuthContext(Trust.NAMED, "a b")
         self.assertIn("'vbcast user add 'a b' --role ROLE'", self.refusal(self.users.check_known, stranger))
 
     def test_held(self) -> None:
         """What somebody holds ends with his right, once, and not with that of others."""
         eve, bob, lost = self.have("eve", "read", "write"), self.have("bob", "read"), []
-        for visitor in (eve, bob, OPEN):
-            self.users.hold(
-                visitor, Right.READ, with_prefix(b"a"), lambda error, who=visitor: lost.append((who, error))
-            )
+        for auth in (eve, bob, OPEN):
+            self.users.hold(auth, Action.READ, with_prefix(b"a"), lambda error, who=auth: lost.append((who, error)))
         let_go = self.users.hold(eve, None, EVERYTHING, lost.append)
         let_go()
         let_go()
@@ -175,9 +173,9 @@ class WhoTests(UsersCase):
         eve = self.have("eve", tokens=(token,))
         self.assertEqual(self.users.by_token("secret"), eve)
         for other in ("", "secre", "secret ", "é", "\ud800", "A" * 10_000):
-            self.assertRaises(Unknown, self.users.by_token, other)
+            self.assertRaises(Unauthenticated, self.users.by_token, other)
         self.have("eve")
-        self.assertRaises(Unknown, self.users.by_token, "secret")
+        self.assertRaises(Unauthenticated, self.users.by_token, "secret")
 
     async def test_password(self) -> None:
         """Only the right one is right, and not that of a user who is gone."""
@@ -188,9 +186,9 @@ class WhoTests(UsersCase):
         self.assertEqual(await self.users.by_password("eve", "caf\u00e9"), eve)
         self.have("bob")
         for name, password in (("eve", "cafe"), ("eve", ""), ("bob", ""), ("nobody", "caf\u00e9"), ("eve", "\ud800")):
-            await self.assertFailure(Deferred.fromCoroutine(self.users.by_password(name, password)), Unknown)
+            await self.assertFailure(Deferred.fromCoroutine(self.users.by_password(name, password)), Unauthenticated)
         self.users.put("eve", None)
-        await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("eve", "caf\u00e9")), Unknown)
+        await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("eve", "caf\u00e9")), Unauthenticated)
 
     async def test_known_password(self) -> None:
         """One that was right lately costs no second hash; the same for another user does."""
@@ -200,7 +198,7 @@ class WhoTests(UsersCase):
         self.users.passwords._in_thread = lambda work, *args: hashed.append(args[0]) or at_once(work, *args)
         for _ in range(3):
             await self.users.by_password("eve", "secret")
-        await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("bob", "secret")), Unknown)
+        await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("bob", "secret")), Unauthenticated)
         self.assertEqual(len(hashed), 2)
         self.now_s += passwords.KNOWN_S
         await self.users.by_password("eve", "secret")
@@ -227,16 +225,16 @@ class WhoTests(UsersCase):
         eve = self.have("eve", password=kept)
         token = self.users.begin_session("eve")
         other = Users(Passwords(at_once), lambda: self.now_s)
-        self.assertRaises(Unknown, other.by_token, token)
+        self.assertRaises(Unauthenticated, other.by_token, token)
         other.put("eve", User(password=kept))
         self.assertEqual((other.by_token(token), self.users.by_token(token)), (eve, eve))
         for place in (0, 20, 60):
             letter = "A" if token[place] != "A" else "B"
-            self.assertRaises(Unknown, self.users.by_token, token[:place] + letter + token[place + 1 :])
-        self.assertRaises(Unknown, self.users.by_token, token[:-4])
+            self.assertRaises(Unauthenticated, self.users.by_token, token[:place] + letter + token[place + 1 :])
+        self.assertRaises(Unauthenticated, self.users.by_token, token[:-4])
         self.now_s += sessions.SESSION_S
-        self.assertRaises(Unknown, self.users.by_token, token)
+        self.assertRaises(Unauthenticated, self.users.by_token, token)
         self.now_s -= 1
         self.users.by_token(token)
         self.have("eve", password=passwords.hash_of("secret"))
-        self.assertRaises(Unknown, self.users.by_token, token)
+        self.assertRaises(Unauthenticated, self.users.by_token, token)

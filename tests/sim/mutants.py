@@ -19,19 +19,19 @@ import msgspec
 from tests import ROOT
 from txvbcast.core import disk_identity, election_quorum, epochs, hash_chain, journal, master_term, mastership, reads
 from txvbcast.core import membership_table as table
-from txvbcast.core.absence import Absence
-from txvbcast.core.catchup import Server, Transfer
-from txvbcast.core.compacted_prefix import State
+from txvbcast.core.absence import AbsenceProtocol
+from txvbcast.core.catchup import FetchServer, Transfer
+from txvbcast.core.compacted_prefix import SnapshotInfo
 from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coordinator import Submissions
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import Effect, Prepare, ReadReady, ReplyAborted, Send
 from txvbcast.core.election import Election
-from txvbcast.core.election_quorum import Electorate, Voice
+from txvbcast.core.election_quorum import ElectionQuorum, Grantor
 from txvbcast.core.flight_machines import CoordinatorCore
-from txvbcast.core.follower import Following
+from txvbcast.core.follower import Follower
 from txvbcast.core.hash_chain import Chain
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import ReadRequested
@@ -40,16 +40,16 @@ from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership, MastershipCore
-from txvbcast.core.member_monitor import Roster
+from txvbcast.core.member_monitor import MemberMonitor
 from txvbcast.core.membership_table import Member, needed
-from txvbcast.core.participant import Proposals
-from txvbcast.core.reconfiguration import Membership, is_fulfilled
+from txvbcast.core.participant import Participant
+from txvbcast.core.reconfiguration import Reconfiguration, is_fulfilled
 from txvbcast.core.replica import Replica
 from txvbcast.core.signals import Advanced
 from txvbcast.core.standing import Peer
 from txvbcast.errors import LocalProtocolError
-from txvbcast.node.dedup import RequestWindow
-from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.dedup import DedupTable
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.options import Options
 from txvbcast.store.memory import Disk, MemoryStore
@@ -268,7 +268,7 @@ def order_below_promise_accepted() -> Iterator[None]:
     with (
         replaced(MasterWatch, "is_master", is_master),
         replaced(Replica, "_on_start", on_start),
-        replaced(Following, "adopted", adopted),
+        replaced(Follower, "adopted", adopted),
     ):
         yield
 
@@ -399,16 +399,16 @@ def two_grants_in_one_epoch() -> Iterator[None]:
 @planted(3, 6, 17, ground="confusion", scope="crash", broken=7)
 def tail_dropped_before_adoption() -> Iterator[None]:
     """A node drops all that it does not know to be committed when it hears START, not when it adopts."""
-    on_start = Following.on_start
+    on_start = Follower.on_start
 
-    def dropping(self: Following, start: Any) -> None:
+    def dropping(self: Follower, start: Any) -> None:
         journal = self.journal
         if journal.log_epoch != start.epoch and journal.tail > journal.committed:
             journal._truncate(journal.committed + 1)
             journal._persist(truncate_from=journal.committed + 1)
         on_start(self, start)
 
-    with replaced(Following, "on_start", dropping):
+    with replaced(Follower, "on_start", dropping):
         yield
 
 
@@ -419,7 +419,7 @@ def standing_before_start_has_majority() -> Iterator[None]:
     def reconcile(self: Replica) -> None:
         term = self.term
         if term is not None and not term.paused:
-            self.roster.reconcile(term)
+            self.monitor.reconcile(term)
 
     with replaced(Replica, "_reconcile", reconcile):
         yield
@@ -428,13 +428,13 @@ def standing_before_start_has_majority() -> Iterator[None]:
 def _changing_members(waits: Callable[[MasterTerm, Journal], object]) -> AbstractContextManager[None]:
     """A master changes the members unless ``waits`` says otherwise."""
 
-    def on_change(self: Membership, peer: int, change: ChangeMember) -> None:
+    def on_change(self: Reconfiguration, peer: int, change: ChangeMember) -> None:
         term, table = self.election.mastership.term, self.journal.table
         if term is None or waits(term, self.journal) or is_fulfilled(change, table) or self._why_not(change, table):
             return
         self._order(term, change, table[change.member])
 
-    return replaced(Membership, "on_change", on_change)
+    return replaced(Reconfiguration, "on_change", on_change)
 
 
 @planted(14, ground="comings")
@@ -473,13 +473,13 @@ def master_without_vote_counts_itself() -> Iterator[None]:
 def second_standing_before_first_commits() -> Iterator[None]:
     """The master orders an entry about a member while one about another is not committed."""
 
-    def reconcile(self: Roster, term: MasterTerm) -> None:
+    def reconcile(self: MemberMonitor, term: MasterTerm) -> None:
         for member in self.journal.table.members:
             wanted = self._wanted(member, term)
             if wanted is not None:
                 term.order_standing(wanted)
 
-    with replaced(Roster, "reconcile", reconcile):
+    with replaced(MemberMonitor, "reconcile", reconcile):
         yield
 
 
@@ -499,16 +499,16 @@ def acknowledged_before_sync() -> Iterator[None]:
 @planted(4, ground="strife", scope="voted", broken=4)
 def aborted_after_decide() -> Iterator[None]:
     """A coordinator tells its client Aborted although the master may have been told to order the flight."""
-    on_tick = Submissions.on_tick
+    on_tick = Coordinator.on_tick
 
-    def impatient(self: Submissions) -> None:
-        for flight in self.under_way.values():
+    def impatient(self: Coordinator) -> None:
+        for flight in self.in_progress.values():
             core = flight.core
             if core.phase == "decided" and core.unanswered and self.context.now_s >= core.deadline_s:
                 self.context.out.append(ReplyAborted(core.take_shares(), "too late"))
         on_tick(self)
 
-    with replaced(Submissions, "on_tick", impatient):
+    with replaced(Coordinator, "on_tick", impatient):
         yield
 
 
@@ -588,12 +588,12 @@ def heartbeat_replies_counted_whatever_their_log() -> Iterator[None]:
 @planted(6, ground="quiet")
 def ordered_is_committed() -> Iterator[None]:
     """A follower performs an entry as soon as the master has ordered it."""
-    heard = Following.heard
+    heard = Follower.heard
 
-    def believed(self: Following, ordered: int, committed: int, everywhere: int) -> None:
+    def believed(self: Follower, ordered: int, committed: int, everywhere: int) -> None:
         heard(self, ordered, max(ordered, committed), everywhere)
 
-    with replaced(Following, "heard", believed):
+    with replaced(Follower, "heard", believed):
         yield
 
 
@@ -666,13 +666,13 @@ def own_entries_kept_below_start() -> Iterator[None]:
 @contextmanager
 def sent_entry_by_entry() -> Iterator[None]:
     """Nodes send each other one entry of the log at a time."""
-    on_fetch = Server.on_fetch
+    on_fetch = FetchServer.on_fetch
 
-    def one(self: Server, peer: int, fetch: Fetch) -> None:
+    def one(self: FetchServer, peer: int, fetch: Fetch) -> None:
         self.window = 1
         on_fetch(self, peer, fetch)
 
-    with replaced(Server, "on_fetch", one):
+    with replaced(FetchServer, "on_fetch", one):
         yield
 
 
@@ -680,7 +680,7 @@ def sent_entry_by_entry() -> Iterator[None]:
 def log_epoch_raised_with_first_piece() -> Iterator[None]:
     """A node has the log epoch of START as soon as it has the first piece of that log."""
 
-    def replace(self: Journal, match: int, entries: Sequence[Entry], state: State | None) -> None:
+    def replace(self: Journal, match: int, entries: Sequence[Entry], state: SnapshotInfo | None) -> None:
         self.adopt(match, entries, self.promised, state=state)
 
     with sent_entry_by_entry(), replaced(Journal, "replace", replace):
@@ -823,23 +823,23 @@ def refusals_ignored() -> Iterator[None]:
 @planted(8, ground="refusals")
 def first_vote_is_enough() -> Iterator[None]:
     """A coordinator waits for its own vote alone."""
-    with replaced(Submissions, "_waited", lambda self: frozenset({self.context.me})):
+    with replaced(Coordinator, "_waited", lambda self: frozenset({self.context.me})):
         yield
 
 
 @planted(8, ground="absences")
 def one_absence_excuses_all() -> Iterator[None]:
     """When one member goes away no vote is waited for any more."""
-    on_peer_absent = Submissions.on_peer_absent
+    on_peer_absent = Coordinator.on_peer_absent
 
-    def excusing(self: Submissions, peer: int, announced: bool) -> None:
+    def excusing(self: Coordinator, peer: int, announced: bool) -> None:
         on_peer_absent(self, peer, announced)
-        for flight in tuple(self.under_way.values()):
+        for flight in tuple(self.in_progress.values()):
             for waited in sorted(flight.core.waiting):
                 flight.machine.excused(waited)
         self._sweep()
 
-    with replaced(Submissions, "on_peer_absent", excusing):
+    with replaced(Coordinator, "on_peer_absent", excusing):
         yield
 
 
@@ -858,33 +858,33 @@ def everywhere_forgets_members_at_once() -> Iterator[None]:
 @planted(10, ground="quiet")
 def third_phase_left_out() -> Iterator[None]:
     """A client of 3pc hears as soon as its coordinator has performed the flight."""
-    on_everywhere = Submissions.on_everywhere
+    on_everywhere = Coordinator.on_everywhere
 
-    def early(self: Submissions, seq: int) -> None:
+    def early(self: Coordinator, seq: int) -> None:
         on_everywhere(self, self.journal.applied)
 
-    with replaced(Submissions, "on_everywhere", early):
+    with replaced(Coordinator, "on_everywhere", early):
         yield
 
 
 @planted(18, ground="flapping")
 def prepared_again() -> Iterator[None]:
     """A proposal that comes a second time is prepared a second time."""
-    ask = Proposals._ask
+    ask = Participant._ask
 
-    def asking(self: Proposals, held: Any) -> None:
+    def asking(self: Participant, held: Any) -> None:
         if held.core.phase == "voted":
             self.context.out.append(Prepare(held.core.flight))
         ask(self, held)
 
-    with replaced(Proposals, "_ask", asking):
+    with replaced(Participant, "_ask", asking):
         yield
 
 
 @planted(15, ground="refusals")
 def withdrawal_ignored() -> Iterator[None]:
     """What a coordinator gives up stays prepared with the others."""
-    with replaced(Proposals, "on_withdraw", lambda self, flight: None):
+    with replaced(Participant, "on_withdraw", lambda self, flight: None):
         yield
 
 
@@ -892,10 +892,10 @@ def withdrawal_ignored() -> Iterator[None]:
 def flights_not_sent_to_the_next_master() -> Iterator[None]:
     """A flight that went down with its master is not sent to the next one."""
 
-    def on_master(self: Submissions, master: int) -> None:
+    def on_master(self: Coordinator, master: int) -> None:
         self.master = master
 
-    with replaced(Submissions, "on_master", on_master), replaced(Submissions, "on_link", lambda self, peer: None):
+    with replaced(Coordinator, "on_master", on_master), replaced(Coordinator, "on_link", lambda self, peer: None):
         yield
 
 
@@ -903,8 +903,8 @@ def flights_not_sent_to_the_next_master() -> Iterator[None]:
 def gaps_not_fetched() -> Iterator[None]:
     """A node waits for an order that was lost with a connection."""
     with (
-        replaced(Following, "_fetch_missing", lambda self: None),
-        replaced(Following, "want_start", lambda self: None),
+        replaced(Follower, "_fetch_missing", lambda self: None),
+        replaced(Follower, "want_start", lambda self: None),
     ):
         yield
 
@@ -912,16 +912,16 @@ def gaps_not_fetched() -> Iterator[None]:
 @planted(19, ground="crowd")
 def pending_not_counted() -> Iterator[None]:
     """A node takes as many transactions as come."""
-    with replaced(Submissions, "pending", property(lambda self: 0)):
+    with replaced(Coordinator, "pending", property(lambda self: 0)):
         yield
 
 
 @planted(21, ground="quiet")
 def items_performed_in_any_order() -> Iterator[None]:
     """A node that has voted on a flight performs its items from the last to the first."""
-    perform = Applications.apply
+    perform = ResourceManagers.apply
 
-    def turned(self: Applications, entry: Entry, dead: bool) -> Performed:
+    def turned(self: ResourceManagers, entry: Entry, dead: bool) -> ApplyResult:
         flight = entry.flight
         if flight is None or flight.id not in self._votes.ballots:
             return perform(self, entry, dead)
@@ -929,9 +929,9 @@ def items_performed_in_any_order() -> Iterator[None]:
         flight = msgspec.structs.replace(flight, items=flight.items[::-1], indices=places[::-1])
         done = perform(self, msgspec.structs.replace(entry, flight=flight), dead)
         last = len(done.results) - 1
-        return Performed(done.results[::-1], {last - place: answer for place, answer in done.repeats.items()})
+        return ApplyResult(done.results[::-1], {last - place: answer for place, answer in done.repeats.items()})
 
-    with replaced(Applications, "apply", turned):
+    with replaced(ResourceManagers, "apply", turned):
         yield
 
 
@@ -962,13 +962,13 @@ def reads_of_what_is_applied_here() -> Iterator[None]:
 @planted(17, ground="absences of two")
 def vote_restored_before_catch_up() -> Iterator[None]:
     """A member has its voter flag back as soon as it says that it is back."""
-    entry = Roster._entry
+    entry = MemberMonitor._entry
 
-    def hasty(self: Roster, member: Member, standing: Standing, *args: Any, **more: Any) -> StandingEntry:
+    def hasty(self: MemberMonitor, member: Member, standing: Standing, *args: Any, **more: Any) -> StandingEntry:
         made = entry(self, member, standing, *args, **more)
         return msgspec.structs.replace(made, voter=True) if standing is Standing.CATCHING_UP else made
 
-    with replaced(Roster, "_entry", hasty):
+    with replaced(MemberMonitor, "_entry", hasty):
         yield
 
 
@@ -999,15 +999,15 @@ def own_lateness_held_against_others() -> Iterator[None]:
 def announcement_does_not_extend_timeout() -> Iterator[None]:
     """A member that has announced its absence is failed for its silence like any other."""
 
-    def is_silent(self: Roster, member: Member) -> bool:
+    def is_silent(self: MemberMonitor, member: Member) -> bool:
         return self.liveness.silence_s(member.node_id, self.context.now_s) > self.liveness.timeout_s
 
-    def wanted_failed(self: Roster, member: Member) -> StandingEntry | None:
+    def wanted_failed(self: MemberMonitor, member: Member) -> StandingEntry | None:
         if member.standing is Standing.FAILED or not self._is_silent(member):
             return None
         return self._entry(member, Standing.FAILED, "it is silent", voter=member.voter)
 
-    with replaced(Roster, "_is_silent", is_silent), replaced(Roster, "_wanted_failed", wanted_failed):
+    with replaced(MemberMonitor, "_is_silent", is_silent), replaced(MemberMonitor, "_wanted_failed", wanted_failed):
         yield
 
 
@@ -1050,10 +1050,10 @@ def grants_say_nothing_of_the_log() -> Iterator[None]:
 def third_partys_number_not_heeded() -> Iterator[None]:
     """A member says that it is back under a lower number than the one by which a third party sent it away."""
 
-    def keep(self: Absence, key: tuple[int, int]) -> None:
+    def keep(self: AbsenceProtocol, key: tuple[int, int]) -> None:
         return None
 
-    with replaced(Absence, "_skip_to", keep):
+    with replaced(AbsenceProtocol, "_skip_to", keep):
         yield
 
 
@@ -1107,7 +1107,7 @@ def any_disk_counts_where_none_is_named() -> Iterator[None]:
     """While the level has not risen, and the log names no disks, any disk counts."""
     with (
         counted_by(lambda named, disk_id: disk_id == named if named else True),
-        replaced(Disks, "raised_level", lambda self: None),
+        replaced(DiskRegistry, "raised_level", lambda self: None),
     ):
         yield
 
@@ -1119,16 +1119,16 @@ def empty_log_has_voters() -> Iterator[None]:
     def is_same_disk(named: str, disk_id: str) -> bool:
         return not named or disk_id == named
 
-    def of_grant(cls: type[Electorate], grant: Grant) -> Electorate:
+    def of_grant(cls: type[ElectionQuorum], grant: Grant) -> ElectionQuorum:
         return cls(grant.voters, {row.node_id: row.disk_id for row in grant.disks or ()}, False)
 
-    def of_log(cls: type[Electorate], journal: Journal) -> Electorate:
+    def of_log(cls: type[ElectionQuorum], journal: Journal) -> ElectionQuorum:
         return cls(journal.table.voters, {row.node_id: row.disk_id for row in journal.disks}, False)
 
     with (
         counted_by(is_same_disk),
-        replaced(Electorate, "of_grant", classmethod(of_grant)),
-        replaced(Electorate, "of_log", classmethod(of_log)),
+        replaced(ElectionQuorum, "of_grant", classmethod(of_grant)),
+        replaced(ElectionQuorum, "of_log", classmethod(of_log)),
     ):
         yield
 
@@ -1136,28 +1136,28 @@ def empty_log_has_voters() -> Iterator[None]:
 @planted(3, 9, 6, ground="disks", scope="disks", broken=3)
 def copies_go_on_without_all() -> Iterator[None]:
     """Where too few of the named disks are there, a majority of members with copies of them is enough."""
-    founders = Electorate.founders
+    bootstrap_members = ElectionQuorum.bootstrap_members
 
-    def of_majority(self: Electorate, voices: Mapping[int, Voice], members: frozenset[int]) -> frozenset[int]:
-        able = frozenset(member for member in members & voices.keys() if self.may_found(member, voices[member]))
-        return able if 2 * len(able) > len(members) else founders(self, voices, members)
+    def of_majority(self: ElectionQuorum, voices: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
+        able = frozenset(member for member in members & voices.keys() if self.may_bootstrap(member, voices[member]))
+        return able if 2 * len(able) > len(members) else bootstrap_members(self, voices, members)
 
-    with replaced(Electorate, "founders", of_majority):
+    with replaced(ElectionQuorum, "bootstrap_members", of_majority):
         yield
 
 
 @planted(22, ground="disks")
 def another_disk_votes_at_once() -> Iterator[None]:
     """The entry that names another disk of a member gives it the member's vote, too."""
-    taken_in = Disks.taken_in
+    taken_in = DiskRegistry.taken_in
 
-    def with_vote(self: Disks, member: Member) -> MembersEntry | None:
+    def with_vote(self: DiskRegistry, member: Member) -> MembersEntry | None:
         found = taken_in(self, member)
         if found is None:
             return None
         return msgspec.structs.replace(found, rows=(msgspec.structs.replace(found.rows[0], voter=True),))
 
-    with replaced(Disks, "taken_in", with_vote):
+    with replaced(DiskRegistry, "taken_in", with_vote):
         yield
 
 
@@ -1165,10 +1165,10 @@ def another_disk_votes_at_once() -> Iterator[None]:
 def another_disk_begins_where_the_last_one_was() -> Iterator[None]:
     """The incarnations of another disk follow those of the one before, whose restart may reach them."""
 
-    def next_life(self: Journal, node_id: int) -> int:
+    def next_incarnation(self: Journal, node_id: int) -> int:
         return max(self.table[node_id].incarnation, 1)
 
-    with replaced(Journal, "next_life", next_life):
+    with replaced(Journal, "next_incarnation", next_incarnation):
         yield
 
 
@@ -1192,7 +1192,7 @@ def founded_before_all_know() -> Iterator[None]:
 @planted(5, 21, ground="states")
 def answers_left_out_of_the_state() -> Iterator[None]:
     """A node that goes on from a state has forgotten which requests were performed."""
-    with replaced(RequestWindow, "restore_rows", lambda self, rows: None):
+    with replaced(DedupTable, "restore_rows", lambda self, rows: None):
         yield
 
 

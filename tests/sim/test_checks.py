@@ -11,9 +11,9 @@ from tests.sim.mutants import QUIET
 from txvbcast.core.effects import Persist
 from txvbcast.errors import Aborted, Committed
 from txvbcast.sim.checks import Agreement, Violation, all_checks, check_outcomes
-from txvbcast.sim.checks.facts import Change, LogView, Members
-from txvbcast.sim.checks.reads import Reads
-from txvbcast.sim.outcomes import Outcome, Read
+from txvbcast.sim.checks.facts import LogView, MemberEntryView, MembersView
+from txvbcast.sim.checks.reads import ReadCheck
+from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 from txvbcast.store.memory import Disk
@@ -110,7 +110,7 @@ class LogViewTests(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         """Three members, nothing in the log."""
-        self.view = LogView(0, 0, 0, [Change(0, 0, 0, Members.first([1, 2, 3]))])
+        self.view = LogView(0, 0, 0, [MemberEntryView(0, 0, 0, MembersView.first([1, 2, 3]))])
 
     def test_standings_count_at_once_and_go_with_a_dropped_tail(self) -> None:
         """Voters are those of the log, committed or not."""
@@ -130,7 +130,7 @@ class LogViewTests(unittest.SynchronousTestCase):
 
     def test_quorum(self) -> None:
         """More than half of the voters, whoever else is there."""
-        members = Members.first([1, 2, 3, 4]).after(standing(1, 4, Standing.FAILED, True))
+        members = MembersView.first([1, 2, 3, 4]).after(standing(1, 4, Standing.FAILED, True))
         disks = {node_id: Disk(f"disk-{node_id}") for node_id in (1, 2, 4)}
         self.assertFalse(members.has_quorum([(node_id, disks[node_id]) for node_id in (1, 2)]))
         self.assertTrue(members.has_quorum([(node_id, disks[node_id]) for node_id in (1, 2, 4)]))
@@ -149,7 +149,7 @@ class ReadTests(unittest.SynchronousTestCase):
         self.world = World(nodes=2)
         for node in self.world.nodes.values():
             node.recorder.performed.append((1, b"k=1"))
-        self.reads = Reads()
+        self.reads = ReadCheck()
         self.reads.on_world(self.world)
 
     def written(self, began_s: float, ended_s: float) -> None:
@@ -158,9 +158,9 @@ class ReadTests(unittest.SynchronousTestCase):
         self.world.outcomes.append(outcome)
         self.reads.on_answer(outcome)
 
-    def read(self, began_s: float, ended_s: float, seq: int, value: bytes | None) -> Read:
+    def read(self, began_s: float, ended_s: float, seq: int, value: bytes | None) -> ClientRead:
         """A client has read."""
-        read = Read(b"k", 2, began_s, seq, value, ended_s=ended_s)
+        read = ClientRead(b"k", 2, began_s, seq, value, ended_s=ended_s)
         self.world.reads.append(read)
         return read
 

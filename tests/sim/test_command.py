@@ -26,7 +26,7 @@ from txvbcast.sim import campaign
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import Options
-from txvbcast.sim.trace import Tally
+from txvbcast.sim.trace import TraceCounters
 from txvbcast.wire.messages import Entry
 
 PAGE = ROOT / "docs" / "simulation.md"
@@ -49,7 +49,7 @@ def said(output: str, name: str) -> str:
     return found[1]
 
 
-class Tripping(Tally):
+class Tripping(TraceCounters):
     """Finds fault with the fifth entry of every log."""
 
     def on_apply(self, node: SimNode, entry: Entry, dead: bool) -> None:
@@ -57,14 +57,14 @@ class Tripping(Tally):
             raise Violation("planted: the fifth entry <is> wrong")
 
 
-class Failing(Tally):
+class Failing(TraceCounters):
     """Is itself defective."""
 
     def on_fault(self, what: str) -> None:
         raise ValueError("planted: no violation")
 
 
-class Complaining(Tally):
+class Complaining(TraceCounters):
     """Meets an error, and only logs it."""
 
     def on_fault(self, what: str) -> None:
@@ -128,7 +128,7 @@ class OneRunTests(CommandCase):
 
     def test_violation(self) -> None:
         """What does not hold, the options, what happened before, and how to see it again."""
-        self.patch(campaign, "Tally", Tripping)
+        self.patch(campaign, "TraceCounters", Tripping)
         output = self.call("--seed", "6", status=1).output
         self.flushLoggedErrors(Violation)
         self.assertIn("\nVIOLATION\n  planted: the fifth entry <is> wrong\n", output)
@@ -143,14 +143,14 @@ class OneRunTests(CommandCase):
 
     def test_defect_of_a_watcher(self) -> None:
         """Whatever ends a run is reported, with its traceback."""
-        self.patch(campaign, "Tally", Failing)
+        self.patch(campaign, "TraceCounters", Failing)
         output = self.call("--seed", "6", status=1).output
         self.assertIn("VIOLATION\n  the run failed:\n", output)
         self.assertIn("ValueError: planted: no violation", output)
 
     def test_logged_failure(self) -> None:
         """What was only logged is a violation too."""
-        self.patch(campaign, "Tally", Complaining)
+        self.patch(campaign, "TraceCounters", Complaining)
         output = self.call("--seed", "6", status=1).output
         self.assertEqual(len(self.flushLoggedErrors(ValueError)), 2)  # the run, and the same with a trace
         self.assertIn("VIOLATION\n  planted: peace", output)
@@ -173,7 +173,7 @@ class OneRunTests(CommandCase):
 
     def test_drawing_of_a_violation(self) -> None:
         """What is not said is chosen: up to the violation."""
-        self.patch(campaign, "Tally", Tripping)
+        self.patch(campaign, "TraceCounters", Tripping)
         path = self.mktemp()
         self.call("--seed", "6", "--svg", path, status=1)
         self.flushLoggedErrors(Violation)
@@ -183,12 +183,12 @@ class OneRunTests(CommandCase):
         """From the beginning of the faults, or up to the violation, unless something else is said."""
         good = campaign.Result(1, virtual_s=20.0)
         bad = campaign.Result(1, violation="wrong", virtual_s=20.0)
-        self.assertEqual(command.Window(None, None).of(good), (1.5, 4.5))
-        self.assertEqual(command.Window(5.0, None).of(good), (5.0, 8.0))
-        self.assertEqual(command.Window(None, 2.0).of(good), (0.0, 2.0))
-        self.assertEqual(command.Window(5.0, 6.0).of(bad), (5.0, 6.0))
-        self.assertEqual(command.Window(None, None).of(bad), (17.0, 20.0))
-        self.assertEqual(command.Window(5.0, None).of(bad), (5.0, 20.0))
+        self.assertEqual(command.DiagramWindow(None, None).of(good), (1.5, 4.5))
+        self.assertEqual(command.DiagramWindow(5.0, None).of(good), (5.0, 8.0))
+        self.assertEqual(command.DiagramWindow(None, 2.0).of(good), (0.0, 2.0))
+        self.assertEqual(command.DiagramWindow(5.0, 6.0).of(bad), (5.0, 6.0))
+        self.assertEqual(command.DiagramWindow(None, None).of(bad), (17.0, 20.0))
+        self.assertEqual(command.DiagramWindow(5.0, None).of(bad), (5.0, 20.0))
 
 
 class UsageTests(CommandCase):
@@ -336,7 +336,7 @@ class CampaignTests(CommandCase):
 
     def test_failing_seed(self) -> None:
         """Its options and last events are told, and those of one whose worker died as far as there are any."""
-        self.patch(campaign, "Tally", Tripping)
+        self.patch(campaign, "TraceCounters", Tripping)
         failing = campaign.run_seed(6)
         lost = campaign.Result(2, True, "its worker died")
         done = campaign.CampaignResult((lost, failing), 2, 1, 1.0)

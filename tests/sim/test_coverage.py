@@ -16,9 +16,9 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.journal import RUNS_MAX
-from txvbcast.sim.coverage import KINDS, Reached, ReachWatcher, page
+from txvbcast.sim.coverage import KINDS, CoverageReport, CoverageWatcher, page
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 
@@ -74,7 +74,7 @@ class RegistryTests(unittest.TestCase):
 
     def test_enough(self) -> None:
         """As many as were asked for."""
-        self.assertGreaterEqual(len(CoverageMark), MARKS_MIN)
+        self.assertGreaterEqual(len(CoverageProbe), MARKS_MIN)
 
     def test_nobody_reads_them(self) -> None:
         """The protocol cannot depend on what was reached: outside the simulator only ``reach`` touches the set."""
@@ -89,7 +89,7 @@ class ReachedTests(unittest.TestCase):
 
     def test_missing(self) -> None:
         """What no run has reached, in the order of its enum, whatever was reached twice in one run."""
-        reached = Reached((Fruit, Stone))
+        reached = CoverageReport((Fruit, Stone))
         self.assertEqual(reached.missing, (Fruit.APPLE, Fruit.PEAR, Stone.PEBBLE))
         reached.add([Fruit.PEAR, Fruit.PEAR])
         reached.add([])
@@ -100,7 +100,7 @@ class ReachedTests(unittest.TestCase):
 
     def test_report(self) -> None:
         """It counts, names the rarest first, and says what each missing mark means."""
-        reached = Reached((Fruit, Stone))
+        reached = CoverageReport((Fruit, Stone))
         reached.add([Fruit.APPLE, Stone.PEBBLE])
         reached.add([Fruit.APPLE])
         self.assertEqual(
@@ -114,7 +114,7 @@ class ReachedTests(unittest.TestCase):
 
     def test_report_of_nothing(self) -> None:
         """A campaign that reached nothing says so."""
-        reached = Reached((Stone,))
+        reached = CoverageReport((Stone,))
         self.assertEqual(
             reached.report(),
             ["0 of 1 rare situations were reached in 0 runs", "never reached: PEBBLE: A pebble rolls."],
@@ -126,7 +126,7 @@ class RunTests(unittest.SynchronousTestCase):
 
     def test_every_life_counts(self) -> None:
         """What a replica reached before its process was killed is not forgotten."""
-        watcher = ReachWatcher()
+        watcher = CoverageWatcher()
         world = World(nodes=3, watchers=(watcher,))
         world.run_until(world.settled, 10.0, "the cluster has begun")
         world.freeze(3)
@@ -137,13 +137,13 @@ class RunTests(unittest.SynchronousTestCase):
         world.restart(3)
         world.run_until(world.settled, 10.0, "node 3 is back")
         living = {mark for node in world.nodes.values() for mark in node.driver.replica.context.reached}
-        self.assertNotIn(CoverageMark.WOKE_WHILE_NORMAL, living)
-        self.assertIn(CoverageMark.WOKE_WHILE_NORMAL, watcher.reached)
+        self.assertNotIn(CoverageProbe.WOKE_WHILE_NORMAL, living)
+        self.assertIn(CoverageProbe.WOKE_WHILE_NORMAL, watcher.reached)
         self.assertLess(living, watcher.reached)
 
     def test_more_epochs_than_a_start_names(self) -> None:
         """No random run is likely to change its master so often while a node is away, but it can be done."""
-        watcher = ReachWatcher()
+        watcher = CoverageWatcher()
         world = World(nodes=3, watchers=(watcher,))
         world.run_until(world.settled, 10.0, "the cluster has begun")
         world.crash(3)
@@ -156,16 +156,16 @@ class RunTests(unittest.SynchronousTestCase):
             world.run(0.05)
         world.restart(3)
         world.run_until(world.settled, 10.0, "node 3 is back")
-        self.assertIn(CoverageMark.EARLIER_RUNS_LACKING, watcher.reached)
+        self.assertIn(CoverageProbe.EARLIER_RUNS_LACKING, watcher.reached)
 
     def test_nothing_depends_on_them(self) -> None:
         """A seed is the same run, message by message, without them."""
         seed = 3
-        marked = ReachWatcher()
+        marked = CoverageWatcher()
         with_marks = Swarm(seed, watchers=(marked,)).run().network.digest()
         self.assertNotEqual(marked.reached, frozenset())
         self.patch(ReplicaContext, "reach", lambda context, mark: None)
-        unmarked = ReachWatcher()
+        unmarked = CoverageWatcher()
         without = Swarm(seed, watchers=(unmarked,)).run().network.digest()
         self.assertEqual(unmarked.reached, frozenset())
         self.assertEqual(with_marks, without)

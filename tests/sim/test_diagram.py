@@ -178,7 +178,7 @@ class TraceTests(unittest.SynchronousTestCase):
         story(trace)
         sent = [(each.sent_s, each.sender, each.to, each.message) for each in (*whole.passages, *trace.passages)]
         self.assertEqual(sent[-20:], sent[-40:-20])
-        self.assertLessEqual(len(trace._under_way), 20)
+        self.assertLessEqual(len(trace._in_progress), 20)
         self.assertEqual(len(trace.happenings), 20)
 
     def test_cuts(self) -> None:
@@ -346,7 +346,7 @@ class DiagramTests(unittest.SynchronousTestCase):
         """Any text can be parsed again."""
         drawing = Drawing()
         drawing.text("row", 1.0, 2.0, text, title=f"t {text}")
-        root = ET.fromstring(drawing.document(10, 10, text, "", ""))
+        root = ET.fromstring(drawing.render(10, 10, text, "", ""))
         (row,) = elements(root, "row")
         self.assertEqual(ET.fromstring(f"<a>{plain(text)}</a>").text or "", row[0].tail or "")
 

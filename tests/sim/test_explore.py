@@ -27,8 +27,8 @@ from txvbcast.core.replica import Replica
 from txvbcast.sim.explore.__main__ import main
 from txvbcast.sim.explore.replay import Replay, replay
 from txvbcast.sim.explore.scopes import SCOPES
-from txvbcast.sim.explore.search import Happening, Result, Search, State
-from txvbcast.sim.explore.state_codec import FAR_S, OLD_S, TIMEOUT_S, Mould, Shelf, quantised
+from txvbcast.sim.explore.search import Search, SearchEvent, SearchResult, State
+from txvbcast.sim.explore.state_codec import FAR_S, OLD_S, TIMEOUT_S, InternTable, RestorableReplica, quantised
 from txvbcast.sim.explore.trace import SETTLED, read, shown, text_of, written
 
 #: Each wrong version is found within so many states of its scope.
@@ -60,7 +60,7 @@ def scopes_to_search() -> dict[str, int]:
     return {**dict.fromkeys(whole, STATES_MAX), **{name: FAR[name] for name in far}, **near}
 
 
-def search(scope: str, states_max: int) -> Result:
+def search(scope: str, states_max: int) -> SearchResult:
     """What a search finds, however long it takes."""
     return Search(SCOPES[scope]).run(states_max, float("inf"))
 
@@ -128,14 +128,14 @@ class FaithfulTest(TestCase):
             state = after
             self._compare(walked, state, drivers)
 
-    def _do(self, drivers: Replay, told: tuple[Happening, ...]) -> None:
+    def _do(self, drivers: Replay, told: tuple[SearchEvent, ...]) -> None:
         for happening in told:
             drivers.do(read(f"scope {drivers.scope.name}\n{text_of(happening)}").lines[0])
 
     def _compare(self, walked: Search, state: State, drivers: Replay) -> None:
         expected = [(local.facts, local.durable) for local in walked.nodes(state)]
         self.assertEqual([(local.facts, local.durable) for local in drivers.locals()], expected)
-        self.assertLessEqual(walked.under_way(state), set(drivers.packets))
+        self.assertLessEqual(walked.in_progress(state), set(drivers.packets))
 
     def test_hash_seeds_change_nothing(self) -> Deferred[None]:
         """Two processes with other hash seeds see the same states in the same number of steps."""
@@ -205,14 +205,14 @@ class SnapshotTest(TestCase):
     def test_unknown_part(self) -> None:
         """Something new in a replica is refused rather than forgotten."""
         replica = Replica(config(), stored())
-        mould = Mould(replica, Shelf())
+        mould = RestorableReplica(replica, InternTable())
         replica.vms = object()  # type: ignore[assignment]
         self.assertRaises(TypeError, mould.read)
 
     def test_marks_are_no_state(self) -> None:
         """What only tests read does not make two states of one."""
         replica = Replica(config(), stored())
-        mould = Mould(replica, Shelf())
+        mould = RestorableReplica(replica, InternTable())
         before = mould.read()
         replica.context.reached.add("mark")
         self.assertEqual(mould.read(), before)

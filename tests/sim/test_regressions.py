@@ -10,9 +10,9 @@ from twisted.trial import unittest
 from tests.sim.mutants import QUIET
 from tests.tiers import extended
 from txvbcast.config import HeartbeatConfig, MasterConfig, ProtocolConfig
-from txvbcast.core.journal import LIFE_BITS
+from txvbcast.core.journal import INCARNATION_BITS
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT
-from txvbcast.node.absence_records import Change
+from txvbcast.node.absence_records import ChangeReceipt
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.network import Conditions
 from txvbcast.sim.outcomes import Outcome
@@ -90,7 +90,7 @@ class FoundTests(unittest.SynchronousTestCase):
     def test_writes_that_waited_on_a_frozen_node_commit_when_it_resumes(self) -> None:
         """They must not be forwarded over the links that the node has just reset."""
         world = settled(9, 3)
-        changes: list[Change] = []
+        changes: list[ChangeReceipt] = []
         world.nodes[2].driver.absences.begin("snapshot", 5.0).addCallback(changes.append)
         world.run_until(lambda: bool(changes), 5.0, "the absence is confirmed")
         world.run(0.5)
@@ -121,7 +121,7 @@ class FoundTests(unittest.SynchronousTestCase):
         for node_id in (2, 3, 4):
             world.freeze(node_id)
         world.nodes[1].driver.received(4, Inactive(4, 1, 1, 1, "custom", 9000, 0, 0))  # cannot be committed now
-        opened: list[Change] = []
+        opened: list[ChangeReceipt] = []
         world.nodes[5].driver.absences.begin("migrate_out", 20.0, wait_s=0.01).addCallback(opened.append)
         world.run(0.05)
         world.nodes[5].driver.absences.end(opened[0].change_id)
@@ -151,7 +151,7 @@ class FoundTests(unittest.SynchronousTestCase):
     def test_leaving_master_need_not_ask_twice(self) -> None:
         """Who takes mastership over answers what was announced before, and does not wait to be asked again."""
         world = settled(12, 3)
-        begun: list[Change] = []
+        begun: list[ChangeReceipt] = []
         world.nodes[1].driver.absences.begin("migrate_out", 4.0).addCallback(begun.append)
         world.run_until(lambda: bool(begun), TICK_S, "the answer", every_s=0.001)
         self.assertTrue(begun[0].confirmed)
@@ -201,9 +201,9 @@ class ClosedLoop(Watcher):
         """The next one, please."""
         assert outcome.kind == "committed", outcome
         self.answered_s.append(outcome.ended_s)
-        self.hand_in()
+        self.submit_validated()
 
-    def hand_in(self) -> None:
+    def submit_validated(self) -> None:
         """One transaction."""
         self._world.submit(self._node_id, b"%d" % len(self._world.outcomes), self._mode)
 
@@ -224,7 +224,7 @@ class HandoverTests(unittest.SynchronousTestCase):
                 loop = ClosedLoop(node_id, mode)
                 world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
-                loop.hand_in()
+                loop.submit_validated()
                 for move in range(20):
                     world.nodes[3].driver.move_master(2 - move % 2)
                     world.run(0.0577)  # a bit more than a tick: every move comes at another moment between two
@@ -245,8 +245,8 @@ class HandoverTests(unittest.SynchronousTestCase):
                 loop = ClosedLoop(node_id, mode)
                 world = World(node_id, 3, Conditions(0.0001, 0.0002), (0.0005, 0.001), SOON_BACK, watchers=[loop])
                 world.run_until(world.quiet, 30.0, "everything is settled")
-                loop.hand_in()
-                opened: list[Change] = []
+                loop.submit_validated()
+                opened: list[ChangeReceipt] = []
                 absences, own = world.nodes[absent].driver.absences, world.nodes[absent].driver.replica.own
                 absences.begin("freeze", 1.0).addCallback(opened.append)
                 world.run_until(lambda: bool(opened), 1.0, "its leave")  # noqa: B023
@@ -305,7 +305,7 @@ class Election(unittest.SynchronousTestCase):
         for node_id in world.nodes:
             world.crash(node_id)
         disk = world.disks[1]
-        taken_in = MemberRow(2, "new-x", False, Standing.CATCHING_UP, 1 << LIFE_BITS, 0, LEVEL)
+        taken_in = MemberRow(2, "new-x", False, Standing.CATCHING_UP, 1 << INCARNATION_BITS, 0, LEVEL)
         disk.entries.append(Entry(len(disk.entries) + 1, disk.log_epoch, members=MembersEntry((taken_in,))))
         world.change_disk(1, disk.copy("new-copy"))
         world.change_disk(2, Disk("new-x"))

@@ -16,7 +16,7 @@ from txvbcast.sim.checks import Violation
 from txvbcast.sim.client_links import ClientConditions, ClientLinks
 from txvbcast.sim.options import Options
 from txvbcast.sim.outcomes import Outcome
-from txvbcast.sim.remote import Program
+from txvbcast.sim.remote import RemoteClient
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Label, Mode
@@ -38,7 +38,7 @@ class Stage:
         self.world = World(seed, 3, watchers=(self.links,))
         self.world.run_until(self.world.quiet, 10.0, "settled")
         first, *others = self.links.addresses[at - 1 :] + self.links.addresses[: at - 1]
-        self.program = Program(1, self.links, [first, *others])
+        self.program = RemoteClient(1, self.links, [first, *others])
         self.program.start()
         self.world.run_until(lambda: self.program.session.node_id == at, 1.0, "the client uses its node")
         self.outcomes: list[Outcome] = []

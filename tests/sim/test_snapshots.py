@@ -10,7 +10,7 @@ from txvbcast.config import Address, MemberConfig, ProtocolConfig, QueueConfig
 from txvbcast.core.compaction import ENTRY_BYTES
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
-from txvbcast.wire.messages import Entries, Message, StatePiece
+from txvbcast.wire.messages import Entries, Message, SnapshotChunk
 
 #: So much is ordered between two states: a few dozen entries.
 STATE_BYTES = 100_000
@@ -135,7 +135,7 @@ class Spared(StatesCase):
 
         class Served(Watcher):
             def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
-                sent[sender] += isinstance(message, (Entries, StatePiece))
+                sent[sender] += isinstance(message, (Entries, SnapshotChunk))
 
         world = self.world()
         world.watchers.add(Served())

@@ -17,9 +17,9 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.sim.mutants import GROUNDS, QUIET
 from tests.tiers import THOROUGH, cpu_bound, extended
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.campaign import CampaignResult, Result, run
-from txvbcast.sim.coverage import Reached, ReachWatcher
+from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.faults import FAULTS
 from txvbcast.sim.options import MEMBER_FAULTS, Options
 from txvbcast.sim.swarm import Swarm
@@ -49,9 +49,9 @@ CONTESTS = attrs.evolve(
 )
 #: What the drawn options bring about too seldom: where it is looked for, and the seed that had it the last time.
 RARE = {
-    CoverageMark.MASTER_GRANTS_CLAIM: (MOVES, 27),
-    CoverageMark.GRANTER_MOVED_ON: (CONTESTS, 32),
-    CoverageMark.STATE_NOT_NEEDED: (GROUNDS["states one after the other"], 34),
+    CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
+    CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
+    CoverageProbe.STATE_NOT_NEEDED: (GROUNDS["states one after the other"], 34),
 }
 #: One run of these in some dozens has it.
 RARE_MAX = 400
@@ -70,7 +70,7 @@ class SwarmTests(unittest.SynchronousTestCase):
         """Nothing is violated, and every rare situation is met by some run."""
         soaks = self.campaign(range(SOAKS) if THOROUGH else [seeds_of_commit()[0] % SOAKS], soak=True)
         results = list(soaks.results)
-        reached = Reached((CoverageMark,))
+        reached = CoverageReport((CoverageProbe,))
         for marks in (*(result.marks for result in results), *self.rare()):
             reached.add(marks)
         for seeds in self.seeds():
@@ -116,11 +116,11 @@ class SwarmTests(unittest.SynchronousTestCase):
 
         return run(seeds, soak=soak, on_result=on_result)
 
-    def rare(self) -> Iterator[frozenset[CoverageMark]]:
+    def rare(self) -> Iterator[frozenset[CoverageProbe]]:
         """What runs reach in which the rarest situations are looked for, until each was found."""
         for mark, (options, known) in RARE.items():
             for seed in sorted(range(RARE_MAX), key=lambda seed, known=known: seed != known):
-                watcher = ReachWatcher()
+                watcher = CoverageWatcher()
                 Swarm(seed, options, (watcher,)).run()
                 yield watcher.reached
                 if mark in watcher.reached:
@@ -150,7 +150,7 @@ def seeds_of_commit() -> range:
 def cover(results: Iterable[Result]) -> list[int]:
     """Few seeds that reach all that these runs have reached: each time the one that adds the most."""
     marks = {result.seed: result.marks for result in results if not result.soak}
-    left = frozenset[CoverageMark]().union(*marks.values())
+    left = frozenset[CoverageProbe]().union(*marks.values())
     seeds: list[int] = []
     while left:
         seeds.append(max(marks, key=lambda seed: len(marks[seed] & left)))

@@ -103,7 +103,7 @@ class SetAsideTests(unittest.TestCase):
         self.assertIn("is in use", str(self.assertRaises(StoreError, corrupt_files.finish_interrupted, self.data_dir)))
 
     def test_quarantined_directory_is_not_repairable(self) -> None:
-        quarantine.condemn(self.data_dir, "its history differs")
+        quarantine.quarantine(self.data_dir, "its history differs")
         self.assertRaises(StoreError, corrupt_files.check_repairable, self.data_dir)
 
     def test_number_of_repairs_is_limited(self) -> None:

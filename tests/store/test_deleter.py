@@ -8,7 +8,7 @@ from queue import SimpleQueue
 
 from twisted.trial import unittest
 
-from txvbcast.store.deleter import PIECE_BYTES, Deleter
+from txvbcast.store.deleter import CHUNK_BYTES, Deleter
 
 
 class DeleterTests(unittest.SynchronousTestCase):
@@ -16,9 +16,9 @@ class DeleterTests(unittest.SynchronousTestCase):
         """But not what has another name, too, as after ``cp -l``; what is gone already is no error."""
         folder = Path(self.mktemp())
         folder.mkdir()
-        (folder / "linked").write_bytes(bytes(5 * PIECE_BYTES))
+        (folder / "linked").write_bytes(bytes(5 * CHUNK_BYTES))
         (folder / "copy").hardlink_to(folder / "linked")
-        (folder / "own").write_bytes(bytes(3 * PIECE_BYTES))
+        (folder / "own").write_bytes(bytes(3 * CHUNK_BYTES))
         sizes, truncate = SimpleQueue(), os.ftruncate
         self.patch(os, "ftruncate", lambda descriptor, size: (truncate(descriptor, size), sizes.put(size)))
         deleter = Deleter(sizes.put)
@@ -26,5 +26,5 @@ class DeleterTests(unittest.SynchronousTestCase):
         for name in ("missing", "linked", "own"):
             deleter.delete(folder / name)
         self.assertEqual(os.listdir(folder), ["copy"])
-        self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * PIECE_BYTES, PIECE_BYTES])
-        self.assertEqual((folder / "copy").stat().st_size, 5 * PIECE_BYTES)
+        self.assertEqual([sizes.get(timeout=60) for _ in range(2)], [2 * CHUNK_BYTES, CHUNK_BYTES])
+        self.assertEqual((folder / "copy").stat().st_size, 5 * CHUNK_BYTES)

@@ -22,7 +22,7 @@ from txvbcast.core.epochs import pair
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store import checkpoints, database, direct_io, progress, quarantine, segments
 from txvbcast.store import verify as verifying
-from txvbcast.store.base import StoreFront
+from txvbcast.store.base import BaseStore
 from txvbcast.store.progress import Progress, ProgressFile, read_progress
 from txvbcast.store.sqlite import SqliteStore, draw_disk_id, inspect
 from txvbcast.store.verify import verify
@@ -42,7 +42,7 @@ class IntegrityCase(test_store.SqliteCase):
         super().setUp()
         self.prepare()
 
-    def persist(self, store: StoreFront, token: int, **what: Any) -> None:
+    def persist(self, store: BaseStore, token: int, **what: Any) -> None:
         store.persist(Persist(token, **{"level": INTEGRITY_LEVEL, **what}), self.acked.append)
 
     async def appended(self, store: SqliteStore, first: int, last: int) -> None:
@@ -282,7 +282,7 @@ class DirectoryTests(IntegrityCase):
             await store.close()
             self.path.chmod(0o644)  # as earlier versions created it
         self.path.chmod(0o600)
-        quarantine.condemn(self.data_dir, "for a reason")
+        quarantine.quarantine(self.data_dir, "for a reason")
         self.assertEqual(self.modes(), {0o600})
 
     def modes(self) -> set[int]:

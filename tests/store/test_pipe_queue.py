@@ -9,7 +9,7 @@ from twisted.internet import reactor
 from twisted.internet.defer import Deferred
 from twisted.trial import unittest
 
-from txvbcast.store.pipe_queue import Mailbox, ReactorMailbox
+from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 
 
 class MailboxTests(unittest.TestCase):
@@ -17,7 +17,7 @@ class MailboxTests(unittest.TestCase):
 
     def test_to_a_thread(self) -> None:
         """Also more than is read of the pipe at a time."""
-        mailbox, taken = Mailbox(), []
+        mailbox, taken = PipeQueue(), []
         self.addCleanup(mailbox.close)
 
         def take_all() -> None:
@@ -33,7 +33,7 @@ class MailboxTests(unittest.TestCase):
 
     def test_nobody_takes(self) -> None:
         """A disk that stands still does not hold up the reactor, whatever a pipe takes."""
-        mailbox = Mailbox()
+        mailbox = PipeQueue()
         self.addCleanup(mailbox.close)
         for number in range(100_000):
             mailbox.put(number)
@@ -41,7 +41,7 @@ class MailboxTests(unittest.TestCase):
 
     async def test_to_the_reactor(self) -> None:
         """A call that fails is logged, and keeps no later one from being made."""
-        mailbox, called = ReactorMailbox(reactor), []
+        mailbox, called = ReactorPipeQueue(reactor), []
         for calls in ((partial(called.append, 1), [].pop, partial(called.append, 2)), (partial(called.append, 3),)):
             over = Deferred()
             thread = threading.Thread(target=list, args=[map(mailbox.put, (*calls, partial(over.callback, None)))])

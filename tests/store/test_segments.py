@@ -20,7 +20,7 @@ from tests.store.samples import entries, entry, make_format_1
 from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import database, direct_io, mutator, segments
-from txvbcast.store.base import StoreFront
+from txvbcast.store.base import BaseStore
 from txvbcast.store.entries import read_lent, read_log
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.store.verify import verify
@@ -43,7 +43,7 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         super().setUp()
         self.prepare()
 
-    def persist(self, store: StoreFront, token: int, **what: Any) -> None:
+    def persist(self, store: BaseStore, token: int, **what: Any) -> None:
         super().persist(store, token, **{"level": SEGMENTS_LEVEL, **what})
 
     def files(self) -> list[Path]:
@@ -234,18 +234,18 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         chance, model = Random(19), Model()
         await self.reopened()
         connection = self.enterContext(database.rewriting(self.path))
-        changer = self.enterContext(contextlib.closing(mutator.Changer(connection, self.path)))
+        changer = self.enterContext(contextlib.closing(mutator.StoreMutator(connection, self.path)))
         for _ in range(80):
-            before, step = model.facts(), mutator.Step()
+            before, step = model.facts(), mutator.WriteBatch()
             for _ in range(chance.randint(1, 3)):
                 changer.add(step, model.draw(chance))
-            *cut_off, done = [await self.next_life(image) for image in self.images(changer, step)]
+            *cut_off, done = [await self.next_incarnation(image) for image in self.images(changer, step)]
             self.assertEqual([found for found in cut_off if found not in (before, done)], [])
             self.assertEqual(done, model.facts())
             for wanted in chance.sample(model.log, min(3, len(model.log))):
                 self.assertEqual(read_log(connection, self.path, wanted.seq, wanted.seq, 0), (wanted,))
 
-    def images(self, changer: mutator.Changer, step: mutator.Step) -> list[Path]:
+    def images(self, changer: mutator.StoreMutator, step: mutator.WriteBatch) -> list[Path]:
         """Take a step; copies of the data directory from before each of its writes, and from its end."""
         images: list[Path] = []
 
@@ -261,7 +261,7 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         copy()
         return images
 
-    async def next_life(self, image: Path) -> tuple[object, ...]:
+    async def next_incarnation(self, image: Path) -> tuple[object, ...]:
         """What it finds there, as :meth:`Model.facts`."""
         with mock.patch.object(self, "data_dir", image):
             state = await self.reopened()

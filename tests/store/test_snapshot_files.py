@@ -10,8 +10,8 @@ from unittest import mock
 
 from twisted.trial import unittest
 
-from txvbcast.store.direct_io import BLOCK_BYTES, PIECE_BYTES
-from txvbcast.store.snapshot_files import SPARE_BYTES, StateFiles
+from txvbcast.store.direct_io import BLOCK_BYTES, CHUNK_BYTES
+from txvbcast.store.snapshot_files import SPARE_BYTES, SnapshotFiles
 
 OLD = b"o" * SPARE_BYTES.start
 
@@ -26,7 +26,7 @@ class SpareTests(unittest.SynchronousTestCase):
             (self.directory / name).write_bytes(content)
         self.inode = (self.directory / "a").stat().st_ino
         self.failures: list[Exception] = []
-        self.files = StateFiles(self.directory, Path.unlink, lambda answers: None, self.failures.append)
+        self.files = SnapshotFiles(self.directory, Path.unlink, lambda answers: None, self.failures.append)
 
     def held(self) -> dict[str, bytes]:
         """When all is done."""
@@ -47,7 +47,7 @@ class SpareTests(unittest.SynchronousTestCase):
 
     def test_pieces_of_any_size(self) -> None:
         """Whole blocks ask for the way past the cache; what is read afterwards is what was written."""
-        sizes = (BLOCK_BYTES, 2 * PIECE_BYTES + BLOCK_BYTES, 1, BLOCK_BYTES, BLOCK_BYTES - 1, PIECE_BYTES, 7)
+        sizes = (BLOCK_BYTES, 2 * CHUNK_BYTES + BLOCK_BYTES, 1, BLOCK_BYTES, BLOCK_BYTES - 1, CHUNK_BYTES, 7)
         data, offset = random.Random(1).randbytes(sum(sizes)), 0
         self.files.keep(["b"])
         with mock.patch.object(fcntl, "fcntl", wraps=fcntl.fcntl) as asked:

@@ -34,7 +34,7 @@ from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError, StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
 from txvbcast.store import base, checkpoints, database, database_open, directory, sqlite
-from txvbcast.store.base import StoreFront
+from txvbcast.store.base import BaseStore
 from txvbcast.store.memory import Disk, MemoryStore
 from txvbcast.store.sqlite import SqliteStore, dump, inspect
 from txvbcast.wire.codec import encode_entry
@@ -83,7 +83,7 @@ class StoreContract:
         """Let one turn of the reactor pass."""
         raise NotImplementedError
 
-    async def closed(self, store: StoreFront) -> None:
+    async def closed(self, store: BaseStore) -> None:
         """Close the store and wait for it: nothing can come from it any more."""
         fired: list[None] = []
         store.close().addCallback(fired.append)
@@ -101,11 +101,11 @@ class StoreContract:
         """Inside, no transaction comes to its end."""
         raise NotImplementedError
 
-    def persist(self, store: StoreFront, token: int, **what: Any) -> None:
+    def persist(self, store: BaseStore, token: int, **what: Any) -> None:
         """Queue a write whose token goes to ``acked``."""
         store.persist(Persist(token=token, **what), self.acked.append)
 
-    async def written(self, store: StoreFront, token: int, **what: Any) -> None:
+    async def written(self, store: BaseStore, token: int, **what: Any) -> None:
         """Write and wait."""
         self.persist(store, token, **what)
         await self.until(lambda: token in self.acked)
@@ -490,7 +490,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
     async def turn(self) -> None:
         self.clock.advance(0)
 
-    async def closed(self, store: StoreFront) -> None:
+    async def closed(self, store: BaseStore) -> None:
         await super().closed(store)
         self.clock.pump([0.02] * 5)
 

@@ -20,8 +20,8 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.epochs import pair
 from txvbcast.core.inputs import StoredState
 from txvbcast.errors import StoreError
-from txvbcast.node.resource_managers import Applications
-from txvbcast.node.snapshotter import States
+from txvbcast.node.resource_managers import ResourceManagers
+from txvbcast.node.snapshotter import Snapshotter
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.sqlite import SqliteStore
 from txvbcast.wire.messages import INTEGRITY_LEVEL, SEGMENTS_LEVEL, Entry
@@ -84,7 +84,9 @@ async def reopen(data_dir: Path) -> Contents:
     store, stored = open_store(data_dir, failures)
     try:
         unused: Any = None
-        states = States(NODE, Applications([]), store.states, unused, unused, time.time, unused, unused, unused)
+        states = Snapshotter(
+            NODE, ResourceManagers([]), store.states, unused, unused, time.time, unused, unused, unused
+        )
         try:
             snapshot_seq = states.load(store.state()).prefix.seq
         except StoreError:

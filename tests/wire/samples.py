@@ -14,7 +14,7 @@ import msgspec
 from tests.wire.describe import UNIONS
 from txvbcast.wire import client_messages as c
 from txvbcast.wire import messages as m
-from txvbcast.wire.external_messages import ProgramTx
+from txvbcast.wire.external_messages import ExternalTx
 from txvbcast.wire.hello import members_digest
 
 CLUSTER_ID = "6f1d2c1e-demo"
@@ -139,8 +139,8 @@ TYPICAL: dict[str, m.Message] = {
     "WantStart": m.WantStart(epoch=EPOCH),
     "Fetch": m.Fetch(epoch=EPOCH, log_epoch=OLD_EPOCH, first=41, last=42),
     "Entries": m.Entries(epoch=EPOCH, log_epoch=OLD_EPOCH, entries=(FLIGHT_ENTRY, STANDING_ENTRY)),
-    "FetchState": m.FetchState(epoch=EPOCH, log_epoch=OLD_EPOCH, name="1:0-900-1", offset=131072),
-    "StatePiece": m.StatePiece(
+    "FetchSnapshot": m.FetchSnapshot(epoch=EPOCH, log_epoch=OLD_EPOCH, name="1:0-900-1", offset=131072),
+    "SnapshotChunk": m.SnapshotChunk(
         epoch=EPOCH,
         log_epoch=OLD_EPOCH,
         name="1:0-900-1",
@@ -256,8 +256,8 @@ CLIENT_TYPICAL: dict[str, c.ClientMessage] = {
         applied=43,
         newest=5,
         given_up=(c.TxName("3.1.17", 0),),
-        performed=(ProgramTx("2.1.8", 0, m.Mode.BROADCAST, b"ann 10", "f3a1b2c4d5e60718#17", 43),),
-        asked=(ProgramTx("2.1.9", 1, m.Mode.TWO_PHASE, b"ann -20"),),
+        performed=(ExternalTx("2.1.8", 0, m.Mode.BROADCAST, b"ann 10", "f3a1b2c4d5e60718#17", 43),),
+        asked=(ExternalTx("2.1.9", 1, m.Mode.TWO_PHASE, b"ann -20"),),
     ),
     "Work.state": c.Work(query=10, life="Yk3v0w6Xa1bc", applied=41, state_seq=900, pieces=(b"[[", b"]]"), more=True),
     "CastVotes": c.CastVotes(

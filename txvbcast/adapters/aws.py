@@ -17,9 +17,16 @@ import msgspec
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.cloud_metadata import Answer, Appointments, Items, Metadata, parse_time, read_item
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.cloud_metadata import (
+    Appointments,
+    ItemParser,
+    MetadataClient,
+    MetadataResponse,
+    parse_time,
+    read_item,
+)
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 log = Logger()
@@ -64,7 +71,7 @@ _Name = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 _List = tuple[msgspec.Raw, ...]
 
 
-class Event(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+class MaintenanceEvent(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """An item of ``events/maintenance/scheduled`` or ``history``.
 
     :ivar not_before: as ``21 Jan 2019 09:00:43 GMT``; not_after: the latest end.
@@ -135,7 +142,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
     :raises ValueError: an option that is unknown or makes no sense.
     """
-    given = Options(options)
+    given = AdapterOptions(options)
     settings = _Settings(
         endpoint=given.url("endpoint", ENDPOINT),
         interval_s=given.duration_s("interval", "5s"),
@@ -144,11 +151,11 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
         rebalance=given.flag("rebalance", True),
     )
     given.finish()
-    return Aws(settings, surroundings)
+    return AwsAdapter(settings, surroundings)
 
 
 @implementer(IChangeAdapter)
-class Aws:
+class AwsAdapter:
     """Tells of scheduled events shortly before they may start, and of a spot interruption at once."""
 
     kinds = ("reboot", "redeploy", "network", "suspend", "custom")
@@ -156,7 +163,7 @@ class Aws:
     def __init__(self, settings: _Settings, surroundings: AdapterContext) -> None:
         self._settings = settings
         self._reactor = surroundings.reactor
-        self._metadata = Metadata(surroundings.reactor, settings.endpoint, settings.timeout_s, "Amazon EC2")
+        self._metadata = MetadataClient(surroundings.reactor, settings.endpoint, settings.timeout_s, "Amazon EC2")
         self._appointments = Appointments(surroundings.reactor)
         self._changes: dict[str, dict[str, _Change]] = {SPOT_PATH: {}, SCHEDULED_PATH: {}}
         self._pages: dict[str, tuple[Any, Callable[[Any], None]]] = {
@@ -171,8 +178,8 @@ class Aws:
         self._is_fresh = False
         self._noticed = ""
         self._past: dict[tuple[str, str], str] = {}
-        self._scheduled = Items(_event, "EC2's event")
-        self._history = Items(_event, "EC2's past event")
+        self._scheduled = ItemParser(_event, "EC2's event")
+        self._history = ItemParser(_event, "EC2's past event")
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
@@ -197,7 +204,7 @@ class Aws:
         for path in tuple(self._order):
             try:
                 answer = await self._ask(path)
-            except Unreachable as error:
+            except PlatformUnreachable as error:
                 # There is no answer at all.  The others may be as slow; if only this one is, it comes last from now on.
                 problems.append(error)
                 self._order.remove(path)
@@ -205,7 +212,7 @@ class Aws:
                 break
             try:
                 heard[path] = _read(answer, self._pages[path][0])
-            except Unreachable as error:
+            except PlatformUnreachable as error:
                 problems.append(error)
         for path, (_, heed) in self._pages.items():
             if path in heard:
@@ -214,7 +221,7 @@ class Aws:
             raise problems[0]
         self._sink.connected(f"EC2's instance metadata at {self._metadata.endpoint}")
 
-    async def _ask(self, path: str) -> Answer:
+    async def _ask(self, path: str) -> MetadataResponse:
         """Ask with the token at hand, and once in a poll with a new one."""
         if self._token:
             answer = await self._metadata.ask("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
@@ -254,7 +261,7 @@ class Aws:
         now_s = time.time()
         self._heed(SCHEDULED_PATH, [change for event in events for change in self._planned(event, now_s)])
 
-    def _planned(self, event: Event, now_s: float) -> Iterator[_Change]:
+    def _planned(self, event: MaintenanceEvent, now_s: float) -> Iterator[_Change]:
         """The interruption by an event, unless it is over."""
         starts_s, ends_s = _seconds(event.not_before), parse_time(event.not_after)
         if event.occasion in self._past or (ends_s is not None and ends_s <= now_s):
@@ -290,7 +297,7 @@ class Aws:
         self._sink.begin(change.kind, facts, change.source_id, False)
 
     def _end(self, change: _Change, now_s: float) -> None:
-        if change.begun and change.source_id in self._sink.under_way():
+        if change.begun and change.source_id in self._sink.in_progress():
             early = change.starts_s is not None and now_s < change.starts_s
             called_off = early or self._past.get(change.occasion) == CANCELED
             self._sink.end(change.source_id, "cancelled" if called_off else "done")
@@ -303,24 +310,24 @@ class Aws:
         self._noticed = noticed
 
 
-def _read(answer: Answer, form: Any) -> Any:
+def _read(answer: MetadataResponse, form: Any) -> Any:
     """A page, or None if there is none, which is the usual case.
 
-    :raises Unreachable: it is refused, or makes no sense.
+    :raises PlatformUnreachable: it is refused, or makes no sense.
     """
     if answer.status == 404:
         return None
     if answer.status != 200:
         raise answer.refused()
-    return answer.document(form)
+    return answer.to_json(form)
 
 
-def _event(item: msgspec.Raw) -> Event:
+def _event(item: msgspec.Raw) -> MaintenanceEvent:
     """An item of a list.
 
     :raises ValueError: it is none, or nobody can say when it is.
     """
-    event = read_item(item, Event)
+    event = read_item(item, MaintenanceEvent)
     _seconds(event.not_before)
     return event
 

@@ -16,9 +16,9 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.adapters import polling
-from txvbcast.adapters.cloud_metadata import Appointments, Items, Metadata, parse_time, read_item
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.cloud_metadata import Appointments, ItemParser, MetadataClient, parse_time, read_item
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
 
 log = Logger()
@@ -53,7 +53,7 @@ TEXT_CHARS_MAX: Final = 200
 _Name = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
 
 
-class Event(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+class ScheduledEvent(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """An item of ``Events``.
 
     :ivar not_before: RFC 1123; empty once it has started.
@@ -85,7 +85,7 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
         return KINDS.get(self.event_type, UNKNOWN_KIND)
 
 
-class Document(msgspec.Struct, frozen=True, rename="pascal"):
+class ScheduledEvents(msgspec.Struct, frozen=True, rename="pascal"):
     """The answer to a question for events; each is understood by itself."""
 
     document_incarnation: int
@@ -113,14 +113,14 @@ class _Change:
 
     source_id: str
     member: int | None
-    event: Event
+    event: ScheduledEvent
     approvable: bool = False
     approved: bool = False
     refusals: int = 0
     ask_s: float = 0.0
     over: bool = False
 
-    def goes_on_as(self, event: Event, member: int | None) -> bool:
+    def goes_on_as(self, event: ScheduledEvent, member: int | None) -> bool:
         """Whether an event of another id is this one, later."""
         before = self.event
         same = (before.event_type, set(before.resources)) == (event.event_type, set(event.resources))
@@ -147,7 +147,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
     :raises ValueError: an option that is unknown or makes no sense.
     """
-    given = Options(options)
+    given = AdapterOptions(options)
     settings = _Settings(
         endpoint=given.url("endpoint", ENDPOINT),
         api_version=given.text("api_version", API_VERSION),
@@ -162,18 +162,18 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
         unknown_length_s=given.duration_s("unknown_length", "5m"),
     )
     given.finish()
-    return Azure(settings, surroundings)
+    return AzureAdapter(settings, surroundings)
 
 
 @implementer(IChangeAdapter)
-class Azure:
+class AzureAdapter:
     """Tells of the events that name this machine, and of those of other members once they have started."""
 
     kinds = ("freeze", "reboot", "redeploy", "custom")
 
     def __init__(self, settings: _Settings, surroundings: AdapterContext) -> None:
         self._settings = settings
-        self._metadata = Metadata(surroundings.reactor, settings.endpoint, settings.timeout_s, "Azure")
+        self._metadata = MetadataClient(surroundings.reactor, settings.endpoint, settings.timeout_s, "Azure")
         self._reactor = surroundings.reactor
         self._others = {
             name.casefold(): node_id
@@ -184,7 +184,7 @@ class Azure:
         self._changes: dict[str, _Change] = {}
         self._appointments = Appointments(surroundings.reactor)
         self._renewals = Appointments(surroundings.reactor)
-        self._events = Items(partial(read_item, form=Event), "Azure's event")
+        self._events = ItemParser(partial(read_item, form=ScheduledEvent), "Azure's event")
         self._heard_s: float | None = None
         self._heard_unix_s = 0.0
         self._incarnation = 0
@@ -219,26 +219,26 @@ class Azure:
     async def _ask_name(self) -> str:
         query = {"api-version": INSTANCE_API_VERSION}
         answer = await self._metadata.ask("GET", _INSTANCE_PATH, _HEADERS, query)
-        name = answer.document(_Instance).compute.name
+        name = answer.to_json(_Instance).compute.name
         if not name:
             raise answer.misunderstood("compute.name is empty; give the option name")
         return name
 
-    async def _ask_events(self) -> Document:
+    async def _ask_events(self) -> ScheduledEvents:
         # The first question ever turns the service on, which may take two minutes.  So does one after a day without
         # any: this machine was stopped, and only the wall clock knows.
         is_on = time.time() - self._heard_unix_s < SLEEPS_AFTER_S
         timeout_s = self._settings.timeout_s if is_on else self._settings.first_timeout_s
         query = {"api-version": self._settings.api_version}
         answer = await self._metadata.ask("GET", _EVENTS_PATH, _HEADERS, query, timeout_s=timeout_s)
-        return answer.document(Document)
+        return answer.to_json(ScheduledEvents)
 
     async def _approve_next(self) -> None:
         """Tell the platform to go on with one event that was just listed, and whose absence stands confirmed."""
-        under_way, now_s = self._sink.under_way(), self._reactor.seconds()
+        in_progress, now_s = self._sink.in_progress(), self._reactor.seconds()
         for change in self._changes.values():
             waits = change.approvable and not change.approved and not change.event.started and change.ask_s <= now_s
-            if waits and change.source_id in under_way:
+            if waits and change.source_id in in_progress:
                 await self._approve(change)
                 return
 
@@ -247,7 +247,7 @@ class Azure:
         start = {"StartRequests": [{"EventId": change.event.event_id}]}
         try:
             await self._metadata.ask("POST", _EVENTS_PATH, _HEADERS, query, start)
-        except Unreachable as error:
+        except PlatformUnreachable as error:
             # The service may be gone for up to 70 seconds while it is renewed.  The event waits until NotBefore.
             change.ask_s = self._reactor.seconds() + polling.back_off_s(change.refusals)
             change.refusals += 1
@@ -260,7 +260,7 @@ class Azure:
 
     # --- answers ---------------------------------------------------------------------------
 
-    def _heed(self, document: Document, name: str) -> None:
+    def _heed(self, document: ScheduledEvents, name: str) -> None:
         """Bring what was said before in line with a document."""
         sequence = self._sequence(document.document_incarnation)
         listed = {
@@ -293,7 +293,7 @@ class Azure:
         self._incarnation = incarnation
         return self._incarnations_before + incarnation
 
-    def _concerned(self, event: Event, name: str) -> Iterator[tuple[str, int | None]]:
+    def _concerned(self, event: ScheduledEvent, name: str) -> Iterator[tuple[str, int | None]]:
         """Whom an event interrupts: names of changes, and the other member, or None for this one."""
         if not event.ahead or event.duration_in_seconds == 0:
             return
@@ -305,7 +305,7 @@ class Azure:
                 if other in resources and other != name:
                     yield f"{event.event_id} {other}", node_id
 
-    def _on_listed(self, source_id: str, event: Event, member: int | None, sequence: int) -> None:
+    def _on_listed(self, source_id: str, event: ScheduledEvent, member: int | None, sequence: int) -> None:
         change = self._changes.get(source_id)
         if change is None:
             change = self._changes[source_id] = _Change(source_id, member, event)
@@ -355,7 +355,7 @@ class Azure:
         self._sink.update(change.source_id, {"expected_s": self._length_s(change.event)})
         self._renew_later(change, free_s)
 
-    def _may_approve(self, event: Event) -> bool:
+    def _may_approve(self, event: ScheduledEvent) -> bool:
         """An approval holds for every machine of the event, so it must not name another one."""
         return self._settings.approve and event.event_type in APPROVABLE and len(event.resources) == 1
 
@@ -363,7 +363,7 @@ class Azure:
         change.approvable = go.confirmed
 
     def _begin(self, change: _Change, wait_s: float) -> None:
-        if change.source_id not in self._sink.under_way():
+        if change.source_id not in self._sink.in_progress():
             facts = self._facts(change.event, wait_s)
             self._sink.begin(change.event.kind, facts, change.source_id, False, member=change.member)
 
@@ -384,11 +384,11 @@ class Azure:
     def _on_gone(self, change: _Change, sequence: int) -> None:
         self._appointments.drop(change.source_id)
         self._renewals.drop(change.source_id)
-        if change.source_id in self._sink.under_way():
+        if change.source_id in self._sink.in_progress():
             happened = change.event.started or change.approved
             self._sink.end(change.source_id, "done" if happened else "cancelled", sequence)
 
-    def _facts(self, event: Event, wait_s: float) -> dict[str, object]:
+    def _facts(self, event: ScheduledEvent, wait_s: float) -> dict[str, object]:
         """What is known of an event that begins within ``wait_s``."""
         return {
             "expected_s": wait_s + self._length_s(event),
@@ -397,7 +397,7 @@ class Azure:
             "description": event.description[:TEXT_CHARS_MAX],
         }
 
-    def _length_s(self, event: Event) -> float:
+    def _length_s(self, event: ScheduledEvent) -> float:
         """From Started to the end of the interruption, at most."""
         known_s = event.duration_in_seconds
         return self._settings.start_within_s + (known_s if known_s > 0 else self._settings.unknown_length_s)

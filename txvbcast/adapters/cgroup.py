@@ -21,8 +21,8 @@ from twisted.internet.interfaces import IReadDescriptor
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 #: The file has two lines of some ten bytes.
@@ -40,12 +40,12 @@ _NAMED_MAX: Final = 5
 _MACHINE_CHARS_MAX: Final = 64
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> Cgroup:
+def make(options: Mapping[str, object], surroundings: AdapterContext) -> CgroupAdapter:
     """The adapter with these options, see ``docs/adapters/cgroup.md``.
 
     :raises ValueError: an option.
     """
-    given = Options(options)
+    given = AdapterOptions(options)
     guest = given.text_or_none("guest")
     path = given.text("path", None if guest is None else MACHINES)
     member = given.text("member", surroundings.node_name)
@@ -58,7 +58,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> Cgroup:
     own = own_cgroup(path) if guest is None else None
     if own is not None and own.is_relative_to(os.path.realpath(path)):
         raise ValueError(f"path: this node itself is in {path}, and cannot see anything while that is frozen")
-    return Cgroup(path, guest, surroundings.members[member], interval_s, surroundings)
+    return CgroupAdapter(path, guest, surroundings.members[member], interval_s, surroundings)
 
 
 def own_cgroup(path: str) -> Path | None:
@@ -73,7 +73,7 @@ def own_cgroup(path: str) -> Path | None:
     return next((mount / line.removeprefix("0::/") for line in lines if line.startswith("0::/")), None)
 
 
-class Gone(Unreachable):
+class CgroupGone(PlatformUnreachable):
     """There is no such group now."""
 
 
@@ -81,7 +81,7 @@ def guest_group(folder: str, guest: str) -> str:
     """The group of a guest of libvirt's; its name has a number that is another one after each start.
 
     :param folder: that of systemd's slice.
-    :raises Unreachable: there is none now, or more than one.
+    :raises PlatformUnreachable: there is none now, or more than one.
     """
     try:
         names = os.listdir(folder)
@@ -89,26 +89,26 @@ def guest_group(folder: str, guest: str) -> str:
         raise _unreachable(f"{folder} cannot be read", error) from error
     found = [f"{folder}/{name}" for name in names if _is_group_of(name, guest)]
     if not found:
-        raise Gone(f"{folder} has no group of a guest {guest!r} now; it comes when libvirt starts the guest")
+        raise CgroupGone(f"{folder} has no group of a guest {guest!r} now; it comes when libvirt starts the guest")
     return _only(found, f"may be of guest {guest!r}")
 
 
 def matching_group(pattern: str) -> str:
     """The group whose path has something else in the place of each ``*``.
 
-    :raises Unreachable: there is none now, or more than one.
+    :raises PlatformUnreachable: there is none now, or more than one.
     """
     literal = "*".join(glob.escape(part) for part in pattern.split("*"))
     found = [os.path.dirname(events) for events in glob.glob(f"{literal}/cgroup.events")]
     if not found:
-        raise Gone(f"there is no control group {pattern} now; it comes with its container or virtual machine")
+        raise CgroupGone(f"there is no control group {pattern} now; it comes with its container or virtual machine")
     return _only(found, f"is like {pattern}")
 
 
 def _only(groups: Sequence[str], what: str) -> str:
-    """:raises Unreachable: it is not the only one."""
+    """:raises PlatformUnreachable: it is not the only one."""
     if len(groups) > 1:
-        raise Unreachable(f"more than one control group {what}: {', '.join(sorted(groups)[:_NAMED_MAX])}")
+        raise PlatformUnreachable(f"more than one control group {what}: {', '.join(sorted(groups)[:_NAMED_MAX])}")
     return groups[0]
 
 
@@ -127,7 +127,7 @@ def _is_group_of(name: str, guest: str) -> bool:
 
 
 @implementer(IChangeAdapter)
-class Cgroup:
+class CgroupAdapter:
     """Tells of one group.
 
     :param path: the group's folder, perhaps with ``*`` for what changes; with ``guest`` that in which its group is.
@@ -167,7 +167,7 @@ class Cgroup:
     def _on_change(self) -> None:
         try:
             self._read()
-        except Unreachable as error:
+        except PlatformUnreachable as error:
             self._sink.lost(str(error))
 
     def _read(self) -> _Events:
@@ -177,9 +177,9 @@ class Cgroup:
                 self._events = _Events(self._group(), self._reactor, self._on_change)
             self._apply(self._events.frozen())
             return self._events
-        except Unreachable as error:
+        except PlatformUnreachable as error:
             self._close()
-            if isinstance(error, Gone) and self._was_frozen:
+            if isinstance(error, CgroupGone) and self._was_frozen:
                 # Who was frozen there is not there any more: the freeze has ended, and not well.
                 self._was_frozen = False
                 self._sink.end(self._source_id, "failed")
@@ -208,7 +208,7 @@ class _Events:
     """The file ``cgroup.events`` of a group, until it is closed.
 
     :ivar path: the group's folder.
-    :raises Unreachable: it cannot be opened, or is none.
+    :raises PlatformUnreachable: it cannot be opened, or is none.
     """
 
     def __init__(self, path: str, reactor: Any, changed: Callable[[], None]) -> None:
@@ -228,7 +228,7 @@ class _Events:
     def frozen(self) -> bool:
         """Whether the group is frozen; waits for the next change from now on.
 
-        :raises Unreachable: the group is gone, or the file says something else.
+        :raises PlatformUnreachable: the group is gone, or the file says something else.
         """
         try:
             content = os.pread(self._file, _EVENTS_BYTES_MAX, 0)
@@ -237,7 +237,7 @@ class _Events:
         words = content.split()
         state = dict(zip(words[::2], words[1::2], strict=False)).get(b"frozen")
         if state not in (b"0", b"1"):
-            raise Unreachable(f"{self.path}/cgroup.events says nothing of 'frozen'; it takes Linux 5.2")
+            raise PlatformUnreachable(f"{self.path}/cgroup.events says nothing of 'frozen'; it takes Linux 5.2")
         return state == b"1"
 
     def fileno(self) -> int:
@@ -263,7 +263,7 @@ def _watched(path: str) -> tuple[int, select.epoll]:
         file = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
         if os.path.exists(f"{path}/freezer.state"):
-            raise Unreachable(
+            raise PlatformUnreachable(
                 f"{path} is a control group of version 1, which tells nobody that it is frozen"
             ) from error
         raise _unreachable(f"{name} cannot be opened", error) from error
@@ -273,11 +273,11 @@ def _watched(path: str) -> tuple[int, select.epoll]:
     except OSError as error:  # a file of a disk has no events
         epoll.close()
         os.close(file)
-        raise Unreachable(f"{name} is not a file of a control group") from error
+        raise PlatformUnreachable(f"{name} is not a file of a control group") from error
     return file, epoll
 
 
-def _unreachable(what: str, error: OSError) -> Unreachable:
+def _unreachable(what: str, error: OSError) -> PlatformUnreachable:
     if error.errno in (errno.ENOENT, errno.ENODEV):
-        return Gone(f"{what}: there is no such group now; it comes with its container or virtual machine")
-    return Unreachable(f"{what}: {error.strerror}")
+        return CgroupGone(f"{what}: there is no such group now; it comes with its container or virtual machine")
+    return PlatformUnreachable(f"{what}: {error.strerror}")

@@ -14,7 +14,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 
 log = Logger()
 
@@ -27,7 +27,7 @@ AFTER_S: Final = 2.0
 
 
 @attrs.frozen
-class Exit:
+class ExitStatus:
     """How a program ended.
 
     :ivar code: its exit code; None if it was ended by a signal, or could not be ended.
@@ -43,7 +43,7 @@ class Exit:
         return f"{self.how}: {self.last_words}" if self.last_words else self.how
 
 
-class Child(ProcessProtocol):
+class ChildProcess(ProcessProtocol):
     """A program that runs beside the node.
 
     :param reactor: processes and timers.
@@ -68,35 +68,35 @@ class Child(ProcessProtocol):
         self._is_running = False
         self._is_paused = False
         self._is_closed = False
-        self._exit: Exit | None = None
-        self._waiting: list[Deferred[Exit]] = []
+        self._exit: ExitStatus | None = None
+        self._waiting: list[Deferred[ExitStatus]] = []
         self._timers: list[IDelayedCall] = []
 
     def start(self) -> None:
         """Run it.
 
-        :raises Unreachable: it cannot be run.
+        :raises PlatformUnreachable: it cannot be run.
         """
         try:
             self._reactor.spawnProcess(self, self._argv[0], self._argv, env=None)
         except OSError as error:
-            raise Unreachable(f"{self._argv[0]!r} cannot be run: {error.strerror}") from error
+            raise PlatformUnreachable(f"{self._argv[0]!r} cannot be run: {error.strerror}") from error
 
-    def ended(self) -> Deferred[Exit]:
+    def ended(self) -> Deferred[ExitStatus]:
         """Fires, and never fails, when it has ended and all that it printed was read; cancel it to kill the program."""
         if self._exit is not None:
-            already: Deferred[Exit] = Deferred()
+            already: Deferred[ExitStatus] = Deferred()
             already.callback(self._exit)
             return already
-        waiting: Deferred[Exit] = Deferred(self._cancel)
+        waiting: Deferred[ExitStatus] = Deferred(self._cancel)
         self._waiting.append(waiting)
         return waiting
 
-    def _cancel(self, waiting: Deferred[Exit]) -> None:
+    def _cancel(self, waiting: Deferred[ExitStatus]) -> None:
         self._waiting.remove(waiting)
         self.kill()
 
-    def stop(self, grace_s: float) -> Deferred[Exit]:
+    def stop(self, grace_s: float) -> Deferred[ExitStatus]:
         """Ask it to end; kill it if it has not after ``grace_s``."""
         ended = self.ended()
         if self._exit is None:
@@ -177,7 +177,7 @@ class Child(ProcessProtocol):
         if self._exit is not None:
             return  # it has ended after all, after it was given up
         lines = self._errors.decode("utf-8", "replace").split("\n")
-        self._exit = Exit(code, how, next((line.strip() for line in reversed(lines) if line.strip()), ""))
+        self._exit = ExitStatus(code, how, next((line.strip() for line in reversed(lines) if line.strip()), ""))
         waiting, self._waiting = self._waiting, []
         for each in waiting:
             each.callback(self._exit)

@@ -25,7 +25,7 @@ from twisted.web.client import Agent, HTTPConnectionPool, RequestTransmissionFai
 from twisted.web.http import PotentialDataLoss
 from twisted.web.http_headers import Headers
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.config.units import format_duration, format_size
 
 log = Logger()
@@ -46,7 +46,7 @@ Document = TypeVar("Document")
 
 
 @attrs.frozen
-class Answer:
+class MetadataResponse:
     """What a metadata service answered.
 
     :ivar question: method and URL, for people.
@@ -62,10 +62,10 @@ class Answer:
         values = self.headers.getRawHeaders(name.encode(), [])
         return values[-1].decode("latin-1").strip() if values else ""
 
-    def document(self, form: type[Document]) -> Document:
+    def to_json(self, form: type[Document]) -> Document:
         """The body as JSON of a form.
 
-        :raises Unreachable: it is none; the text says where it is not.
+        :raises PlatformUnreachable: it is none; the text says where it is not.
         """
         try:
             return msgspec.json.decode(self.body, type=form, strict=False)
@@ -75,22 +75,24 @@ class Answer:
     def text(self) -> str:
         """The body as text, without the white space around it.
 
-        :raises Unreachable: it is not text.
+        :raises PlatformUnreachable: it is not text.
         """
         try:
             return self.body.decode().strip()
         except UnicodeDecodeError as error:
             raise self.misunderstood(str(error)) from error
 
-    def misunderstood(self, why: str) -> Unreachable:
+    def misunderstood(self, why: str) -> PlatformUnreachable:
         """For an answer that makes no sense."""
-        return Unreachable(f"{self.question} answered {self.status} and what nobody understands ({why}): {self._shown}")
+        return PlatformUnreachable(
+            f"{self.question} answered {self.status} and what nobody understands ({why}): {self._shown}"
+        )
 
-    def refused(self) -> Unreachable:
+    def refused(self) -> PlatformUnreachable:
         """For a status that nobody expects; the next question is asked when the service says so."""
         retry_after = self.header("Retry-After")
         seconds = float(retry_after) if retry_after.isascii() and retry_after.isdecimal() else None
-        return Unreachable(f"{self.question} answered {self.status}: {self._shown}", seconds)
+        return PlatformUnreachable(f"{self.question} answered {self.status}: {self._shown}", seconds)
 
     @property
     def _shown(self) -> str:
@@ -98,7 +100,7 @@ class Answer:
         return f"{self.body[:_SHOWN_BYTES]!r}{rest}"
 
 
-class Metadata:
+class MetadataClient:
     """One metadata service.  No proxy is asked, and no redirection followed.
 
     :param endpoint: scheme, host and port, as ``http://169.254.169.254``.
@@ -124,20 +126,22 @@ class Metadata:
         document: object = None,
         timeout_s: float | None = None,
         also: Collection[int] = (),
-    ) -> Answer:
+    ) -> MetadataResponse:
         """Ask once.
 
         :param document: sent as JSON, if it is not None.
         :param timeout_s: instead of the usual one, for a question that the service takes its time for.
         :param also: statuses besides 200 that the caller knows what to make of.
-        :raises Unreachable: no answer in time, none that is whole, one that is too long, or another status.
+        :raises PlatformUnreachable: no answer in time, none that is whole, one that is too long, or another status.
         """
         question = f"{method} {self.endpoint}{path}"
         address = self.endpoint + path + (f"?{urlencode(query)}" if query else "")
         within_s = self._timeout_s if timeout_s is None else timeout_s
 
         def too_slow(_result: object, _timeout_s: float) -> Failure:
-            return Failure(Unreachable(f"{question}: no answer within {format_duration(within_s)}; {self._advice}"))
+            return Failure(
+                PlatformUnreachable(f"{question}: no answer within {format_duration(within_s)}; {self._advice}")
+            )
 
         sent: dict[str, Any] = {"json": document} if document is not None else {}  # None would be sent as null
         exchange = Deferred.fromCoroutine(self._exchange(question, method, address, headers, sent))
@@ -145,14 +149,14 @@ class Metadata:
         try:
             answer = await exchange
         except (ConnectError, DNSLookupError, ResponseFailed, RequestTransmissionFailed) as error:
-            raise Unreachable(f"{question}: {_why(error)}; {self._advice}") from error
+            raise PlatformUnreachable(f"{question}: {_why(error)}; {self._advice}") from error
         if answer.status != 200 and answer.status not in also:
             raise answer.refused()
         return answer
 
     async def _exchange(
         self, question: str, method: str, address: str, headers: Mapping[str, str], sent: dict[str, Any]
-    ) -> Answer:
+    ) -> MetadataResponse:
         response = await HTTPClient(self._agent).request(  # a new one each time, for it would collect cookies
             method,
             _Address.from_text(address),
@@ -164,7 +168,7 @@ class Metadata:
         )
         body = _Body(question)
         response.deliverBody(body)
-        return Answer(question, response.code, response.headers, await body.whole)
+        return MetadataResponse(question, response.code, response.headers, await body.whole)
 
     @property
     def _advice(self) -> str:
@@ -208,7 +212,7 @@ class _Body(Protocol):
         self._size_bytes += len(data)
         if self._size_bytes > BODY_BYTES_MAX and not self.whole.called:
             self._parts.clear()
-            more = Unreachable(f"{self._question} answered more than {format_size(BODY_BYTES_MAX)}")
+            more = PlatformUnreachable(f"{self._question} answered more than {format_size(BODY_BYTES_MAX)}")
             self._cut(self.whole)
             self.whole.errback(more)
 
@@ -226,7 +230,7 @@ class _Body(Protocol):
             self.transport.loseConnection()
 
 
-class Items(Generic[Document]):
+class ItemParser(Generic[Document]):
     """Reads the items of a list one by one: what cannot be understood is logged once, and hides no other.
 
     :param read: makes one of its JSON; raises ValueError.

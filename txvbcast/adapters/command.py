@@ -14,9 +14,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IDelayedCall
 from zope.interface import implementer
 
-from txvbcast.adapters.child import Child, Exit
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Unreachable, back_off_s
+from txvbcast.adapters.child import ChildProcess, ExitStatus
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, back_off_s
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.config.units import parse_duration
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
@@ -66,7 +66,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
     :raises ValueError: an option cannot be used.
     """
-    read = Options(options)
+    read = AdapterOptions(options)
     adapter = CommandAdapter(
         surroundings,
         argv=read.texts("argv"),
@@ -120,11 +120,11 @@ class CommandAdapter:
         self._run = _Run(self._reactor, self._argv, self._events_per_s, self)
         try:
             self._run.start()
-        except Unreachable as error:
+        except PlatformUnreachable as error:
             self.on_end(str(error))
             return
         # It may have been another run that began them: this one says which of them are over.
-        self._run.tell({"event": "under_way", "ids": self._sink.under_way()})
+        self._run.tell({"event": "under_way", "ids": self._sink.in_progress()})
 
     # --- what the run says ---------------------------------------------------------------
 
@@ -194,12 +194,12 @@ class _Run:
     def __init__(self, reactor: Any, argv: tuple[str, ...], events_per_s: int, adapter: CommandAdapter) -> None:
         self._reactor = reactor
         self._adapter = adapter
-        self._child = Child(reactor, argv, self._on_output, self._on_full)
+        self._child = ChildProcess(reactor, argv, self._on_output, self._on_full)
         self._events_per_s = events_per_s
         self._left = events_per_s
         self._buffer = b""
         self._problem = ""
-        self._exit: Exit | None = None
+        self._exit: ExitStatus | None = None
         self._window: IDelayedCall | None = None
         self._started: IDelayedCall | None = None
         self._is_stopped = False
@@ -207,7 +207,7 @@ class _Run:
     def start(self) -> None:
         """Run the program.
 
-        :raises Unreachable: it cannot be run.
+        :raises PlatformUnreachable: it cannot be run.
         """
         self._child.start()
         self._child.ended().addCallback(self._on_exit)
@@ -262,7 +262,7 @@ class _Run:
             self._problem = problem
             self._child.kill()
 
-    def _on_exit(self, exit: Exit) -> None:
+    def _on_exit(self, exit: ExitStatus) -> None:
         self._exit = exit
         self._take()
 

@@ -23,7 +23,7 @@ from twisted.internet.protocol import Protocol
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 
 #: The largest message that is read; those that an adapter wants are a few kilobytes.
 MESSAGE_BYTES_MAX: Final = 1024 * 1024
@@ -38,7 +38,7 @@ BUS: Final = DBusAddress("/org/freedesktop/DBus", "org.freedesktop.DBus", "org.f
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AssertionError, RecursionError, struct.error)
 
 
-class BusError(Unreachable):
+class BusError(PlatformUnreachable):
     """A call was answered by an error; ``name`` is D-Bus's name for it."""
 
     def __init__(self, name: str, text: str) -> None:
@@ -66,7 +66,7 @@ class Bus(Protocol):
 
     :param on_signal: told of every signal.
     :param on_lost: told once, why the connection has ended.
-    :ivar ready: fires when the bus has said Hello, or fails with :class:`Unreachable`.
+    :ivar ready: fires when the bus has said Hello, or fails with :class:`PlatformUnreachable`.
     """
 
     transport: Any
@@ -85,7 +85,7 @@ class Bus(Protocol):
     # --- calls ---------------------------------------------------------------------------
 
     def call(self, address: DBusAddress, method: str, signature: str | None = None, *body: object) -> Deferred[Message]:
-        """Call a method; fires with the reply, or fails with :class:`BusError` or another :class:`Unreachable`.
+        """Call a method; fires with the reply, or fails with :class:`BusError` or another :class:`PlatformUnreachable`.
 
         A reply to a call that was cancelled is dropped.
         """
@@ -168,9 +168,9 @@ class Bus(Protocol):
         problem = self._problem or f"the connection has ended: {reason.getErrorMessage()}"
         calls, self._calls = self._calls, {}
         for answer in calls.values():
-            answer.errback(Unreachable(problem))
+            answer.errback(PlatformUnreachable(problem))
         if not self.ready.called:
-            self.ready.errback(Unreachable(problem))
+            self.ready.errback(PlatformUnreachable(problem))
         self._on_lost(problem)
 
 

@@ -17,9 +17,9 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.cloud_metadata import Answer, Appointments, Metadata, parse_time
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.cloud_metadata import Appointments, MetadataClient, MetadataResponse, parse_time
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 log = Logger()
@@ -55,7 +55,7 @@ PREEMPTION_NOTICE_S: Final = 30.0
 TERMINATION_NOTICE_S: Final = 3600.0
 
 
-class Upcoming(msgspec.Struct, frozen=True):
+class UpcomingMaintenance(msgspec.Struct, frozen=True):
     """``upcoming-maintenance``, which some types of machine have: no maintenance begins before its window."""
 
     window_start_time: str = ""
@@ -88,7 +88,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
     :raises ValueError: an option that is unknown or makes no sense.
     """
-    given = Options(options)
+    given = AdapterOptions(options)
     endpoint = given.url("endpoint", ENDPOINT)
     wait_s = round(given.duration_s("wait", "10s", least_s=1.0))
     timeout_s = given.duration_s("timeout", "5s")
@@ -102,7 +102,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
         "redeploy": _Course(termination_s, given.duration_s("termination_length", "5m"), known_s - lead_s),
     }
     given.finish()
-    return Gce(_Settings(endpoint, wait_s, timeout_s, lead_s, courses), surroundings)
+    return GceAdapter(_Settings(endpoint, wait_s, timeout_s, lead_s, courses), surroundings)
 
 
 class _Watch:
@@ -116,10 +116,10 @@ class _Watch:
     def __init__(
         self,
         reactor: Any,
-        metadata: Metadata,
+        metadata: MetadataClient,
         settings: _Settings,
         path: str,
-        heard: Callable[[Answer, str], Awaitable[None]],
+        heard: Callable[[MetadataResponse, str], Awaitable[None]],
         unavailable: Callable[[], None],
         told: Callable[[str, str], None],
     ) -> None:
@@ -145,7 +145,7 @@ class _Watch:
     async def _poll(self) -> None:
         try:
             answer = await self._ask()
-        except Unreachable:
+        except PlatformUnreachable:
             self._etag = NO_ETAG  # after silence the present value is asked for, whatever it was
             raise
         etag = answer.header("ETag")[:ETAG_CHARS_MAX] or NO_ETAG
@@ -153,7 +153,7 @@ class _Watch:
         self._etag = etag
         self._told(self._path, "")
 
-    async def _ask(self) -> Answer:
+    async def _ask(self) -> MetadataResponse:
         wait_s = self._settings.wait_s
         query = {"wait_for_change": "true", "last_etag": self._etag, "timeout_sec": str(wait_s)}
         timeout_s = self._settings.timeout_s if self._etag == NO_ETAG else wait_s + self._settings.timeout_s
@@ -161,14 +161,14 @@ class _Watch:
         if answer.status == 503:
             self._unavailable()
             refused = answer.refused()
-            raise Unreachable(str(refused), refused.retry_after_s or UNAVAILABLE_S)
+            raise PlatformUnreachable(str(refused), refused.retry_after_s or UNAVAILABLE_S)
         if answer.status == 200 and answer.header("Metadata-Flavor") != "Google":
             raise answer.misunderstood("it is not Google's metadata server")
         return answer
 
 
 @implementer(IChangeAdapter)
-class Gce:
+class GceAdapter:
     """Tells of maintenance from (about) the platform's word until the platform takes it back, and of a preemption."""
 
     kinds = ("migrate_out", "redeploy")
@@ -176,7 +176,7 @@ class Gce:
     def __init__(self, settings: _Settings, surroundings: AdapterContext) -> None:
         self._settings = settings
         self._reactor = surroundings.reactor
-        self._metadata = Metadata(surroundings.reactor, settings.endpoint, settings.timeout_s, "Google Cloud")
+        self._metadata = MetadataClient(surroundings.reactor, settings.endpoint, settings.timeout_s, "Google Cloud")
         self._appointments = Appointments(surroundings.reactor)
         self._watches: list[_Watch] = []
         self._problems: dict[str, str] = {}
@@ -211,7 +211,7 @@ class Gce:
 
     # --- maintenance -------------------------------------------------------------------------
 
-    async def _on_maintenance(self, answer: Answer, etag: str) -> None:
+    async def _on_maintenance(self, answer: MetadataResponse, etag: str) -> None:
         if answer.status == 404:
             raise answer.refused()
         value = answer.text()
@@ -227,15 +227,15 @@ class Gce:
         """When the window of an announced maintenance opens, by the reactor's clock; 0 if that is not known."""
         try:
             answer = await self._metadata.ask("GET", UPCOMING_PATH, _HEADERS, {"alt": "json"})
-            opens_s = parse_time(answer.document(Upcoming).window_start_time)
-        except Unreachable:  # most machines have no such notice
+            opens_s = parse_time(answer.to_json(UpcomingMaintenance).window_start_time)
+        except PlatformUnreachable:  # most machines have no such notice
             return 0.0
         return 0.0 if opens_s is None else self._reactor.seconds() + opens_s - time.time()
 
     def _on_value(self, value: str, etag: str) -> None:
         """Maintenance comes, is over, or becomes another: a migration that failed ends as a termination."""
         self._appointments.drop("begin")
-        if self._source_id in self._sink.under_way():
+        if self._source_id in self._sink.in_progress():
             self._sink.end(self._source_id, "done" if value == NONE else "failed")
         log.info("Google's maintenance-event is {value}", value=value)
         self._value, self._source_id, self._said_s = value, f"{value} {etag}", self._reactor.seconds()
@@ -257,7 +257,7 @@ class Gce:
 
     # --- preemption --------------------------------------------------------------------------
 
-    async def _on_preempted(self, answer: Answer, _etag: str) -> None:
+    async def _on_preempted(self, answer: MetadataResponse, _etag: str) -> None:
         """At once: half a minute is left."""
         if answer.status == 404:  # by a service that has no such value, and does not wait for it either
             await deferLater(self._reactor, self._settings.wait_s)
@@ -268,5 +268,5 @@ class Gce:
             self._sink.begin("redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False)
         elif value != NOT_PREEMPTED:
             raise answer.misunderstood("no value of preempted")
-        elif "preempted" in self._sink.under_way():
+        elif "preempted" in self._sink.in_progress():
             self._sink.end("preempted", "done")

@@ -10,18 +10,18 @@ from typing import Final
 import attrs
 import msgspec
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 
 #: Of a file that identifies a generation so much is read; the record of what was seen is smaller.
 FILE_BYTES_MAX: Final = 1 << 16
 
 
-class Damaged(Exception):
+class CorruptRecord(Exception):
     """The record is there and cannot be used; the text says why."""
 
 
 @attrs.frozen
-class Seen:
+class MachineIdentity:
     """What the record holds.
 
     :ivar generations: by the path of what identifies the generation, a text that differs between two of them.
@@ -33,7 +33,7 @@ class Seen:
 
 
 @attrs.define(eq=False)
-class Record:
+class GenerationRecord:
     """A file that is replaced as a whole, and is on the disk when a method returns.
 
     :ivar path: where it is.
@@ -42,26 +42,26 @@ class Record:
     """
 
     path: Path
-    seen: Seen = attrs.field(factory=Seen)
+    seen: MachineIdentity = attrs.field(factory=MachineIdentity)
     saved: bool = True
 
     def load(self) -> None:
         """Read what the last run has written.
 
-        :raises Damaged: it cannot be read, or was not written by :meth:`save`.
+        :raises CorruptRecord: it cannot be read, or was not written by :meth:`save`.
         """
         try:
             content = read_file(str(self.path))
         except FileNotFoundError:
             return
-        except Unreachable as error:
-            raise Damaged(str(error)) from error
+        except PlatformUnreachable as error:
+            raise CorruptRecord(str(error)) from error
         try:
-            self.seen = msgspec.json.decode(content, type=Seen)
+            self.seen = msgspec.json.decode(content, type=MachineIdentity)
         except msgspec.MsgspecError as error:
-            raise Damaged(f"{self.path} holds something else than what was written: {error}") from error
+            raise CorruptRecord(f"{self.path} holds something else than what was written: {error}") from error
 
-    def note(self, seen: Seen) -> None:
+    def note(self, seen: MachineIdentity) -> None:
         """Have the next :meth:`save` write this."""
         self.seen = seen
         self.saved = False
@@ -69,7 +69,7 @@ class Record:
     def save(self) -> None:
         """Write what was seen.
 
-        :raises Unreachable: it could not be written; ``saved`` says so too.
+        :raises PlatformUnreachable: it could not be written; ``saved`` says so too.
         """
         beside = self.path.with_name(f"{self.path.name}.new")
         try:
@@ -84,7 +84,7 @@ class Record:
             finally:
                 os.close(folder)
         except OSError as error:
-            raise Unreachable(f"{self.path} cannot be written: {error.strerror}") from error
+            raise PlatformUnreachable(f"{self.path} cannot be written: {error.strerror}") from error
         self.saved = True
 
 
@@ -92,7 +92,7 @@ def read_file(path: str) -> bytes:
     """The beginning of a file, up to :data:`FILE_BYTES_MAX`.
 
     :raises FileNotFoundError: there is none.
-    :raises Unreachable: it cannot be read, or is something else.
+    :raises PlatformUnreachable: it cannot be read, or is something else.
     """
     try:
         # A FIFO would keep the open waiting for its writer, and a terminal the read.
@@ -100,12 +100,12 @@ def read_file(path: str) -> bytes:
     except FileNotFoundError:
         raise
     except OSError as error:
-        raise Unreachable(f"{path} cannot be opened: {error.strerror}") from error
+        raise PlatformUnreachable(f"{path} cannot be opened: {error.strerror}") from error
     try:
         if not stat.S_ISREG(os.fstat(file).st_mode):
-            raise Unreachable(f"{path} is not a file")
+            raise PlatformUnreachable(f"{path} is not a file")
         return os.read(file, FILE_BYTES_MAX)
     except OSError as error:
-        raise Unreachable(f"{path} cannot be read: {error.strerror}") from error
+        raise PlatformUnreachable(f"{path} cannot be read: {error.strerror}") from error
     finally:
         os.close(file)

@@ -23,8 +23,8 @@ from twisted.python.failure import Failure
 from zope.interface import implementer
 
 from txvbcast.adapters.dbus import BUS, Bus, BusError, member, sender, socket_path
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Unreachable, back_off_s
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
@@ -71,7 +71,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
     :raises ValueError: an option cannot be used.
     """
-    read = Options(options)
+    read = AdapterOptions(options)
     adapter = LogindAdapter(
         surroundings,
         bus=read.text("bus", "unix:path=/run/dbus/system_bus_socket"),
@@ -150,7 +150,7 @@ class LogindAdapter:
         problem = failure.getErrorMessage()
         if failure.check(TimeoutError):
             problem = f"no answer within {format_duration(self._timeout_s)}"
-        elif not failure.check(Unreachable, ConnectError):
+        elif not failure.check(PlatformUnreachable, ConnectError):
             # As for every adapter: its defect is said, and no reason to stop the node.
             log.failure("talking to logind failed", failure)
             problem = f"a defect of the adapter, see the log of this node: {problem}"
@@ -211,11 +211,11 @@ class LogindAdapter:
         except BusError as error:
             if self._preparing:
                 return  # too late for this time: logind gives no locks while it prepares
-            raise Unreachable(
+            raise PlatformUnreachable(
                 f"it gives no delay lock, {error}: run the node as root, or have polkit allow it"
             ) from error
         if len(reply.body) != 1 or not isinstance(reply.body[0], FileDescriptor):
-            raise Unreachable(f"it gives {reply.body!r} for a delay lock")
+            raise PlatformUnreachable(f"it gives {reply.body!r} for a delay lock")
         self._unlock()
         self._lock = reply.body[0]
 
@@ -255,7 +255,7 @@ class LogindAdapter:
         answer.addTimeout(DELAY_ANSWER_S, self._reactor)
         heard = answer.addCallback(lambda reply: self._set_hold(_value(reply.body[0], DELAY, "t")))
         # Without an answer what was known before counts: the machine does not wait.
-        return heard.addErrback(lambda failure: failure.trap(Unreachable, TimeoutError) and None)
+        return heard.addErrback(lambda failure: failure.trap(PlatformUnreachable, TimeoutError) and None)
 
     def _begin(self, what: str) -> None:
         if what not in self._preparing or self._gone is not None:
@@ -285,7 +285,7 @@ class LogindAdapter:
         self._preparing.discard(what)
         if what == "shutdown":
             self._shutdown = ""
-        if what in self._sink.under_way():
+        if what in self._sink.in_progress():
             self._sink.end(what, WHAT[what][3])
 
     def _let_go(self, lock: FileDescriptor) -> None:
@@ -296,7 +296,7 @@ class LogindAdapter:
 def _property(reply: Message, name: str, signature: str) -> Any:
     """One of logind's properties, of all.
 
-    :raises Unreachable: it is missing, or of another type.
+    :raises PlatformUnreachable: it is missing, or of another type.
     """
     properties = reply.body[0] if reply.body else None
     return _value(properties.get(name) if isinstance(properties, dict) else None, name, signature)
@@ -309,7 +309,7 @@ def _type_of(metadata: object) -> str:
 
 
 def _value(found: object, name: str, signature: str) -> Any:
-    """:raises Unreachable: it is not a property of that type."""
+    """:raises PlatformUnreachable: it is not a property of that type."""
     if not isinstance(found, tuple) or found[0] != signature:
-        raise Unreachable(f"it says {found!r} for its property {name}")
+        raise PlatformUnreachable(f"it says {found!r} for its property {name}")
     return found[1]

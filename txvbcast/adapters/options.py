@@ -17,7 +17,7 @@ _TEXT = "a text"
 _HOST = re.compile(r"[\w.:-]+", re.ASCII)
 
 
-class Options:
+class AdapterOptions:
     """The options of one adapter.  Take each that is known, then call :meth:`finish`.
 
     :raises ValueError: from every method: the option, and what was expected.

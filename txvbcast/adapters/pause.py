@@ -18,11 +18,11 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.generation import Damaged, Record, Seen, read_file
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.generation import CorruptRecord, GenerationRecord, MachineIdentity, read_file
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.adapters.uevents import Uevents
-from txvbcast.adapters.vmclock import Page
+from txvbcast.adapters.vmclock import VmclockPage
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 from txvbcast.runtime import machine_id
 
@@ -64,7 +64,7 @@ class Clocks:
 
 
 @attrs.frozen
-class Settings:
+class PauseSettings:
     """The options; see ``docs/adapters/pause.md``.
 
     :ivar uevents_wanted: whether the configuration asks for them: then it is said that they cannot be had.
@@ -88,13 +88,13 @@ def is_supported() -> bool:
     return hasattr(time, "CLOCK_BOOTTIME")
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> Pause:
+def make(options: Mapping[str, object], surroundings: AdapterContext) -> PauseAdapter:
     """The adapter with these options.
 
     :raises ValueError: an option, or a system without the clocks.
     """
-    given = Options(options)
-    settings = Settings(
+    given = AdapterOptions(options)
+    settings = PauseSettings(
         interval_s=given.duration_s("interval", "100ms", least_s=0.01),
         read_interval_s=given.duration_s("read_interval", "1s", least_s=0.01),
         shortest_s=given.duration_s("shortest", "500ms"),
@@ -109,26 +109,26 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> Pause:
     given.finish()
     if not is_supported():
         raise ValueError("it needs the clocks of Linux")
-    return Pause(settings, surroundings, Clocks())
+    return PauseAdapter(settings, surroundings, Clocks())
 
 
 @implementer(IChangeAdapter)
-class Pause:
+class PauseAdapter:
     """See the module.  Signs of a pause are gathered as they are found, and told together."""
 
     kinds: tuple[str, ...] = ()
 
-    def __init__(self, settings: Settings, surroundings: AdapterContext, clocks: Clocks) -> None:
+    def __init__(self, settings: PauseSettings, surroundings: AdapterContext, clocks: Clocks) -> None:
         self._settings = settings
         self._reactor: Any = surroundings.reactor
         self._clocks = clocks
         self._steal = _Steal(settings.proc_stat)
-        self._record = Record(surroundings.data_dir / RECORD)
+        self._record = GenerationRecord(surroundings.data_dir / RECORD)
         self._compared: set[str] = set()
         self._machine: dict[str, str] = {}
         self._signs: list[str] = []
         self._loaded = False
-        self._page: Page | None = None
+        self._page: VmclockPage | None = None
         self._disruption: int | None = None
         self._uevents: Uevents | None = None
         self._poller: Poller | None = None
@@ -169,7 +169,7 @@ class Pause:
         self._next = self._reactor.callLater(self._settings.interval_s, self._tick)
 
     def _tick(self) -> None:
-        with suppress(Unreachable):  # the next round of looking says so, if that goes on
+        with suppress(PlatformUnreachable):  # the next round of looking says so, if that goes on
             self._look_at_page()
         self._tell()
 
@@ -217,17 +217,17 @@ class Pause:
         ):
             try:
                 step()
-            except Unreachable as error:
+            except PlatformUnreachable as error:
                 problems.append(str(error))
         self._steal.sample()
         if problems:
-            raise Unreachable("; ".join(problems))
+            raise PlatformUnreachable("; ".join(problems))
         self._sink.connected(self._where())
 
     def _look_at_vmclock(self) -> None:
         settings = self._settings
         if self._page is None:
-            self._page = _opened(lambda: Page(settings.vmclock), settings.vmclock_wanted)
+            self._page = _opened(lambda: VmclockPage(settings.vmclock), settings.vmclock_wanted)
         self._look_at_page()
 
     def _look_at_page(self) -> None:
@@ -248,10 +248,10 @@ class Pause:
                 self._compare(path, hashlib.sha256(read_file(path)).hexdigest())
             except FileNotFoundError:
                 problems.append(f"generation_files: there is no {path}")
-            except Unreachable as error:
+            except PlatformUnreachable as error:
                 problems.append(f"generation_files: {error}")
         if problems:
-            raise Unreachable("; ".join(problems))
+            raise PlatformUnreachable("; ".join(problems))
 
     def _look_at_uevents(self) -> None:
         settings = self._settings
@@ -299,9 +299,9 @@ class Pause:
     def _load_record(self) -> None:
         try:
             self._record.load()
-        except Damaged as error:
+        except CorruptRecord as error:
             self._add_loaded(f"{error}, so it is not known which generation of this machine ran last")
-            self._record.note(Seen())
+            self._record.note(MachineIdentity())
 
     def _pass_note_on(self) -> None:
         """An earlier program has stopped the node for a change; this one lets it go on as a new disk."""
@@ -325,11 +325,11 @@ class Pause:
 def _opened(source: Callable[[], _Source], wanted: bool) -> _Source | None:
     """What ``source`` opens; None if it cannot be had and nobody has asked for it.
 
-    :raises Unreachable: it cannot be had, and it is wanted.
+    :raises PlatformUnreachable: it cannot be had, and it is wanted.
     """
     try:
         return source()
-    except Unreachable:
+    except PlatformUnreachable:
         if wanted:
             raise
         return None
@@ -357,7 +357,7 @@ class _Steal:
         """Stolen, and all, of all CPUs since the start; None where the system does not say."""
         try:
             words = read_file(self._path).partition(b"\n")[0].split()
-        except (FileNotFoundError, Unreachable):
+        except (FileNotFoundError, PlatformUnreachable):
             return None
         # user nice system idle iowait irq softirq steal; what follows is part of the first two.
         numbers = words[1:9]

@@ -26,7 +26,7 @@ RETRY_AFTER_S_MIN, RETRY_AFTER_S_MAX = 0.1, BACK_OFF_S_MAX
 back_off_s: Callable[[int], float] = backoffPolicy(initialDelay=1.0, maxDelay=BACK_OFF_S_MAX - 1.0, factor=1.5)
 
 
-class Unreachable(Exception):
+class PlatformUnreachable(Exception):
     """The platform cannot be heard, or says what nobody understands; the text says what happened.
 
     :ivar retry_after_s: when the platform itself wants to be asked again; None if it did not say.
@@ -41,7 +41,7 @@ class Poller:
     """Runs a poll again and again, one at a time.
 
     :param reactor: timers.
-    :param poll: asks once and acts on the answer; raises :class:`Unreachable`.
+    :param poll: asks once and acts on the answer; raises :class:`PlatformUnreachable`.
     :param interval_s: between an answer and the next question; small for a poll that itself waits for news.
     :param timeout_s: a poll that takes longer is cancelled and counts as unreachable.
     :param lost: told of every failure.
@@ -87,7 +87,7 @@ class Poller:
         await self._poll()
 
     def _too_slow(self, _result: object, timeout_s: float) -> Failure:
-        return Failure(Unreachable(f"no answer within {format_duration(timeout_s)}"))
+        return Failure(PlatformUnreachable(f"no answer within {format_duration(timeout_s)}"))
 
     def _on_answer(self, _: None) -> None:
         self._failures = 0
@@ -97,7 +97,7 @@ class Poller:
         if self._stopped:
             return  # that is what became of the poll that was cancelled
         delay_s = back_off_s(self._failures)
-        if isinstance(failure.value, Unreachable):
+        if isinstance(failure.value, PlatformUnreachable):
             problem = str(failure.value)
             if failure.value.retry_after_s is not None:
                 delay_s = min(max(failure.value.retry_after_s, RETRY_AFTER_S_MIN), RETRY_AFTER_S_MAX)

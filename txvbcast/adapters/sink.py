@@ -23,7 +23,7 @@ OBJECTS_MAX = 1000
 CONTRADICTIONS_MAX = 10
 
 
-class Held(Protocol):
+class AnnouncedChange(Protocol):
     """A change that the node was told of; :class:`txvbcast.admission.HeldChange` is one."""
 
     @property
@@ -41,21 +41,21 @@ class Held(Protocol):
         """It is over."""
 
 
-class Absences(Protocol):
+class ChangeAnnouncer(Protocol):
     """Announces changes; :class:`txvbcast.node.absences.Absences` does."""
 
-    def hold(self, notice: Notice, /) -> Held:
+    def hold(self, notice: Notice, /) -> AnnouncedChange:
         """Announce a change, in its turn when it can be held.
 
         :raises ValueError: no such member.
         """
 
 
-class Node(Protocol):
+class SinkHost(Protocol):
     """What a sink needs of the node; :class:`txvbcast.node.driver.Driver` has it."""
 
     @property
-    def absences(self) -> Absences:
+    def absences(self) -> ChangeAnnouncer:
         """Where changes are announced."""
 
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
@@ -81,12 +81,12 @@ class _Object:
     kind: str
     member: int | None
     sequence: int | None
-    held: Held
+    held: AnnouncedChange
     contradictions: set[str] = attrs.field(factory=set)
 
 
 @implementer(IChangeSink)
-class Sink:
+class ChangeSink:
     """What one adapter speaks to.
 
     :param source: the adapter's name, which marks what it says.
@@ -97,7 +97,7 @@ class Sink:
     :ivar counters: events by what became of them.
     """
 
-    def __init__(self, node: Node, source: str, kinds: tuple[str, ...], seconds: Callable[[], float]) -> None:
+    def __init__(self, node: SinkHost, source: str, kinds: tuple[str, ...], seconds: Callable[[], float]) -> None:
         self.source = source
         self.kinds = kinds
         self.state = "starting"
@@ -191,9 +191,11 @@ class Sink:
             return None
         return known
 
-    def under_way(self) -> tuple[str, ...]:
-        """See :meth:`txvbcast.interfaces.IChangeSink.under_way`."""
+    def in_progress(self) -> tuple[str, ...]:
+        """See :meth:`txvbcast.interfaces.IChangeSink.in_progress`."""
         return tuple(source_id for source_id, known in self._objects.items() if not known.held.over)
+
+    under_way = in_progress
 
     def _is_repeat(self, known: _Object, sequence: int | None) -> bool:
         if sequence is None:
@@ -269,7 +271,7 @@ class Sink:
         if not self._closed:
             self._node.stop_for(reason)
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """For ``status``, ready for JSON."""
         return {
             "adapter": self.source,
@@ -278,6 +280,6 @@ class Sink:
             "problem": self.problem,
             "since_ms": round((self._seconds() - self.since_s) * 1000),
             "kinds": list(self.kinds),
-            "under_way": list(self.under_way()),
+            "under_way": list(self.in_progress()),
             "counters": dict(sorted(self.counters.items())),
         }

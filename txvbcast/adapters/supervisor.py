@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txvbcast.adapters import BUILT_IN, pause
-from txvbcast.adapters.sink import Node, Sink
+from txvbcast.adapters.sink import ChangeSink, SinkHost
 from txvbcast.config import PluginConfig
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFactory
 from txvbcast.plugins import make
@@ -24,7 +24,7 @@ STOP_S_MAX = 5.0
 PAUSE: Final = PluginConfig("pause", "pause")
 
 
-class Adapters:
+class AdapterSupervisor:
     """The adapters of one node: those of its configuration, and ``pause`` in any case.
 
     :raises ConfigError: one cannot be had, or refuses its options or kinds.
@@ -32,7 +32,7 @@ class Adapters:
 
     def __init__(self, wanted: Sequence[PluginConfig], surroundings: AdapterContext) -> None:
         self._adapters: list[tuple[str, tuple[str, ...], IChangeAdapter]] = []
-        self._started: list[tuple[IChangeAdapter, Sink]] = []
+        self._started: list[tuple[IChangeAdapter, ChangeSink]] = []
         self._reactor = surroundings.reactor
         self._stopped = False
         names: Counter[str] = Counter()
@@ -42,12 +42,12 @@ class Adapters:
             name = each.plugin if names[each.plugin] == 1 else f"{each.plugin}-{names[each.plugin]}"
             self._adapters.append((name, each.kinds or tuple(adapter.kinds), adapter))
 
-    def start(self, node: Node, seconds: Callable[[], float]) -> None:
+    def start(self, node: SinkHost, seconds: Callable[[], float]) -> None:
         """Have every adapter register with its platform; what one says at once may stop the node."""
         for name, kinds, adapter in self._adapters:
             if self._stopped:
                 return
-            sink = Sink(node, name, kinds, seconds)
+            sink = ChangeSink(node, name, kinds, seconds)
             self._started.append((adapter, sink))
             maybeDeferred(adapter.start, sink).addErrback(self._cannot_start, sink)
 
@@ -58,22 +58,22 @@ class Adapters:
             sink.close()
         await gatherResults([self._let_go(adapter, sink) for adapter, sink in self._started])
 
-    def _let_go(self, adapter: IChangeAdapter, sink: Sink) -> Deferred[Any]:
+    def _let_go(self, adapter: IChangeAdapter, sink: ChangeSink) -> Deferred[Any]:
         letting_go: Deferred[Any] = maybeDeferred(adapter.stop)
         letting_go.addTimeout(STOP_S_MAX, self._reactor)
         return letting_go.addErrback(self._cannot_stop, sink)
 
-    def _cannot_start(self, failure: Failure, sink: Sink) -> None:
+    def _cannot_start(self, failure: Failure, sink: ChangeSink) -> None:
         # A defect of one adapter takes neither the others nor the node with it.
         log.failure("adapter {name} cannot start", failure, name=sink.source)
         sink.lost(f"it cannot start, see the log of this node: {failure.getErrorMessage()}")
 
-    def _cannot_stop(self, failure: Failure, sink: Sink) -> None:
+    def _cannot_stop(self, failure: Failure, sink: ChangeSink) -> None:
         log.failure("adapter {name} cannot be stopped", failure, name=sink.source)
 
     def documents(self) -> list[Mapping[str, object]]:
         """Every adapter's state, for ``status``."""
-        return [sink.document() for _, sink in self._started]
+        return [sink.to_json() for _, sink in self._started]
 
 
 def _added(wanted: Sequence[PluginConfig]) -> list[PluginConfig]:

@@ -15,7 +15,7 @@ from twisted.internet.interfaces import IReadDescriptor
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 
 NETLINK_KOBJECT_UEVENT: Final = 15
 #: The group to which the kernel itself sends; another one is udev's.
@@ -35,7 +35,7 @@ class Uevents:
     """Listens until it is closed.
 
     :param changed: called when the generation has changed.
-    :raises Unreachable: the kernel does not let this process listen.
+    :raises PlatformUnreachable: the kernel does not let this process listen.
     """
 
     def __init__(self, reactor: Any, changed: Callable[[], None], kept_bytes: int = _KEPT_BYTES) -> None:
@@ -53,11 +53,11 @@ class Uevents:
     def check(self) -> None:
         """Say once that uevents were lost.
 
-        :raises Unreachable: the kernel had more of them than it could keep.
+        :raises PlatformUnreachable: the kernel had more of them than it could keep.
         """
         missed, self._missed = self._missed, False
         if missed:
-            raise Unreachable(
+            raise PlatformUnreachable(
                 "the kernel had more uevents than it keeps; one of a new VM generation may have been lost"
             )
 
@@ -94,7 +94,7 @@ def _listening(kept_bytes: int) -> socket.socket:
     try:
         listening = socket.socket(socket.AF_NETLINK, kind, NETLINK_KOBJECT_UEVENT)
     except OSError as error:
-        raise Unreachable(
+        raise PlatformUnreachable(
             f"the system lets this process hear no uevents ({error.strerror}); 'uevents: false' does without"
         ) from error
     listening.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, kept_bytes)

@@ -14,7 +14,7 @@ from typing import Final
 
 import attrs
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 
 MAGIC: Final = 0x4B4C4356
 VERSION: Final = 1
@@ -39,7 +39,7 @@ _TRIES: Final = 100
 
 
 @attrs.frozen
-class Reading:
+class VmclockReading:
     """What a page says.
 
     :ivar disruption: another number than before when the machine was moved, or loaded from a snapshot.
@@ -50,10 +50,10 @@ class Reading:
     generation: int | None
 
 
-class Page:
+class VmclockPage:
     """A page that was found to be a vmclock.
 
-    :raises Unreachable: it cannot be read, or is none.
+    :raises PlatformUnreachable: it cannot be read, or is none.
     """
 
     def __init__(self, path: str) -> None:
@@ -62,7 +62,7 @@ class Page:
         magic, size_bytes, version, _, _ = _CONSTANT.unpack_from(self._memory)
         if (magic, version) != (MAGIC, VERSION) or size_bytes < SIZE_BYTES_MIN:
             self.close()
-            raise Unreachable(
+            raise PlatformUnreachable(
                 f"{path} is not a vmclock of version {VERSION}: it begins with magic {magic:#x}, "
                 f"version {version}, size {size_bytes}"
             )
@@ -72,26 +72,26 @@ class Page:
         """Let go of the page."""
         self._memory.close()
 
-    def read(self) -> Reading:
+    def read(self) -> VmclockReading:
         """What it says now.
 
-        :raises Unreachable: it was being written to all the while.
+        :raises PlatformUnreachable: it was being written to all the while.
         """
         for _ in range(_TRIES):
             before = self._seq_count()
             used = self._memory[:_USED_BYTES]
             if not before & 1 and self._seq_count() == before:
                 return self._reading(used)
-        raise Unreachable(f"{self._path} is being written to, and is not done")
+        raise PlatformUnreachable(f"{self._path} is being written to, and is not done")
 
     def _seq_count(self) -> int:
         count: int = _SEQ_COUNT.unpack_from(self._memory, _SEQ_COUNT_AT)[0]
         return count
 
-    def _reading(self, used: bytes) -> Reading:
+    def _reading(self, used: bytes) -> VmclockReading:
         disruption, flags = _MARKER_AND_FLAGS.unpack_from(used, _MARKER_AT)
         (generation,) = _GENERATION.unpack_from(used, _GENERATION_AT)
-        return Reading(disruption, generation if self._has_generation and flags & GENERATION_PRESENT else None)
+        return VmclockReading(disruption, generation if self._has_generation and flags & GENERATION_PRESENT else None)
 
 
 def _mapped(path: str) -> mmap.mmap:
@@ -100,13 +100,13 @@ def _mapped(path: str) -> mmap.mmap:
         # A FIFO would keep the open waiting for its writer.
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
-        raise Unreachable(f"{path} cannot be opened: {error.strerror}") from error
+        raise PlatformUnreachable(f"{path} cannot be opened: {error.strerror}") from error
     try:
         mode = os.fstat(file).st_mode
         if not (stat.S_ISCHR(mode) or stat.S_ISREG(mode)):
-            raise Unreachable(f"{path} is neither a device nor a file")
+            raise PlatformUnreachable(f"{path} is neither a device nor a file")
         return mmap.mmap(file, mmap.PAGESIZE, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ)
     except (OSError, ValueError) as error:  # ValueError: a file that is shorter
-        raise Unreachable(f"{path} cannot be mapped into memory: {error}") from error
+        raise PlatformUnreachable(f"{path} cannot be mapped into memory: {error}") from error
     finally:
         os.close(file)

@@ -21,9 +21,9 @@ from twisted.internet.threads import deferToThreadPool
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.child import Child
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable, back_off_s
+from txvbcast.adapters.child import ChildProcess
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller, back_off_s
 from txvbcast.config.units import format_duration
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
@@ -57,7 +57,7 @@ class _Reply(msgspec.Struct, rename="camel"):
     new_notification_timeout_in_sec: float = 0.0
 
 
-class Refused(Unreachable):
+class HostRefused(PlatformUnreachable):
     """The host has answered No."""
 
 
@@ -66,7 +66,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
     :raises ValueError: an option cannot be used.
     """
-    read = Options(options)
+    read = AdapterOptions(options)
     adapter = VmwareAdapter(
         surroundings,
         command=read.texts("command", ("vmtoolsd", "--cmd")),
@@ -112,7 +112,7 @@ class VmwareAdapter:
         self._margin_s = margin_s
         self._token_path = surroundings.data_dir / "vmware.token"
         self._token = ""
-        self._children: set[Child] = set()
+        self._children: set[ChildProcess] = set()
         self._acknowledging: set[Deferred[None]] = set()
         self._poller: Poller | None = None
 
@@ -145,7 +145,7 @@ class VmwareAdapter:
     async def _check_for_event(self) -> bool:
         try:
             reply = await self._call("check-for-event", {"uniqueToken": self._token})
-        except Refused as error:
+        except HostRefused as error:
             if "token" not in str(error).lower():
                 raise
             # Forgotten by the host.  The old token is kept until there is a new one: it may be remembered again.
@@ -161,7 +161,7 @@ class VmwareAdapter:
         wanted = {"appName": self._app_name, "notificationTypes": ["sla-miss"]}
         reply = await self._call("register", wanted)
         if not reply.unique_token:
-            raise Unreachable("the host has registered this node without a token")
+            raise PlatformUnreachable("the host has registered this node without a token")
         await self._in_thread(_keep_token, self._token_path, reply.unique_token)
         log.info(
             "registered with the host as {name!r}: it waits for up to {wait_s} s, guaranteed: {guaranteed}",
@@ -176,16 +176,16 @@ class VmwareAdapter:
         try:
             await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), write, path, text)
         except OSError as error:
-            raise Unreachable(f"the token cannot be kept in {path}: {error.strerror}") from error
+            raise PlatformUnreachable(f"the token cannot be kept in {path}: {error.strerror}") from error
 
     async def _call(self, rpc: str, parameters: Mapping[str, object]) -> _Reply:
         """Run the program once.
 
-        :raises Unreachable: there is no usable answer in time.
-        :raises Refused: the answer is No.
+        :raises PlatformUnreachable: there is no usable answer in time.
+        :raises HostRefused: the answer is No.
         """
         said = bytearray()
-        child = Child(
+        child = ChildProcess(
             self._reactor, [*self._command, f"vm-operation-notification.{rpc} {json.dumps(parameters)}"],
             lambda data: said.extend(data) if len(said) <= REPLY_BYTES_MAX else child.kill(),
         )  # fmt: skip
@@ -196,17 +196,17 @@ class VmwareAdapter:
         try:
             ended = await child.ended().addTimeout(self._timeout_s, self._reactor)
         except TimeoutError as error:
-            raise Unreachable(f"{program} did not answer within {format_duration(self._timeout_s)}") from error
+            raise PlatformUnreachable(f"{program} did not answer within {format_duration(self._timeout_s)}") from error
         if len(said) > REPLY_BYTES_MAX:
-            raise Unreachable(f"{program} says more than {REPLY_BYTES_MAX} bytes")
+            raise PlatformUnreachable(f"{program} says more than {REPLY_BYTES_MAX} bytes")
         # What the host refuses comes with an exit code and on standard error, or without and on standard output.
         reply = _decode(bytes(said)) or _decode(ended.last_words.encode())
         if reply is None and not said and not ended.last_words:
-            raise Unreachable(f"{program} said nothing; {ended}; is this machine a guest of VMware?")
+            raise PlatformUnreachable(f"{program} said nothing; {ended}; is this machine a guest of VMware?")
         if reply is None:
-            raise Unreachable(f"{program} gave no answer that is understood, {bytes(said[:80])!r}; {ended}")
+            raise PlatformUnreachable(f"{program} gave no answer that is understood, {bytes(said[:80])!r}; {ended}")
         if not reply.result:
-            raise Refused(f"{program} was refused: {reply.error_message or 'no reason is given'}")
+            raise HostRefused(f"{program} was refused: {reply.error_message or 'no reason is given'}")
         return reply
 
     # --- events --------------------------------------------------------------------------
@@ -245,7 +245,7 @@ class VmwareAdapter:
             try:
                 await self._call("ack-event", {"operationId": operation_id, "uniqueToken": self._token})
                 return
-            except Unreachable as error:
+            except PlatformUnreachable as error:
                 log.warn("operation {id} is not acknowledged: {error}", id=operation_id, error=error)
             await deferLater(self._reactor, back_off_s(attempt))
 
@@ -274,7 +274,7 @@ def _read_token(path: Path) -> str:
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise Unreachable(f"the token cannot be read from {path}: {error.strerror}") from error
+        raise PlatformUnreachable(f"the token cannot be read from {path}: {error.strerror}") from error
 
 
 def _draft(path: Path) -> Path:

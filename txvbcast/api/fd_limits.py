@@ -25,7 +25,7 @@ PROGRAMS_MIN: Final = 16
 
 
 @attrs.frozen
-class Shares:
+class DescriptorBudget:
     """:ivar clients: that may be connected; :ivar requests: that programs may wait for at once on each port of HTTP."""
 
     clients: int
@@ -45,7 +45,7 @@ def allow_open_files(needed: int) -> int:
     return allowed
 
 
-def share(clients_max: int, members: int, http_ports: int = 1) -> Shares:
+def share(clients_max: int, members: int, http_ports: int = 1) -> DescriptorBudget:
     """Find out how many programs may connect, so that members and operators always can.
 
     The limit of open files is raised as far as that is needed and allowed.  What it does not suffice for is logged.
@@ -58,10 +58,10 @@ def share(clients_max: int, members: int, http_ports: int = 1) -> Shares:
     needed = kept + clients_max + http_ports * requests_max
     allowed = allow_open_files(needed)
     if allowed == needed:
-        return Shares(clients_max, requests_max)
+        return DescriptorBudget(clients_max, requests_max)
     free = max(allowed - kept, (1 + http_ports) * PROGRAMS_MIN)
     clients = min(clients_max, free - http_ports * min(free // (1 + http_ports), protocol.BESIDE_MAX))
-    shares = Shares(clients, (free - clients) // http_ports)
+    shares = DescriptorBudget(clients, (free - clients) // http_ports)
     log.warn(
         "this process may have {allowed} open files, and {needed} are needed for limits.clients ({clients_max}) and "
         "HTTP: it takes {clients} clients, and {requests} requests by HTTP at once; raise the limit (LimitNOFILE= in a "

@@ -10,7 +10,7 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.errors import Committed
 from txvbcast.node.deferrable_changes import Notice
-from txvbcast.node.metrics import Figures
+from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.messages import ChangeMember, LeaseTime, Mode
 
@@ -18,7 +18,7 @@ from txvbcast.wire.messages import ChangeMember, LeaseTime, Mode
 Event = dict[str, Any]
 
 
-class EventLog(Protocol):
+class EventSource(Protocol):
     """The node's last events, and those to come."""
 
     @property
@@ -36,8 +36,8 @@ class EventLog(Protocol):
         """Call back with each event from now on, until the returned function is called."""
 
 
-class HeldChange(Protocol):
-    """An absence that waits for its turn, or is announced; see :class:`txvbcast.node.absences.HeldChange`."""
+class ChangeHandle(Protocol):
+    """An absence that waits for its turn, or is announced; see :class:`txvbcast.node.absences.DeferrableChange`."""
 
     @property
     def change_id(self) -> int | None:
@@ -56,10 +56,10 @@ class HeldChange(Protocol):
         """Fires with a :class:`txvbcast.interfaces.Clearance`."""
 
 
-class Absences(Protocol):
+class AbsenceControl(Protocol):
     """The absences announced on this node; see :class:`txvbcast.node.absences.Absences`."""
 
-    def hold(self, notice: Notice, /) -> HeldChange:
+    def hold(self, notice: Notice, /) -> ChangeHandle:
         """Announce an absence in its turn."""
 
     def update(self, change_id: int, expected_s: float | None, /) -> None:
@@ -74,11 +74,11 @@ class Absences(Protocol):
     def documents(self) -> list[dict[str, Any]]:
         """All of them, the latest last."""
 
-    def under_way(self) -> list[dict[str, Any]]:
+    def in_progress(self) -> list[dict[str, Any]]:
         """Those that are not over."""
 
 
-class Node(Protocol):
+class ApiHost(Protocol):
     """The driver, as far as the HTTP interface uses it; see there for duties and errors."""
 
     @property
@@ -86,11 +86,11 @@ class Node(Protocol):
         """The last seq that this node has performed."""
 
     @property
-    def events(self) -> EventLog:
+    def events(self) -> EventSource:
         """What happened in the cluster, as this node saw it."""
 
     @property
-    def figures(self) -> Figures:
+    def figures(self) -> NodeMetrics:
         """What it counts of its work."""
 
     def submit(
@@ -114,7 +114,7 @@ class Node(Protocol):
         """Fires when a read here is linearizable."""
 
     @property
-    def absences(self) -> Absences:
+    def absences(self) -> AbsenceControl:
         """The absences announced here."""
 
     def history(self) -> dict[str, Any]:
@@ -139,8 +139,8 @@ class Node(Protocol):
         """What ``GET /v1/status`` shows."""
 
 
-class ProgramManager(Protocol):
-    """A resource manager that programs serve; see :class:`txvbcast.managers.external.manager.ProgramManager`."""
+class ExternalManagerView(Protocol):
+    """A resource manager that programs serve; see :class:`txvbcast.managers.external.manager.ExternalManager`."""
 
     @property
     def name(self) -> str:
@@ -162,8 +162,8 @@ class ProgramManager(Protocol):
         """Count the votes of the program whose engagement has that name."""
 
 
-class Leases(Protocol):
-    """The clock of leases; see :class:`txvbcast.kv.lessor.LeaseClock`."""
+class LeaseControl(Protocol):
+    """The clock of leases; see :class:`txvbcast.kv.lessor.Lessor`."""
 
     def keep(self, lease: int, /) -> Deferred[LeaseTime]:
         """Give one its full time anew; a time of 0: there is none of that id."""
@@ -172,7 +172,7 @@ class Leases(Protocol):
         """How long one has still to run."""
 
 
-class Backup(Protocol):
+class BackupStreamSource(Protocol):
     """A backup that is being read."""
 
     def read(self) -> Deferred[bytes]:
@@ -182,10 +182,10 @@ class Backup(Protocol):
         """Nobody wants more of it."""
 
 
-class Backups(Protocol):
+class BackupProvider(Protocol):
     """Makes backups of a node; see :class:`txvbcast.store.backups.Backups`."""
 
-    def begin(self, without_quorum: bool) -> Backup:
+    def begin(self, without_quorum: bool) -> BackupStreamSource:
         """Start a backup of everything that the node has applied, marked as ``without_quorum`` or not."""
 
 

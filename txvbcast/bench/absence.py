@@ -15,12 +15,12 @@ from txvbcast.api.native.session import OUTSTANDING_MAX
 from txvbcast.bench import runner
 from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import FREEZE_S, RATE_PER_S, SOME, on_this_machine
-from txvbcast.bench.disk_stalls import DiskWatch, Sync, standstills, stopped_clock
-from txvbcast.bench.load import LoadResult, Window
+from txvbcast.bench.disk_stalls import DiskStallProbe, Sync, standstills, stopped_clock
+from txvbcast.bench.load import LoadResult, MeasurementWindow
 from txvbcast.bench.options import payload_option, several_option
 from txvbcast.bench.report import number, progress, ratio, show_failures, write_report
-from txvbcast.bench.runner import Load, sleep_until
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.bench.runner import LoadProcesses, sleep_until
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
@@ -35,7 +35,7 @@ CONFIRM_S = 5.0
 RETURN_S = 60.0
 #: How often nodes are asked meanwhile how they are. Each answer takes processor time from the commits between which the
 #: gaps are measured.
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 HOWS = ("announced", "unannounced")
 WHOS = ("master", "follower")
 HEADINGS = (
@@ -58,7 +58,7 @@ HEADINGS = (
 
 
 @attrs.frozen
-class Plan:
+class AbsencePlan:
     """One absence.
 
     :ivar how: one of :data:`HOWS`.
@@ -123,7 +123,7 @@ class Gaps:
 
 
 @attrs.frozen
-class Cost:
+class AbsenceCost:
     """What an absence cost.
 
     :ivar gaps: without the time in which the disk stood still by itself; seen_gaps: as the client saw them.
@@ -135,7 +135,7 @@ class Cost:
     :ivar restored: whether all became as before.
     """
 
-    plan: Plan
+    plan: AbsencePlan
     commits_before_per_s: float
     missed_per_s: float
     gaps: Gaps
@@ -154,7 +154,7 @@ class Cost:
         """How much faster it caught up than what it missed had come."""
         return ratio(self.caught_up_per_s, self.missed_per_s)
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
         own = attrs.asdict(self)
         caught_up_mb_per_s = self.caught_up_per_s * self.plan.payload_bytes / 1e6
@@ -212,27 +212,27 @@ def absence(
     """
     loads: tuple[tuple[int, float | None], ...] = ((outstanding, rate_per_s), (outstanding, None))
     plans = [
-        Plan(how, who, freeze_s, payload_bytes, count, rate)
+        AbsencePlan(how, who, freeze_s, payload_bytes, count, rate)
         for (count, rate), how, who in itertools.product(loads, hows, whos)
     ]
     conditions = on_this_machine()
     with local_nodes() as nodes:
         costs = [measure_absence(nodes, plan) for plan in plans]
-    write_report(as_json, conditions, {"absences": [cost.document() for cost in costs]}, lambda: show_costs(costs))
-    return Exit.DONE if all(cost.restored for cost in costs) else Exit.REFUSED
+    write_report(as_json, conditions, {"absences": [cost.to_json() for cost in costs]}, lambda: show_costs(costs))
+    return ExitCode.DONE if all(cost.restored for cost in costs) else ExitCode.REFUSED
 
 
-def measure_absence(nodes: LocalNodes, plan: Plan) -> Cost:
+def measure_absence(nodes: LocalNodes, plan: AbsencePlan) -> AbsenceCost:
     """Have a node be away under load.
 
-    :raises Failed: the node cannot be told what it should hear, or the load cannot be brought about.
+    :raises CommandError: the node cannot be told what it should hear, or the load cannot be brought about.
     """
     progress(f"{plan.how} absence of the {plan.who}, {plan.load}")
     nodes.wait_for_rest()
     cluster = nodes.cluster
     spec = nodes.traced_load("master", plan.payload_bytes, plan.outstanding, plan.rate_per_s)
-    watch = DiskWatch(cluster.directory)
-    with Load(spec) as load, watch:
+    watch = DiskStallProbe(cluster.directory)
+    with LoadProcesses(spec) as load, watch:
         window = load.begin(BEFORE_S + plan.freeze_s + AFTER_S, runner.WARM_UP_S)
         sleep_until(window.begin_s + BEFORE_S)
         moments = _go_through(cluster, plan)
@@ -240,18 +240,18 @@ def measure_absence(nodes: LocalNodes, plan: Plan) -> Cost:
     return cost_of(plan, moments, window, result, watched(watch))
 
 
-def watched(watch: DiskWatch) -> Sequence[Sync]:
+def watched(watch: DiskStallProbe) -> Sequence[Sync]:
     """How the disk did meanwhile.
 
-    :raises Failed: it could not be written to.
+    :raises CommandError: it could not be written to.
     """
     try:
         return watch.syncs()
     except OSError as error:  # such as a full disk
-        raise Failed("unreachable", f"the disk of the nodes cannot be watched: {error}") from error
+        raise CommandError("unreachable", f"the disk of the nodes cannot be watched: {error}") from error
 
 
-def _go_through(cluster: LocalCluster, plan: Plan) -> Moments:
+def _go_through(cluster: LocalCluster, plan: AbsencePlan) -> Moments:
     home = min(cluster.nodes)
     node = cluster[home if plan.who == "master" else max(cluster.nodes)]
     left_s = time.monotonic()
@@ -271,14 +271,14 @@ def _go_through(cluster: LocalCluster, plan: Plan) -> Moments:
     return Moments(left_s, frozen_s, thawed_s, normal_s, restored_s, applied_before, applied_after, committed)
 
 
-def _announce(node: LocalNode, plan: Plan) -> int:
+def _announce(node: LocalNode, plan: AbsencePlan) -> int:
     """Announce the absence; the id of the change."""
     expected_ms = round(plan.freeze_s * 1000)
     body = {"kind": "freeze", "expected_ms": expected_ms, "wait_ms": round(CONFIRM_S * 1000)}
     answer = node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
     if not answer.field("confirmed", bool):
-        why = answer.document().get("unsafe") or "no answer"
-        raise Failed("unreachable", f"the cluster did not confirm an announcement: {why}")
+        why = answer.to_json().get("unsafe") or "no answer"
+        raise CommandError("unreachable", f"the cluster did not confirm an announcement: {why}")
     return answer.field("change_id", int)
 
 
@@ -289,12 +289,12 @@ def _field(node: LocalNode, name: str) -> int:
 def _wait_until_normal(node: LocalNode, since_s: float) -> tuple[int, float]:
     """What the node has applied when it is seen to be normal again, and since when it is."""
     while time.monotonic() < since_s + RETURN_S:
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
         document = node.status() or {}
         normal_s = _normal_since_s(node) if document.get("state") == "normal" else 0.0
         if normal_s > since_s:
             return int(document["applied"]), normal_s
-    raise Failed("unreachable", f"node {node.node_id} was not normal within {RETURN_S:.0f} s of its return")
+    raise CommandError("unreachable", f"node {node.node_id} was not normal within {RETURN_S:.0f} s of its return")
 
 
 def _normal_since_s(node: LocalNode) -> float:
@@ -317,13 +317,15 @@ def _wait_until_restored(cluster: LocalCluster, home: int) -> float | None:
         )
 
     try:
-        cluster.wait("all is as before", is_restored, RETURN_S, LOOK_S)
+        cluster.wait("all is as before", is_restored, RETURN_S, POLL_INTERVAL_S)
     except TimeoutError:
         return None
     return time.monotonic()
 
 
-def cost_of(plan: Plan, moments: Moments, window: Window, result: LoadResult, syncs: Sequence[Sync]) -> Cost:
+def cost_of(
+    plan: AbsencePlan, moments: Moments, window: MeasurementWindow, result: LoadResult, syncs: Sequence[Sync]
+) -> AbsenceCost:
     """What the clients saw, and how fast the node caught up.
 
     :param syncs: how the disk of the nodes did.
@@ -334,7 +336,7 @@ def cost_of(plan: Plan, moments: Moments, window: Window, result: LoadResult, sy
     away_s, catch_up_s = moments.thawed_s - moments.frozen_s, moments.normal_s - moments.thawed_s
     missed = _count(commits, moments.frozen_s, moments.thawed_s)
     to_hear = missed + _count(commits, moments.thawed_s, moments.normal_s)
-    return Cost(
+    return AbsenceCost(
         plan=plan,
         commits_before_per_s=_count(commits, window.begin_s, moments.left_s) / (moments.left_s - window.begin_s),
         missed_per_s=missed / away_s,
@@ -352,7 +354,7 @@ def cost_of(plan: Plan, moments: Moments, window: Window, result: LoadResult, sy
 
 
 def _gaps(
-    commits: Sequence[tuple[float, int]], moments: Moments, window: Window, clock: Callable[[float], float]
+    commits: Sequence[tuple[float, int]], moments: Moments, window: MeasurementWindow, clock: Callable[[float], float]
 ) -> Gaps:
     """By ``clock``, which is given times of the monotonic one."""
 
@@ -378,7 +380,7 @@ def _around(commits: Sequence[tuple[float, int]], begin_s: float, end_s: float) 
     return commits[max(0, first - 1) : last + 1]
 
 
-def show_costs(costs: Sequence[Cost]) -> None:
+def show_costs(costs: Sequence[AbsenceCost]) -> None:
     """Print them for people."""
     console().print(table(HEADINGS, [_row(cost) for cost in costs]))
     for row, cost in enumerate(costs, 1):
@@ -394,7 +396,7 @@ def show_costs(costs: Sequence[Cost]) -> None:
             )
 
 
-def _row(cost: Cost) -> list[object]:
+def _row(cost: AbsenceCost) -> list[object]:
     return [
         cost.plan.how,
         cost.plan.who,

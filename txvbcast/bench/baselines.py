@@ -18,16 +18,16 @@ from typing import Any
 import attrs
 
 from txvbcast.bench.load_nats import STREAM
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.init_files import DEFAULT_HOST
-from txvbcast.cli.local_cluster import LOOK_S, TIMEOUT_S, claim_base_port
+from txvbcast.cli.local_cluster import POLL_INTERVAL_S, TIMEOUT_S, claim_base_port
 
 #: More than any run writes; the default of 2 GiB may be too little for large values.
 ETCD_QUOTA_BYTES = 16 << 30
 
 
 @attrs.frozen
-class Server:
+class BaselineServer:
     """A process of a peer's cluster.
 
     :ivar address: where its clients connect, ``host:port``.
@@ -39,7 +39,7 @@ class Server:
 
 
 @attrs.frozen
-class PeerCluster:
+class BaselineCluster:
     """A running cluster of another system.
 
     :ivar version: what its program says of itself.
@@ -48,7 +48,7 @@ class PeerCluster:
 
     name: str
     version: str
-    servers: Sequence[Server]
+    servers: Sequence[BaselineServer]
     directory: Path
     leader: Callable[[], str | None]
 
@@ -61,10 +61,10 @@ def found(names: Sequence[str]) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def running(name: str, program: str, nodes: int) -> Iterator[PeerCluster]:
+def running(name: str, program: str, nodes: int) -> Iterator[BaselineCluster]:
     """A cluster of a peer that lives as long as the block.
 
-    :raises Failed: it does not start.
+    :raises CommandError: it does not start.
     """
     with contextlib.ExitStack() as undo:
         directory = Path(undo.enter_context(_directory(name)))
@@ -76,9 +76,9 @@ def running(name: str, program: str, nodes: int) -> Iterator[PeerCluster]:
             log = undo.enter_context((directory / f"{k}.log").open("wb"))
             process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
             undo.callback(_end, process)
-            servers.append(Server(f"{name} {k}", f"{DEFAULT_HOST}:{ports[k - 1][1]}", process))
+            servers.append(BaselineServer(f"{name} {k}", f"{DEFAULT_HOST}:{ports[k - 1][1]}", process))
         version = subprocess.run([program, "--version"], capture_output=True, text=True).stdout.partition("\n")[0]
-        cluster = PeerCluster(
+        cluster = BaselineCluster(
             name, version.strip(), servers, directory, lambda: _LEADERS[name]([each.address for each in servers])
         )
         _wait_for_leader(cluster, directory)
@@ -100,15 +100,15 @@ def _end(process: subprocess.Popen[bytes]) -> None:
         process.wait()
 
 
-def _wait_for_leader(cluster: PeerCluster, directory: Path) -> None:
+def _wait_for_leader(cluster: BaselineCluster, directory: Path) -> None:
     until_s = time.monotonic() + TIMEOUT_S
     while cluster.leader() is None:
         ended = {k: each.name for k, each in enumerate(cluster.servers, 1) if each.process.poll() is not None}
         if ended or time.monotonic() > until_s:
             log = (directory / f"{min(ended, default=1)}.log").read_text(errors="replace")[-500:]
             what = f"{', '.join(ended.values())} ended" if ended else f"no leader within {TIMEOUT_S:.0f} s"
-            raise Failed("unreachable", f"{cluster.name} does not start: {what}; the end of a log: {log}")
-        time.sleep(LOOK_S)
+            raise CommandError("unreachable", f"{cluster.name} does not start: {what}; the end of a log: {log}")
+        time.sleep(POLL_INTERVAL_S)
 
 
 # --- etcd --------------------------------------------------------------------------------

@@ -12,12 +12,12 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from txvbcast.bench.baselines import PeerCluster
+from txvbcast.bench.baselines import BaselineCluster
 from txvbcast.bench.conditions import NODES
 from txvbcast.bench.load import LoadSpec
 from txvbcast.bench.report import progress
-from txvbcast.bench.runner import OURS, Measured, Point, measure
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.bench.runner import OURS, Measurement, Point, measure
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import DEFAULT_PORT, Api
 from txvbcast.cli.local_cluster import LocalCluster, ended_like_interrupted
 from txvbcast.config import Address
@@ -35,17 +35,17 @@ class System(Protocol):
     def name(self) -> str:
         """Whose it is: ``txvbcast``, or a peer's name."""
 
-    def measure(self, point: Point, seconds: float, clients: int) -> Measured:
+    def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
         """Measure one point.
 
-        :raises Failed: it cannot be.
+        :raises CommandError: it cannot be.
         """
 
 
-def measure_all(system: System, points: Iterable[Point], seconds: float, clients: int) -> list[Measured]:
+def measure_all(system: System, points: Iterable[Point], seconds: float, clients: int) -> list[Measurement]:
     """Measure one point after the other, and say so.
 
-    :raises Failed: one cannot be measured.
+    :raises CommandError: one cannot be measured.
     """
     found = []
     for point in points:
@@ -68,10 +68,10 @@ class Nodes:
     def __init__(self, apis: Sequence[Api], addresses: Sequence[str]) -> None:
         self._places = list(zip(apis, addresses, strict=True))
 
-    def measure(self, point: Point, seconds: float, clients: int) -> Measured:
+    def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
         """Measure one point.
 
-        :raises Failed: a node cannot be reached, they have no master, or ``point.via`` names none of them.
+        :raises CommandError: a node cannot be reached, they have no master, or ``point.via`` names none of them.
         :raises TimeoutError: the nodes of this machine do not come to rest.
         :raises RuntimeError: one of them has ended.
         """
@@ -96,19 +96,19 @@ class Nodes:
         """Those of this machine, by name."""
         return {}
 
-    def look(self) -> Seen:
+    def look(self) -> ClusterSample:
         """The nodes by id, their master and its epoch.
 
-        :raises Failed: a node cannot be reached, or they do not agree on a master.
+        :raises CommandError: a node cannot be reached, or they do not agree on a master.
         """
         answers = [(place, place[0].get("/v1/status")) for place in self._places]
-        masters = {answer.document().get("master") for _, answer in answers}
+        masters = {answer.to_json().get("master") for _, answer in answers}
         master = masters.pop()
         if masters or not isinstance(master, int):
-            raise Failed("no-quorum", "the nodes do not agree on a master; look at the status of each")
+            raise CommandError("no-quorum", "the nodes do not agree on a master; look at the status of each")
         places = {answer.field("node_id", int): place for place, answer in answers}
         epoch, committed = (max(answer.field(name, int) for _, answer in answers) for name in ("epoch", "committed"))
-        return Seen(places, master, epoch, committed)
+        return ClusterSample(places, master, epoch, committed)
 
     def _address(self, place: tuple[Api, str], way: str) -> str:
         api, address = place
@@ -171,7 +171,7 @@ class LocalNodes(Nodes):
 
 
 @attrs.frozen
-class Seen:
+class ClusterSample:
     """What the nodes said of themselves: by id, where they are; the master; and the latest epoch and entry."""
 
     places: dict[int, tuple[Api, str]]
@@ -182,7 +182,7 @@ class Seen:
     def used(self, via: str) -> tuple[int, ...]:
         """The ids of the nodes that a load uses.
 
-        :raises Failed: there is none of that kind.
+        :raises CommandError: there is none of that kind.
         """
         ids = sorted(self.places)
         if via == "all":
@@ -190,14 +190,14 @@ class Seen:
         found = [node_id for node_id in ids if (node_id == self.master) is (via == "master")]
         if not found:
             wanted = f"node {self.master}, which is master" if via == "master" else "one that is not master"
-            raise Failed("bad-request", f"--via {via}: give the URL of {wanted} with --node")
+            raise CommandError("bad-request", f"--via {via}: give the URL of {wanted} with --node")
         return (found[0],)
 
 
-class Peer:
+class Baseline:
     """A cluster of another system."""
 
-    def __init__(self, running: PeerCluster) -> None:
+    def __init__(self, running: BaselineCluster) -> None:
         self._running = running
         self.name = running.name
         self.version = running.version
@@ -210,16 +210,16 @@ class Peer:
     def etcd_servers(self) -> dict[str, int]:
         """Where each serves etcd's protocol, and the id of its process; the leader comes first.
 
-        :raises Failed: there is none.
+        :raises CommandError: there is none.
         """
         leader = self._leader()
         servers = sorted(self._running.servers, key=lambda server: server.address != leader)
         return {server.address: server.process.pid for server in servers}
 
-    def measure(self, point: Point, seconds: float, clients: int) -> Measured:
+    def measure(self, point: Point, seconds: float, clients: int) -> Measurement:
         """Measure one point.
 
-        :raises Failed: it cannot be.
+        :raises CommandError: it cannot be.
         """
         running = self._running
         leader = self._leader()
@@ -242,7 +242,7 @@ class Peer:
     def _leader(self) -> str:
         leader = self._running.leader()
         if leader is None:
-            raise Failed("unreachable", f"{self.name} has no leader any more")
+            raise CommandError("unreachable", f"{self.name} has no leader any more")
         return leader
 
 
@@ -257,7 +257,7 @@ def local_nodes(
     :param program: the directory that holds another version of the package txvbcast.
     :param closed: the nodes demand certificates.
     :param settings: lines that are added to the configuration of each.
-    :raises Failed: it does not start, or what is done with it fails.
+    :raises CommandError: it does not start, or what is done with it fails.
     """
     try:
         with contextlib.ExitStack() as undo:
@@ -268,15 +268,15 @@ def local_nodes(
                 node.config.write_text(node.config.read_text("utf-8") + settings, "utf-8")
             undo.pop_all()
     except OSError as error:
-        raise Failed("unreachable", f"a cluster cannot be made on this machine: {error}") from error
+        raise CommandError("unreachable", f"a cluster cannot be made on this machine: {error}") from error
     went_wrong = False
     with ended_like_interrupted():
         try:
             cluster.start()
             yield LocalNodes(cluster)
-        except (TimeoutError, RuntimeError, Failed) as error:
+        except (TimeoutError, RuntimeError, CommandError) as error:
             went_wrong = True
-            raise Failed("unreachable", f"{error}; the files of the nodes stay in {directory}") from error
+            raise CommandError("unreachable", f"{error}; the files of the nodes stay in {directory}") from error
         finally:
             cluster.stop()
             if not went_wrong:

@@ -8,7 +8,7 @@ import itertools
 import time
 from collections.abc import Callable, Iterable, Sequence
 
-from txvbcast.bench.load import ANSWER_S, LoadFailed, LoadResult, LoadSpec, Tally, perform, spread
+from txvbcast.bench.load import ANSWER_S, LoadCounter, LoadFailed, LoadResult, LoadSpec, perform, spread
 
 #: Connections that are being made at the same time: fewer than a listening node lets wait.
 CONNECTING_MAX = 32
@@ -16,7 +16,7 @@ CONNECTING_MAX = 32
 CONNECTIONS_PER_SERVER = 4
 
 
-class Connection(asyncio.Protocol):
+class LoadConnection(asyncio.Protocol):
     """A connection that has a transaction under way in each of its slots while the load runs.
 
     A subclass calls :meth:`opened` when transactions can be sent, and :meth:`answered` with what was committed.
@@ -29,13 +29,13 @@ class Connection(asyncio.Protocol):
         self.ready: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._slots = slots
         self._transport: asyncio.Transport | None = None
-        self._tally: Tally | None = None
+        self._tally: LoadCounter | None = None
         self._sent_s: dict[int, float] = {}
         self._idle = asyncio.Event()
 
     # --- what the load asks for ---
 
-    def begin(self, tally: Tally) -> None:
+    def begin(self, tally: LoadCounter) -> None:
         """Put every slot to work."""
         self._tally = tally
         if self.is_open:
@@ -125,15 +125,15 @@ class Connection(asyncio.Protocol):
         self._fail_all("connection-lost", str(exc or "the other side closed the connection"))
 
 
-class Connections:
+class LoadConnections:
     """A load over several connections.
 
     :param places: for each, ``host:port`` and what makes its protocol.
     """
 
-    def __init__(self, places: Sequence[tuple[str, Callable[[], Connection]]]) -> None:
+    def __init__(self, places: Sequence[tuple[str, Callable[[], LoadConnection]]]) -> None:
         self._places = places
-        self._all: list[Connection] = []
+        self._all: list[LoadConnection] = []
 
     async def connect(self) -> None:
         """Make them, some at a time: what waits to be taken by a node is limited, and beyond that it takes seconds.
@@ -144,7 +144,7 @@ class Connections:
         while batch := tuple(itertools.islice(places, CONNECTING_MAX)):
             await asyncio.gather(*(self._connect(target, make()) for target, make in batch))
 
-    async def run(self, tally: Tally) -> None:
+    async def run(self, tally: LoadCounter) -> None:
         """Keep every slot at work until the window ends, and wait for the last answers.
 
         :raises LoadFailed: connections were lost before the window began.
@@ -162,7 +162,7 @@ class Connections:
         for connection in self._all:
             connection.close()
 
-    async def _connect(self, target: str, connection: Connection) -> None:
+    async def _connect(self, target: str, connection: LoadConnection) -> None:
         self._all.append(connection)
         host, _, port = target.rpartition(":")
         try:
@@ -177,7 +177,7 @@ class Connections:
 
 
 def perform_over(
-    spec: LoadSpec, connections_per_target: int, make: Callable[[str, str, int], Connection]
+    spec: LoadSpec, connections_per_target: int, make: Callable[[str, str, int], LoadConnection]
 ) -> LoadResult:
     """Do what ``spec`` says over so many connections to each target.
 
@@ -191,6 +191,6 @@ def perform_over(
         for place, slots in enumerate(spread(spec.outstanding, count)):
             target, name = spec.targets[place % len(spec.targets)], f"{spec.number}-{place}"
             places.append((target, functools.partial(make, target, name, slots)))
-        return await perform(Connections(places), spec.is_traced)
+        return await perform(LoadConnections(places), spec.is_traced)
 
     return asyncio.run(performing())

@@ -17,8 +17,8 @@ from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, LARGE_PAYLOAD_BYTES, SOME, on_this_machine
 from txvbcast.bench.options import clients_option, outstanding_option, payload_option, seconds_option
 from txvbcast.bench.report import number, progress, write_report
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -38,13 +38,13 @@ HEADINGS = (
 
 
 @attrs.frozen
-class Compared:
+class CopyComparison:
     """A cluster's rate, and that of a plain copy in the same run.
 
     :ivar plain_bytes_per_s: of the content; as many files as there are nodes were written.
     """
 
-    measured: Measured
+    measured: Measurement
     plain_bytes_per_s: float
 
     @property
@@ -52,14 +52,14 @@ class Compared:
         """The cluster against the plain copy."""
         return self.measured.bytes_per_s / self.plain_bytes_per_s
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
         own = {
             "bytes_per_s": self.measured.bytes_per_s,
             "plain_bytes_per_s": self.plain_bytes_per_s,
             "ratio": self.ratio,
         }
-        return {**self.measured.document(), **own}
+        return {**self.measured.to_json(), **own}
 
 
 @click.command(short_help="Measure large values against a plain copy to files.")
@@ -77,14 +77,14 @@ def copy(outstanding: tuple[int, ...], payload_bytes: int, seconds: float, clien
     conditions = on_this_machine()
     with local_nodes() as nodes:
         found = [compare(nodes, count, payload_bytes, seconds, clients) for count in outstanding]
-    write_report(as_json, conditions, {"points": [each.document() for each in found]}, lambda: _show(found))
-    return Exit.DONE if all(each.measured.committed for each in found) else Exit.REFUSED
+    write_report(as_json, conditions, {"points": [each.to_json() for each in found]}, lambda: _show(found))
+    return ExitCode.DONE if all(each.measured.committed for each in found) else ExitCode.REFUSED
 
 
-def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: float, clients: int) -> Compared:
+def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: float, clients: int) -> CopyComparison:
     """Measure the cluster, then the plain copy of as many bytes, within bounds, on the same disk.
 
-    :raises Failed: the cluster cannot be measured, or nothing be copied.
+    :raises CommandError: the cluster cannot be measured, or nothing be copied.
     """
     cluster = nodes.cluster
     point = Point(OURS, "client", len(cluster.nodes), "master", "broadcast", payload_bytes, outstanding)
@@ -95,8 +95,8 @@ def compare(nodes: LocalNodes, outstanding: int, payload_bytes: int, seconds: fl
     try:
         plain = copy_bytes_per_s(cluster.directory, len(cluster.nodes), total_bytes, outstanding * payload_bytes)
     except OSError as error:  # such as a full disk
-        raise Failed("unreachable", f"the plain copy failed: {error}") from error
-    return Compared(measured, plain)
+        raise CommandError("unreachable", f"the plain copy failed: {error}") from error
+    return CopyComparison(measured, plain)
 
 
 def copy_bytes_per_s(directory: Path, files: int, total_bytes: int, synced_bytes: int) -> float:
@@ -125,11 +125,11 @@ def _fill(path: Path, block: bytes, count: int) -> None:
             os.fsync(file.fileno())
 
 
-def _show(found: Sequence[Compared]) -> None:
+def _show(found: Sequence[CopyComparison]) -> None:
     console().print(table(HEADINGS, [_row(each) for each in found]))
 
 
-def _row(compared: Compared) -> list[object]:
+def _row(compared: CopyComparison) -> list[object]:
     measured = compared.measured
     return [
         measured.point.payload_bytes,

@@ -45,7 +45,7 @@ class Sync:
     written_bytes: int | None
 
 
-class DiskWatch:
+class DiskStallProbe:
     """Writes a little again and again beside a load, and notes how long it takes until that is durable.
 
     :param directory: on that disk.
@@ -57,7 +57,7 @@ class DiskWatch:
         self._over = threading.Event()
         self._thread = ThreadPoolExecutor(1)
 
-    def __enter__(self) -> DiskWatch:
+    def __enter__(self) -> DiskStallProbe:
         self._watching = self._thread.submit(self._watch)
         return self
 

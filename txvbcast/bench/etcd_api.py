@@ -12,18 +12,18 @@ import click
 
 from txvbcast.api.etcd.proto.messages import RequestOp, TxnRequest
 from txvbcast.bench import baselines
-from txvbcast.bench.clusters import LocalNodes, Peer, local_nodes, measure_all
+from txvbcast.bench.clusters import Baseline, LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, NODES, PAYLOAD_BYTES, SOME, beside_peers
 from txvbcast.bench.etcd_client import connected
-from txvbcast.bench.idle_cost import KINDS, Held, measure_held
+from txvbcast.bench.idle_cost import KINDS, IdleCost, measure_held
 from txvbcast.bench.load import LoadFailed
 from txvbcast.bench.load_etcd import PUT, READ, SERIALIZABLE_READ, TRANSACTION, keys_of, put
 from txvbcast.bench.options import payload_option, seconds_option, several_option
 from txvbcast.bench.report import latencies, number, progress, show_conditions, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.bench.targets import Target, ratio_target, show_targets
-from txvbcast.bench.watchers import Heard, measure_watchers
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
+from txvbcast.bench.watchers import WatchLatencies, measure_watchers
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -52,7 +52,7 @@ RATE_HEADINGS = (
 HEARD_HEADINGS = ("system", ">watchers", ">median ms", ">worst ms", ">ms of all nodes a put", ">cores of the client")
 HELD_HEADINGS = ("one node holds", "system", ">MB more", ">KB each", ">% of a core", ">% when idle")
 
-System = LocalNodes | Peer
+System = LocalNodes | Baseline
 Result = TypeVar("Result")
 
 
@@ -76,17 +76,17 @@ class Sizes:
 
 
 @attrs.define
-class Found:
+class EtcdApiResults:
     """Everything that was measured."""
 
-    rates: list[Measured] = attrs.field(factory=list)
-    heard: list[Heard] = attrs.field(factory=list)
-    held: list[Held] = attrs.field(factory=list)
+    rates: list[Measurement] = attrs.field(factory=list)
+    heard: list[WatchLatencies] = attrs.field(factory=list)
+    held: list[IdleCost] = attrs.field(factory=list)
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
         return {
-            "rates": [measured.document() for measured in self.rates],
+            "rates": [measured.to_json() for measured in self.rates],
             "watchers": [attrs.asdict(heard) for heard in self.heard],
             "held": [attrs.asdict(held) for held in self.held],
         }
@@ -122,7 +122,7 @@ def programs(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
     if wanted.keys * (wanted.key_bytes + wanted.payload_bytes) > READY_BYTES_MAX:
         raise click.BadParameter(f"keys and values are more than {READY_BYTES_MAX >> 20} MiB", param_hint="--keys")
     conditions = {**beside_peers((), seconds), "rounds": rounds, **attrs.asdict(wanted)}
-    found = Found()
+    found = EtcdApiResults()
     for each in range(1, rounds + 1) if {"rates", "watchers"} & {*groups} else ():
         progress(f"round {each} of {rounds}")
         for entered in _systems(conditions["peers"]):
@@ -131,9 +131,9 @@ def programs(groups: tuple[str, ...], rounds: int, seconds: float, as_json: bool
     if "held" in groups:
         found.held = [_measure_held(entered, what, wanted, seconds) for what in KINDS for entered in _systems({})]
     targets = targets_of(found, groups)
-    documents = {"targets": [target.document() for target in targets], **found.document()}
+    documents = {"targets": [target.to_json() for target in targets], **found.to_json()}
     write_report(as_json, conditions, documents, lambda: _show(conditions, found, targets))
-    return Exit.REFUSED if any(target.verdict == "FAIL" for target in targets) else Exit.DONE
+    return ExitCode.REFUSED if any(target.verdict == "FAIL" for target in targets) else ExitCode.DONE
 
 
 # --- measuring ---------------------------------------------------------------------------
@@ -147,24 +147,24 @@ def _systems(versions: dict[str, str]) -> Iterator[AbstractContextManager[System
 
 
 @contextmanager
-def _peer(name: str, program: str, versions: dict[str, str]) -> Iterator[Peer]:
+def _peer(name: str, program: str, versions: dict[str, str]) -> Iterator[Baseline]:
     with baselines.running(name, program, NODES) as running:
         versions[name] = running.version
-        yield Peer(running)
+        yield Baseline(running)
 
 
 def _run(work: Coroutine[Any, Any, Result]) -> Result:
     """Do what needs an event loop.
 
-    :raises Failed: it could not be done.
+    :raises CommandError: it could not be done.
     """
     try:
         return asyncio.run(work)
     except LoadFailed as error:
-        raise Failed("unreachable", f"the client: {error}") from error
+        raise CommandError("unreachable", f"the client: {error}") from error
 
 
-def _measure(found: Found, system: System, groups: Sequence[str], sizes: Sizes, seconds: float) -> None:
+def _measure(found: EtcdApiResults, system: System, groups: Sequence[str], sizes: Sizes, seconds: float) -> None:
     """One round of a system."""
     servers = system.etcd_servers()
     keys, value = keys_of(sizes.keys, sizes.key_bytes), b"v" * sizes.payload_bytes
@@ -191,7 +191,7 @@ async def _fill(addresses: Sequence[str], keys: Sequence[bytes], value: bytes) -
             await client.call("/etcdserverpb.KV/Txn", TxnRequest(success=writes))
 
 
-def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Sizes, seconds: float) -> Held:
+def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Sizes, seconds: float) -> IdleCost:
     """What one node takes for it, in a cluster of its own: memory that was used before would be used again."""
     with entered as system:
         progress(f"measuring {system.name}, {sizes.held} {what}")
@@ -202,7 +202,7 @@ def _measure_held(entered: AbstractContextManager[System], what: str, sizes: Siz
 # --- what has to hold --------------------------------------------------------------------
 
 
-def targets_of(found: Found, groups: Sequence[str]) -> list[Target]:
+def targets_of(found: EtcdApiResults, groups: Sequence[str]) -> list[PerformanceTarget]:
     """The targets of these groups."""
 
     def rates(system: str, call: str) -> list[float]:
@@ -228,7 +228,7 @@ def targets_of(found: Found, groups: Sequence[str]) -> list[Target]:
 # --- for people --------------------------------------------------------------------------
 
 
-def _show(conditions: Mapping[str, Any], found: Found, targets: Sequence[Target]) -> None:
+def _show(conditions: Mapping[str, Any], found: EtcdApiResults, targets: Sequence[PerformanceTarget]) -> None:
     show_conditions(conditions)
     for headings, rows in (
         (RATE_HEADINGS, [_rate_row(measured) for measured in _by_case(found.rates)]),
@@ -243,13 +243,13 @@ def _show(conditions: Mapping[str, Any], found: Found, targets: Sequence[Target]
         show_targets(targets)
 
 
-def _by_case(rates: Sequence[Measured]) -> list[Measured]:
+def _by_case(rates: Sequence[Measurement]) -> list[Measurement]:
     """Those of one load below each other, and among them those of one system."""
     loads = [(call, count) for call, count, _ in LOADS]
     return sorted(rates, key=lambda each: (loads.index((each.point.mode, each.point.outstanding)), each.point.system))
 
 
-def _rate_row(measured: Measured) -> list[object]:
+def _rate_row(measured: Measurement) -> list[object]:
     of_nodes = measured.cores_used - measured.cores_of_clients
     calls_per_s = measured.committed_per_s
     return [
@@ -262,12 +262,12 @@ def _rate_row(measured: Measured) -> list[object]:
     ]
 
 
-def _heard_row(heard: Heard) -> list[object]:
+def _heard_row(heard: WatchLatencies) -> list[object]:
     times_ms = [number(time_ms, 1) for time_ms in (heard.median_ms, heard.worst_ms, heard.server_ms)]
     return [heard.system, heard.watchers, *times_ms, number(heard.cores, 2)]
 
 
-def _held_row(held: Held) -> list[object]:
+def _held_row(held: IdleCost) -> list[object]:
     return [
         f"{held.count} {held.what}",
         held.system,

@@ -8,14 +8,14 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from txvbcast.api.grpc.framing import PREFIX_BYTES, with_prefix
-from txvbcast.bench.connections import Connections
-from txvbcast.bench.http2 import Http2Connection, grpc_status, header_block
+from txvbcast.bench.connections import LoadConnections
+from txvbcast.bench.http2 import Http2ClientConnection, grpc_status, header_block
 from txvbcast.bench.load import ANSWER_S, LoadFailed
 
 Hear = Callable[[bytes], None]
 
 
-class EtcdClient(Http2Connection):
+class EtcdClient(Http2ClientConnection):
     """A connection of some client programs.
 
     :param authority: ``host:port`` of the server.
@@ -110,7 +110,7 @@ async def connected(targets: Sequence[str], count: int) -> AsyncIterator[list[Et
     places = [targets[number % len(targets)] for number in range(count)]
     clients = [EtcdClient(target) for target in places]
     made = [(target, lambda client=client: client) for target, client in zip(places, clients, strict=True)]
-    connections = Connections(made)
+    connections = LoadConnections(made)
     try:
         await connections.connect()
         yield clients

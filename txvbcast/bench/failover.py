@@ -12,8 +12,8 @@ from txvbcast.bench.clusters import LocalNodes
 from txvbcast.bench.conditions import ALONE
 from txvbcast.bench.load import LoadResult
 from txvbcast.bench.report import number
-from txvbcast.bench.runner import Load
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.bench.runner import LoadProcesses
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.tables import console, table
 
 #: The load goes on for so long after the signal: longer than it takes to notice the master's silence.
@@ -36,13 +36,13 @@ class Kill:
 def measure_kill(nodes: LocalNodes, payload_bytes: int) -> Kill:
     """Kill the master while a client of another node always has one transaction under way, and start it again.
 
-    :raises Failed: the load cannot be brought about, or nothing was committed any more.
+    :raises CommandError: the load cannot be brought about, or nothing was committed any more.
     :raises TimeoutError: the nodes do not come to rest, before or afterwards.
     """
     nodes.wait_for_rest()
     cluster = nodes.cluster
     master = cluster[min(cluster.nodes)]
-    with Load(nodes.traced_load("other", payload_bytes, ALONE)) as load:
+    with LoadProcesses(nodes.traced_load("other", payload_bytes, ALONE)) as load:
         window = load.begin(AFTER_S, runner.WARM_UP_S)
         runner.sleep_until(window.begin_s)
         killed_s = time.monotonic()
@@ -59,11 +59,11 @@ def kill_of(killed_s: float, result: LoadResult) -> Kill:
     The first answer after the signal is of the transaction that was under way, which the killed master may have
     committed. The second one is of a transaction that was begun later, so that only another master can have done it.
 
-    :raises Failed: there is none.
+    :raises CommandError: there is none.
     """
     later = [time_s for time_s, _ in result.commits if time_s > killed_s]
     if len(later) < 2:
-        raise Failed("no-quorum", "nothing was committed after the master was killed")
+        raise CommandError("no-quorum", "nothing was committed after the master was killed")
     return Kill((later[1] - killed_s) * 1000, result.failed)
 
 

@@ -11,8 +11,8 @@ from txvbcast.bench.clusters import LocalNodes, local_nodes, measure_all
 from txvbcast.bench.conditions import MOST, on_this_machine
 from txvbcast.bench.options import clients_option, payload_option, seconds_option
 from txvbcast.bench.report import latencies, number, ratio, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -42,9 +42,9 @@ class Floods:
     :ivar half, twice: open loops at half and at twice its rate.
     """
 
-    sustainable: Measured
-    half: Measured
-    twice: Measured
+    sustainable: Measurement
+    half: Measurement
+    twice: Measurement
 
     @property
     def p99_ratio(self) -> float | None:
@@ -57,9 +57,9 @@ class Floods:
         first, second = self.twice.node_memory_bytes
         return second / first if first else 0.0
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
-        points = {name: getattr(self, name).document() for name in ("sustainable", "half", "twice")}
+        points = {name: getattr(self, name).to_json() for name in ("sustainable", "half", "twice")}
         return {**points, "p99_ratio": self.p99_ratio, "memory_ratio": self.memory_ratio}
 
 
@@ -77,8 +77,8 @@ def floods(seconds: float, payload_bytes: int, clients: int, as_json: bool) -> i
     conditions = on_this_machine(seconds=seconds)
     with local_nodes() as nodes:
         found = measure_floods(nodes, payload_bytes, seconds, clients)
-    write_report(as_json, conditions, found.document(), lambda: show_floods(found))
-    return Exit.DONE if found.twice.committed else Exit.REFUSED
+    write_report(as_json, conditions, found.to_json(), lambda: show_floods(found))
+    return ExitCode.DONE if found.twice.committed else ExitCode.REFUSED
 
 
 def measure_floods(nodes: LocalNodes, payload_bytes: int, seconds: float, clients: int) -> Floods:
@@ -106,7 +106,7 @@ def show_floods(found: Floods) -> None:
     show_remarks((found.sustainable, found.half))
 
 
-def _row(load: str, measured: Measured) -> list[object]:
+def _row(load: str, measured: Measurement) -> list[object]:
     overloaded = measured.failures.get("overloaded", {}).get("count", 0)
     first, second = measured.node_memory_bytes
     return [

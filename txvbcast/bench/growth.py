@@ -16,8 +16,8 @@ from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import MOST, PAYLOAD_BYTES, on_this_machine
 from txvbcast.bench.options import beside_option, payload_option, seconds_option
 from txvbcast.bench.report import number, progress, ratio, write_report
-from txvbcast.bench.runner import WARM_UP_S, Load
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -26,12 +26,12 @@ KEYS = 100_000
 #: From these on nothing may grow: every key is there, and states were made.
 SETTLED = 1_000_000
 #: How often it is looked what the nodes take on disk.
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 HEADINGS = (">transactions", ">committed/s", ">p99 ms", ">disk MB", ">memory MB", ">start s", ">longest step ms")
 
 
 @attrs.frozen
-class Stage:
+class GrowthStage:
     """A cluster after so many transactions.
 
     :ivar disk_bytes: the most that a node took meanwhile; memory_bytes: what one takes at the end.
@@ -68,7 +68,7 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
     earlier one.
     """
     conditions = {**on_this_machine(), "payload_bytes": payload_bytes, "keys": keys, "outstanding": MOST}
-    stages: list[Stage] = []
+    stages: list[GrowthStage] = []
     with local_nodes(program=beside) as nodes:
         while not stages or stages[-1].transactions < transactions:
             before = stages[-1].transactions if stages else 0
@@ -77,18 +77,20 @@ def growth(transactions: int, keys: int, payload_bytes: int, beside: Any, second
     grown = grown_by(stages)
     document = {"stages": [attrs.asdict(stage) for stage in stages], "grown": grown}
     write_report(as_json, conditions, document, lambda: _show(stages, grown))
-    return Exit.DONE if all(value is None or value <= 1.2 for value in grown.values()) else Exit.REFUSED
+    return ExitCode.DONE if all(value is None or value <= 1.2 for value in grown.values()) else ExitCode.REFUSED
 
 
-def _measure(nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int) -> Stage:
+def _measure(
+    nodes: LocalNodes, before: int, keys: int, payload_bytes: int, seconds: float, settled: int
+) -> GrowthStage:
     nodes.wait_for_rest()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, MOST), is_traced=False, keys=keys)
-    with _MostOnDisk(nodes) as most, Load(spec) as load:
+    with _MostOnDisk(nodes) as most, LoadProcesses(spec) as load:
         load.begin(seconds, WARM_UP_S)
         result = load.result()
     done = before + result.total
     memory = [host_info.memory_bytes(pid) or 0 for pid in nodes.processes().values()]
-    return Stage(
+    return GrowthStage(
         transactions=done,
         committed_per_s=result.answered / seconds,
         p99_ms=result.quantile_ms(0.99),
@@ -117,7 +119,7 @@ class _MostOnDisk:
         self._thread.join()
 
     def _look(self) -> None:
-        while not self._over.wait(LOOK_S):
+        while not self._over.wait(POLL_INTERVAL_S):
             self.size_bytes = max(self.size_bytes, *map(_size_of, self._directories))
 
 
@@ -150,7 +152,7 @@ def _start_anew(nodes: LocalNodes) -> float:
     return took_s
 
 
-def grown_by(stages: list[Stage]) -> dict[str, float | None]:
+def grown_by(stages: list[GrowthStage]) -> dict[str, float | None]:
     """The most that was taken, by what was taken at the first million; and the later starts by the earlier ones."""
     settled = [stage for stage in stages if stage.start_s is not None]
     starts_s, half = [stage.start_s or 0.0 for stage in settled], (len(settled) + 1) // 2
@@ -161,7 +163,7 @@ def grown_by(stages: list[Stage]) -> dict[str, float | None]:
     }
 
 
-def _show(stages: list[Stage], grown: dict[str, float | None]) -> None:
+def _show(stages: list[GrowthStage], grown: dict[str, float | None]) -> None:
     rows = [
         [
             stage.transactions,

@@ -13,7 +13,7 @@ import hpack
 
 from txvbcast.api.http2 import frames
 from txvbcast.api.http2.frames import frame
-from txvbcast.bench.connections import Connection
+from txvbcast.bench.connections import LoadConnection
 
 _FRAME_HEADER = struct.Struct(">HBBBI")
 _SETTINGS_OF_OURS = {
@@ -48,7 +48,7 @@ def grpc_status(block: bytes) -> tuple[str, str]:
     return fields.get(b"grpc-status", "unknown"), fields.get(b"grpc-message", "")
 
 
-class Http2Connection(Connection):
+class Http2ClientConnection(LoadConnection):
     """A connection whose calls have a stream each.
 
     A subclass begins them with :meth:`begin_calls`, and is told what comes back by the methods ``on_...``.

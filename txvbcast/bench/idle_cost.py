@@ -27,7 +27,7 @@ LONG_TTL_S = 3600
 
 
 @attrs.frozen
-class Use:
+class ResourceUsage:
     """What a process takes.
 
     :ivar cores: part of a core.
@@ -38,7 +38,7 @@ class Use:
 
 
 @attrs.frozen
-class Held:
+class IdleCost:
     """What a node takes before it holds anything, and then.
 
     :ivar what: a key of :data:`KINDS`.
@@ -47,8 +47,8 @@ class Held:
     system: str
     what: str
     count: int
-    idle: Use
-    holding: Use
+    idle: ResourceUsage
+    holding: ResourceUsage
 
     @property
     def more_bytes(self) -> int:
@@ -111,7 +111,7 @@ async def _keep(clients: Sequence[EtcdClient], count: int) -> None:
 
 async def measure_held(
     system: str, address: str, pid: int, what: str, count: int, connections: int, seconds: float
-) -> Held:
+) -> IdleCost:
     """Let a node hold something, and see what its process takes.
 
     :param what: a key of :data:`KINDS`.
@@ -124,10 +124,10 @@ async def measure_held(
         holding = await _use(pid, seconds)
         if faults := [client.fault for client in clients if client.fault]:
             raise LoadFailed(f"{count} {what}: {faults[0]}")
-    return Held(system, what, count, idle, holding)
+    return IdleCost(system, what, count, idle, holding)
 
 
-async def _use(pid: int, seconds: float) -> Use:
+async def _use(pid: int, seconds: float) -> ResourceUsage:
     """What a process takes in this time.
 
     :raises LoadFailed: it has ended.
@@ -137,4 +137,4 @@ async def _use(pid: int, seconds: float) -> Use:
     after_s, memory_bytes = host_info.cpu_s(pid), host_info.memory_bytes(pid)
     if before_s is None or after_s is None or memory_bytes is None:
         raise LoadFailed(f"the system does not say what process {pid} takes; it may have ended")
-    return Use(memory_bytes, (after_s - before_s) / seconds)
+    return ResourceUsage(memory_bytes, (after_s - before_s) / seconds)

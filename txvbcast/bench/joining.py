@@ -14,8 +14,8 @@ from txvbcast.bench.clusters import LocalNodes, local_nodes
 from txvbcast.bench.conditions import SOME, on_this_machine
 from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.report import number, progress, ratio, write_report
-from txvbcast.bench.runner import WARM_UP_S, Load
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import WARM_UP_S, LoadProcesses
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
@@ -24,7 +24,7 @@ MISSED_BYTES = 2 << 30
 KEYS = 100_000
 PAYLOAD_BYTES = 4096
 #: How often it is looked how much memory the member takes.
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 #: What the others have to keep of their rate, and how much more memory the member may take than once it is done.
 RATE_KEPT = 0.7
 MORE_BYTES = 150 << 20
@@ -32,7 +32,7 @@ HEADINGS = ("", ">committed/s", ">MB/s")
 
 
 @attrs.frozen
-class Joining:
+class JoinResult:
     """What was measured.
 
     :ivar before_per_s: commits a second with all members; away_per_s: without the one; meanwhile_per_s: while it joins.
@@ -77,16 +77,16 @@ def joining(missed_bytes: int, keys: int, payload_bytes: int, seconds: float, as
     document = {**attrs.asdict(found), "rate_kept": ratio(found.meanwhile_per_s, found.before_per_s)}
     write_report(as_json, conditions, document, lambda: _show(found, payload_bytes))
     is_kept = found.meanwhile_per_s >= RATE_KEPT * found.before_per_s
-    return Exit.DONE if is_kept and found.most_bytes - found.after_bytes <= MORE_BYTES else Exit.REFUSED
+    return ExitCode.DONE if is_kept and found.most_bytes - found.after_bytes <= MORE_BYTES else ExitCode.REFUSED
 
 
-def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int, seconds: float) -> Joining:
+def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int, seconds: float) -> JoinResult:
     nodes.wait_for_rest()
     spec = attrs.evolve(nodes.traced_load("master", payload_bytes, SOME), is_traced=False, keys=keys)
 
     def window() -> tuple[int, float]:
         """How many transactions were committed in all, and how many a second of the window."""
-        with Load(spec) as load:
+        with LoadProcesses(spec) as load:
             load.begin(seconds, WARM_UP_S)
             result = load.result()
         return result.total, result.answered / seconds
@@ -108,7 +108,7 @@ def _measure(nodes: LocalNodes, missed_bytes: int, keys: int, payload_bytes: int
             progress(f"node {member.node_id} joins, for {time.monotonic() - began_s:.0f} s")
             joined.append(window()[1])
     nodes.wait_for_rest()
-    return Joining(
+    return JoinResult(
         missed_bytes=missed * payload_bytes,
         before_per_s=before_per_s,
         away_per_s=sum(rates) / len(rates),
@@ -138,13 +138,13 @@ class _Memory:
         self._thread.join()
 
     def _look(self) -> None:
-        while self.normal_s is None and not self._over.wait(LOOK_S):
+        while self.normal_s is None and not self._over.wait(POLL_INTERVAL_S):
             self.most_bytes = max(self.most_bytes, host_info.memory_bytes(self._pid) or 0)
             if (self._member.status() or {}).get("standing") == "normal":
                 self.normal_s = time.monotonic()
 
 
-def _show(found: Joining, payload_bytes: int) -> None:
+def _show(found: JoinResult, payload_bytes: int) -> None:
     rates = {
         "with all members": found.before_per_s,
         "without the one": found.away_per_s,

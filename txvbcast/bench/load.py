@@ -52,7 +52,7 @@ class LoadSpec:
 
 
 @attrs.frozen
-class Window:
+class MeasurementWindow:
     """What is measured, in seconds of the system's monotonic clock; the load begins when this is told."""
 
     begin_s: float
@@ -129,10 +129,10 @@ class LoadFailed(Exception):
     """The load could not be brought about; the text says why."""
 
 
-class Tally:
+class LoadCounter:
     """Counts what belongs to the window, and nothing else."""
 
-    def __init__(self, window: Window, is_traced: bool = False) -> None:
+    def __init__(self, window: MeasurementWindow, is_traced: bool = False) -> None:
         self.window = window
         self._is_traced = is_traced
         self._total = self._answered = 0
@@ -171,7 +171,7 @@ class Generator(Protocol):
         :raises LoadFailed: a node cannot be reached, or does not answer.
         """
 
-    async def run(self, tally: Tally) -> None:
+    async def run(self, tally: LoadCounter) -> None:
         """Keep the system at work until the window ends, and wait for the last answers.
 
         :raises LoadFailed: connections were lost before the window began.
@@ -190,7 +190,7 @@ async def perform(generator: Generator, is_traced: bool) -> LoadResult:
         await generator.connect()
         click.echo(READY)
         sys.stdout.flush()
-        tally = Tally(msgspec.json.decode(sys.stdin.buffer.readline(), type=Window), is_traced)
+        tally = LoadCounter(msgspec.json.decode(sys.stdin.buffer.readline(), type=MeasurementWindow), is_traced)
         await generator.run(tally)
         return tally.result()
     finally:

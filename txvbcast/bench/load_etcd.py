@@ -15,7 +15,7 @@ from txvbcast.api.etcd.proto.enums import CompareTarget
 from txvbcast.api.etcd.proto.messages import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, perform_over
-from txvbcast.bench.http2 import Http2Connection, grpc_status, header_block
+from txvbcast.bench.http2 import Http2ClientConnection, grpc_status, header_block
 from txvbcast.bench.load import LoadResult, LoadSpec, values_of
 
 #: How many keys there are for each call under way, if nothing is said of that.
@@ -59,7 +59,7 @@ CALLS: dict[str, tuple[str, Callable[[bytes, bytes], Any]]] = {
 }
 
 
-class EtcdLoad(Http2Connection):
+class EtcdLoad(Http2ClientConnection):
     """Calls of one kind.
 
     :param messages: sent in turn, again and again.

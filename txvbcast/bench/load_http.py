@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Iterable
 
-from txvbcast.bench.connections import Connection, perform_over
+from txvbcast.bench.connections import LoadConnection, perform_over
 from txvbcast.bench.load import KEYS_PER_SLOT, LoadResult, LoadSpec, values_of
 from txvbcast.cli.exit_codes import TYPE_PREFIX
 
@@ -18,7 +18,7 @@ _LENGTH = re.compile(rb"\r\ncontent-length: *([0-9]{1,9})\r\n", re.IGNORECASE)
 _VERSION = re.compile(rb"\r\nvbcast-version: *([0-9]{1,20})\r\n", re.IGNORECASE)
 
 
-class HttpConnection(Connection):
+class HttpConnection(LoadConnection):
     """A connection to a node, with one transaction under way at a time.
 
     A node takes the requests of a connection one after the other, so each that is to be under way needs its own.

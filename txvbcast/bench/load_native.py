@@ -13,10 +13,10 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from twisted.python.failure import Failure
 
-from txvbcast.bench.load import KEYS_PER_SLOT, LoadFailed, LoadResult, LoadSpec, Tally, perform, spread, values_of
+from txvbcast.bench.load import KEYS_PER_SLOT, LoadCounter, LoadFailed, LoadResult, LoadSpec, perform, spread, values_of
 from txvbcast.client import Client, Outcomes, connect
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded, VbcastError
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire.kv import put_payload
 
 RM = "kv"
@@ -35,19 +35,21 @@ OPEN_SLOTS = 1024
 _KINDS = {Aborted: "aborted", OutcomeUnknown: "outcome-unknown", Overloaded: "overloaded", NoQuorum: "no-quorum"}
 
 
-class Submitter:
+class LoadSubmitter:
     """The transactions of one client.
 
     :param ready: payloads, each with a key of its own, that are handed in in turn.
     """
 
-    def __init__(self, client: Client, mode: str, ready: Sequence[bytes], tally: Tally, clock: IReactorTime) -> None:
+    def __init__(
+        self, client: Client, mode: str, ready: Sequence[bytes], tally: LoadCounter, clock: IReactorTime
+    ) -> None:
         self._client = client
         self._mode = mode
         self._ready = itertools.cycle(ready)
         self._tally = tally
         self._clock = clock
-        self._under_way = 0
+        self._in_progress = 0
         self._free = 0
         self._idle: Deferred[None] | None = None
 
@@ -58,19 +60,19 @@ class Submitter:
 
     def submit(self, sent_s: float, count: int) -> None:
         """Hand in so many more, which fell due at ``sent_s``; they are not replaced."""
-        self._hand_in(count).addCallback(self._count, sent_s)
+        self._submit_validated(count).addCallback(self._count, sent_s)
 
     async def idle(self) -> None:
         """Wait until nothing is under way."""
-        if self._under_way:
+        if self._in_progress:
             self._idle = Deferred()
             await self._idle
 
     def _replace(self, sent_s: float, count: int) -> None:
-        self._hand_in(count).addCallback(self._count_and_replace, sent_s)
+        self._submit_validated(count).addCallback(self._count_and_replace, sent_s)
 
-    def _hand_in(self, count: int) -> Deferred[Outcomes]:
-        self._under_way += count
+    def _submit_validated(self, count: int) -> Deferred[Outcomes]:
+        self._in_progress += count
         payloads = list(itertools.islice(self._ready, count))
         return self._client.submit_many(RM, payloads, mode=self._mode, timeout=TIMEOUT_S)
 
@@ -82,8 +84,8 @@ class Submitter:
         if outcomes.committed < len(outcomes):
             for error, count in Counter(outcomes.failures.values()).items():
                 self._tally.failed(sent_s, _KINDS.get(type(error), "refused"), str(error), count)
-        self._under_way -= len(outcomes)
-        if not self._under_way and self._idle is not None:
+        self._in_progress -= len(outcomes)
+        if not self._in_progress and self._idle is not None:
             self._idle.callback(None)
         return len(outcomes)
 
@@ -91,7 +93,7 @@ class Submitter:
         """Replace what was answered, together with what else is answered in this turn."""
         count = self._count(outcomes, sent_s)
         self._free += count
-        if not self._under_way:
+        if not self._in_progress:
             self._fill()  # there is nothing else
         elif self._free == count:
             self._clock.callLater(0, self._fill)
@@ -116,7 +118,7 @@ class ClientLoad:
 
         :raises LoadFailed: a node cannot be reached, or refuses.
         """
-        tls = ProgramCredentials(cert=self._spec.cert) if self._spec.cert else None
+        tls = ClientCredentials(cert=self._spec.cert) if self._spec.cert else None
         for target in self._spec.targets:
             host, _, port = target.rpartition(":")
             host = host.strip("[]").replace(":", "\\:")
@@ -125,7 +127,7 @@ class ClientLoad:
             except VbcastError as error:
                 raise LoadFailed(f"node at {target}: {error}") from error
 
-    async def run(self, tally: Tally) -> None:
+    async def run(self, tally: LoadCounter) -> None:
         """Keep the nodes at work until the window ends, and wait for the last answers.
 
         :raises LoadFailed: the nodes take no such transactions.
@@ -135,11 +137,11 @@ class ClientLoad:
         except ValueError as error:  # such as a value that is too long; before anything is submitted
             raise LoadFailed(str(error)) from error
 
-    async def _run(self, tally: Tally) -> None:
+    async def _run(self, tally: LoadCounter) -> None:
         spec = self._spec
         slots = spread(spec.outstanding if spec.rate_per_s is None else OPEN_SLOTS, len(self._clients))
         submitters = [
-            Submitter(client, spec.mode, payloads(spec, place, share), tally, self._clock)
+            LoadSubmitter(client, spec.mode, payloads(spec, place, share), tally, self._clock)
             for place, (client, share) in enumerate(zip(self._clients, slots, strict=True))
         ]
         if spec.rate_per_s is None:
@@ -156,7 +158,7 @@ class ClientLoad:
         for client in self._clients:
             await client.close()
 
-    async def _submit_at(self, rate_per_s: float, submitters: Sequence[Submitter], end_s: float) -> None:
+    async def _submit_at(self, rate_per_s: float, submitters: Sequence[LoadSubmitter], end_s: float) -> None:
         """Hand in what falls due, to the clients in turn, whatever becomes of what was handed in before."""
         begun_s, submitted = time.monotonic(), 0
         turns = itertools.cycle(submitters)

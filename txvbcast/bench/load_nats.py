@@ -11,7 +11,7 @@ import re
 import secrets
 from collections.abc import Iterable
 
-from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, Connection, perform_over
+from txvbcast.bench.connections import CONNECTIONS_PER_SERVER, LoadConnection, perform_over
 from txvbcast.bench.load import LoadResult, LoadSpec, values_of
 
 STREAM = "bench"
@@ -28,7 +28,7 @@ _ANSWER = re.compile(rb"MSG _INBOX\.[0-9a-f]+\.([0-9]+) 1 ([0-9]+)\r\n([^\r]*)\r
 _OTHER = re.compile(rb"(INFO|PING|PONG|\+OK|-ERR)([^\r]*)\r\n")
 
 
-class NatsConnection(Connection):
+class NatsConnection(LoadConnection):
     """Publishes; a slot is the last token of the subject that the answer comes to."""
 
     def __init__(self, slots: int, name: str, value: bytes) -> None:

@@ -16,7 +16,7 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 PAYLOAD_HELP = "The length of a value."
 
 
-class Several(click.ParamType):  # type: ignore[type-arg]
+class CommaSeparated(click.ParamType):  # type: ignore[type-arg]
     """Values of one type, with commas between them."""
 
     def __init__(self, each: click.ParamType) -> None:  # type: ignore[type-arg]
@@ -36,14 +36,14 @@ def several_option(
     default: Sequence[object] | None,
     help: str,
 ) -> Callable[[Command], Command]:
-    """An option that takes :class:`Several` values.
+    """An option that takes :class:`CommaSeparated` values.
 
     :param metavar: of one value.
     """
     return click.option(
         flag,
         name,
-        type=Several(each),
+        type=CommaSeparated(each),
         metavar=f"{metavar}[,{metavar}...]",
         default=None if default is None else ",".join(map(str, default)),
         show_default=True,

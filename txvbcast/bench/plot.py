@@ -10,7 +10,7 @@ from xml.sax.saxutils import escape
 import attrs
 
 from txvbcast.bench.report import WAY_TITLES, Case, by_way, cases
-from txvbcast.bench.runner import Measured
+from txvbcast.bench.runner import Measurement
 
 #: Distinct also for the colour-blind (the palette of Okabe and Ito), and each with a mark of its own.
 COLOURS = {"client": "#0072b2", "HTTP": "#56b4e9", "etcd": "#d55e00", "nats": "#009e73"}
@@ -46,7 +46,7 @@ class Axis:
         return self.start + share * (self.end - self.start)
 
 
-def rates_picture(found: Sequence[Measured], conditions: Mapping[str, Any]) -> str:
+def rates_picture(found: Sequence[Measurement], conditions: Mapping[str, Any]) -> str:
     """An SVG of committed transactions per second against transactions under way, both on logarithmic scales."""
     panels: dict[Case, list[Case]] = {}
     for case in cases(found):
@@ -78,7 +78,7 @@ def _subtitles(conditions: Mapping[str, Any]) -> list[str]:
     return [machine.format(**conditions), f"txvbcast {conditions['txvbcast']}{f'; {peers}' if peers else ''}"]
 
 
-def _panel(setting: Case, measured: Mapping[Case, Mapping[str, Measured]]) -> list[str]:
+def _panel(setting: Case, measured: Mapping[Case, Mapping[str, Measurement]]) -> list[str]:
     rates = [each.committed_per_s for ways in measured.values() for each in ways.values() if each.committed_per_s > 0]
     nodes = f"{setting.nodes} nodes, " if setting.nodes else ""
     title = f"{nodes}{setting.mode}, {setting.payload_bytes} bytes, via {setting.via}"
@@ -119,7 +119,7 @@ def _axes(x: Axis, y: Axis, outstanding: Sequence[int]) -> list[str]:
     return parts
 
 
-def _line(way: str, points: Sequence[tuple[float, float, Measured]]) -> list[str]:
+def _line(way: str, points: Sequence[tuple[float, float, Measurement]]) -> list[str]:
     colour = COLOURS[way]
     path = " ".join(f"{x:.1f},{y:.1f}" for x, y, _ in points)
     parts = [f'<polyline points="{path}" stroke="{colour}"/>']

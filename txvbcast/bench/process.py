@@ -1,7 +1,7 @@
 """A process that keeps a system at work and counts what comes of it: ``python -m txvbcast.bench.process``.
 
 It reads a :class:`~txvbcast.bench.load.LoadSpec` (a line of JSON) from stdin, connects, says ``ready``, reads
-the :class:`~txvbcast.bench.load.Window`, and writes a :class:`~txvbcast.bench.load.LoadResult`.
+the :class:`~txvbcast.bench.load.MeasurementWindow`, and writes a :class:`~txvbcast.bench.load.LoadResult`.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 import click
 
 from txvbcast.bench import baselines, host_info
-from txvbcast.bench.clusters import VIAS, Nodes, Peer, System, local_nodes, measure_all
+from txvbcast.bench.clusters import VIAS, Baseline, Nodes, System, local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, beside_peers
 from txvbcast.bench.options import (
     PAYLOAD_HELP,
@@ -23,8 +23,8 @@ from txvbcast.bench.options import (
 )
 from txvbcast.bench.plot import rates_picture
 from txvbcast.bench.report import ratios, show_conditions, show_details, show_rates, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.failover import apis
 from txvbcast.cli.http_client import DEFAULT_PORT
 from txvbcast.cli.session import json_command
@@ -112,20 +112,20 @@ def rate(
     _allow_open_files(max(outstanding))
     programs = {} if urls else _programs(peer_names)
     node_counts: tuple[int | None, ...] = (None,) if urls else (counts or (NODES,))
-    found: list[Measured] = []
+    found: list[Measurement] = []
     conditions = beside_peers(urls, seconds, clients=clients)
     for count in node_counts:
         for entered in _systems(count, urls, programs):
             with entered as system:
-                if isinstance(system, Peer):
+                if isinstance(system, Baseline):
                     conditions["peers"][system.name] = system.version
                 points = _points(system, count, vias, modes, payloads_bytes, outstanding, ways)
                 found += measure_all(system, points, seconds, clients)
     if svg is not None:
         _write_picture(svg, rates_picture(found, conditions))
-    documents = {"points": [measured.document() for measured in found], "ratios": ratios(found)}
+    documents = {"points": [measured.to_json() for measured in found], "ratios": ratios(found)}
     write_report(as_json, conditions, documents, lambda: _show(conditions, found))
-    return Exit.DONE if all(measured.committed for measured in found) else Exit.REFUSED
+    return ExitCode.DONE if all(measured.committed for measured in found) else ExitCode.REFUSED
 
 
 def _write_picture(path: Path, picture: str) -> None:
@@ -173,9 +173,9 @@ def _systems(
 
 
 @contextlib.contextmanager
-def _peer(name: str, program: str, count: int) -> Iterator[Peer]:
+def _peer(name: str, program: str, count: int) -> Iterator[Baseline]:
     with baselines.running(name, program, count) as running:
-        yield Peer(running)
+        yield Baseline(running)
 
 
 def _running_nodes(urls: Sequence[str]) -> Nodes:
@@ -211,7 +211,7 @@ def _points(
     ]
 
 
-def _show(conditions: dict[str, Any], found: Sequence[Measured]) -> None:
+def _show(conditions: dict[str, Any], found: Sequence[Measurement]) -> None:
     """Print what was found for people."""
     show_conditions(conditions)
     show_rates(found)

@@ -10,7 +10,7 @@ import attrs
 import click
 from rich.table import Table
 
-from txvbcast.bench.runner import OURS, Measured
+from txvbcast.bench.runner import OURS, Measurement
 from txvbcast.cli.session import printable
 from txvbcast.cli.tables import console, table
 
@@ -32,24 +32,24 @@ class Case:
     outstanding: int
 
 
-def cases(found: Sequence[Measured]) -> list[Case]:
+def cases(found: Sequence[Measurement]) -> list[Case]:
     """Every case of ours, in the order in which they were measured."""
     ours = [measured for measured in found if measured.point.system == OURS]
     return list(dict.fromkeys(_case(measured, measured.point.mode) for measured in ours))
 
 
-def by_way(found: Sequence[Measured], case: Case) -> dict[str, Measured]:
+def by_way(found: Sequence[Measurement], case: Case) -> dict[str, Measurement]:
     """What was found for a case, by the way of the load; a peer has no modes, so it stands beside each of ours."""
     return {measured.point.way: measured for measured in found if _case(measured, case.mode) == case}
 
 
-def _case(measured: Measured, peers_mode: str) -> Case:
+def _case(measured: Measurement, peers_mode: str) -> Case:
     point = measured.point
     mode = point.mode if point.system == OURS else peers_mode
     return Case(point.nodes or 0, mode, point.payload_bytes, point.via, point.outstanding)
 
 
-def ratios(found: Sequence[Measured]) -> list[dict[str, Any]]:
+def ratios(found: Sequence[Measurement]) -> list[dict[str, Any]]:
     """For every case, what the client port commits against what each other way does; ready for JSON."""
     documents = []
     for case in cases(found):
@@ -61,7 +61,7 @@ def ratios(found: Sequence[Measured]) -> list[dict[str, Any]]:
     return documents
 
 
-def _against(ours: Measured | None, other: Measured | None) -> float | None:
+def _against(ours: Measurement | None, other: Measurement | None) -> float | None:
     """The rate of ours, times that of another."""
     return None if ours is None or other is None else ratio(ours.committed_per_s, other.committed_per_s)
 
@@ -100,7 +100,7 @@ def show_conditions(conditions: Mapping[str, Any]) -> None:
         click.echo(printable(line))
 
 
-def show_rates(found: Sequence[Measured]) -> None:
+def show_rates(found: Sequence[Measurement]) -> None:
     """Print committed transactions per second: a row for each case, and a column for each way and its ratio."""
     ways = list(dict.fromkeys(measured.point.way for measured in found))
     headings = ["nodes", "mode", ">payload", "via", ">outstanding"]
@@ -112,7 +112,7 @@ def show_rates(found: Sequence[Measured]) -> None:
     _show_below(table(headings, rows))
 
 
-def _rates_row(case: Case, measured: Mapping[str, Measured], ways: Sequence[str]) -> list[object]:
+def _rates_row(case: Case, measured: Mapping[str, Measurement], ways: Sequence[str]) -> list[object]:
     row: list[object] = [case.nodes or "", case.mode, case.payload_bytes, case.via, case.outstanding]
     ours = measured.get("client")
     for way in ways:
@@ -145,7 +145,7 @@ DETAIL_HEADINGS = (
 )
 
 
-def show_details(found: Sequence[Measured]) -> None:
+def show_details(found: Sequence[Measurement]) -> None:
     """Print everything else: latencies, failures, the disk and the processors."""
     _show_below(table(DETAIL_HEADINGS, [_detail_row(measured) for measured in found]))
 
@@ -155,7 +155,7 @@ def _show_below(made: Table) -> None:
     console().print(made)
 
 
-def _detail_row(measured: Measured) -> list[object]:
+def _detail_row(measured: Measurement) -> list[object]:
     point = measured.point
     nodes = [cores for name, cores in measured.cores.items() if cores is not None and not name.startswith("client")]
     return [
@@ -178,7 +178,7 @@ def _detail_row(measured: Measured) -> list[object]:
     ]
 
 
-def show_remarks(found: Sequence[Measured]) -> None:
+def show_remarks(found: Sequence[Measurement]) -> None:
     """Print what should not have happened."""
     for measured in found:
         title = measured.point.title()
@@ -193,7 +193,7 @@ def show_failures(title: str, failures: Mapping[str, Mapping[str, Any]]) -> None
         click.echo(printable(f"{title}: {failure['count']} {kind}; the first: {failure['example']}"))
 
 
-def latencies(measured: Measured) -> list[str]:
+def latencies(measured: Measurement) -> list[str]:
     """Median, 99th percentile and maximum in ms, as cells of a table."""
     return [number(time_ms, 1) for time_ms in (measured.p50_ms, measured.p99_ms, measured.max_ms)]
 

@@ -14,14 +14,14 @@ import attrs
 import msgspec
 
 from txvbcast.bench import host_info
-from txvbcast.bench.load import READY, LoadResult, LoadSpec, Window, merged, spread
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.bench.load import READY, LoadResult, LoadSpec, MeasurementWindow, merged, spread
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.session import printable
 
 #: Before every window there is as much of the same load, so that what is measured is not its beginning.
 WARM_UP_S = 1.0
 #: How often the memory of processes is looked at.
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 #: What is measured here, beside which there are peers.
 OURS = "txvbcast"
 
@@ -60,7 +60,7 @@ class Point:
 
 
 @attrs.frozen
-class Measured:
+class Measurement:
     """A point and what came of it.
 
     :ivar total: how many transactions were committed, those of the warm-up too.
@@ -117,13 +117,13 @@ class Measured:
         """By those that are known."""
         return sum(cores or 0.0 for name, cores in self.cores.items() if name.startswith("client"))
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
         own = attrs.asdict(self)
         return {**own.pop("point"), **own}
 
 
-class Load:
+class LoadProcesses:
     """The processes that make a load, between being connected and having counted.
 
     :param spec: of all of them together.
@@ -140,7 +140,7 @@ class Load:
         names = ["client", *(f"client {number}" for number in range(2, len(self._processes) + 1))]
         return {name: process.pid for name, process in zip(names, self._processes, strict=True)}
 
-    def __enter__(self) -> Load:
+    def __enter__(self) -> LoadProcesses:
         command = [sys.executable, "-m", "txvbcast.bench.process"]
         try:
             for part in self._parts:
@@ -160,10 +160,10 @@ class Load:
     def __exit__(self, *_: object) -> None:
         self._end()
 
-    def begin(self, seconds: float, warm_up_s: float) -> Window:
+    def begin(self, seconds: float, warm_up_s: float) -> MeasurementWindow:
         """Let the load begin now; what is counted begins ``warm_up_s`` later, and takes ``seconds``."""
         begin_s = time.monotonic() + warm_up_s
-        window = Window(begin_s, begin_s + seconds)
+        window = MeasurementWindow(begin_s, begin_s + seconds)
         for process in self._processes:
             self._tell(process, window)
         return window
@@ -171,7 +171,7 @@ class Load:
     def result(self) -> LoadResult:
         """What came of it; waits until every process has ended.
 
-        :raises Failed: one could not do it.
+        :raises CommandError: one could not do it.
         """
         found = []
         for process in self._processes:
@@ -181,7 +181,7 @@ class Load:
             found.append(msgspec.json.decode(out, type=LoadResult))
         return merged(found)
 
-    def _tell(self, process: subprocess.Popen[bytes], what: LoadSpec | Window) -> None:
+    def _tell(self, process: subprocess.Popen[bytes], what: LoadSpec | MeasurementWindow) -> None:
         assert process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # it has ended; what it said is read later
             process.stdin.write(msgspec.json.encode(what) + b"\n")
@@ -214,8 +214,8 @@ def _parts(spec: LoadSpec, clients: int) -> list[LoadSpec]:
     ]
 
 
-def _failed(err: bytes) -> Failed:
-    return Failed("unreachable", f"the client: {printable(err.decode(errors='replace').strip())}")
+def _failed(err: bytes) -> CommandError:
+    return CommandError("unreachable", f"the client: {printable(err.decode(errors='replace').strip())}")
 
 
 def sleep_until(time_s: float) -> None:
@@ -231,14 +231,14 @@ def measure(
     clients: int = 1,
     directory: Path | None = None,
     cert: str = "",
-) -> Measured:
+) -> Measurement:
     """Have ``clients`` processes put the load of ``point`` on some nodes.
 
     :param targets: their addresses, by what they are called.
     :param processes: whose processor time counts: name and process id.
     :param directory: where the nodes keep their files, if on this machine.
     :param cert: as in :class:`~txvbcast.bench.load.LoadSpec`.
-    :raises Failed: the load cannot be brought about.
+    :raises CommandError: the load cannot be brought about.
     """
     fsyncs_per_s = None if directory is None else host_info.fsyncs_per_s(directory)
     spec = LoadSpec(
@@ -253,7 +253,7 @@ def measure(
         key_bytes=point.key_bytes,
         cert=cert,
     )
-    with Load(spec, clients) as load:
+    with LoadProcesses(spec, clients) as load:
         pids = {**processes, **load.pids}
         window = load.begin(seconds, WARM_UP_S)
         sleep_until(window.begin_s)
@@ -262,7 +262,7 @@ def measure(
         halves = [_memory_bytes(pids, end_s) for end_s in (middle_s, window.end_s)]
         after = _cpu_s(pids)
         result = load.result()
-    return Measured(
+    return Measurement(
         point=point,
         seconds=seconds,
         total=result.total,
@@ -287,7 +287,7 @@ def _memory_bytes(pids: Mapping[str, int], end_s: float) -> dict[str, int]:
             most[name] = max(most[name], host_info.memory_bytes(pid) or 0)
         if time.monotonic() >= end_s:
             return most
-        sleep_until(min(end_s, time.monotonic() + LOOK_S))
+        sleep_until(min(end_s, time.monotonic() + POLL_INTERVAL_S))
 
 
 def _cpu_s(pids: Mapping[str, int]) -> dict[str, float | None]:

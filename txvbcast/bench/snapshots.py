@@ -13,9 +13,9 @@ from txvbcast.bench.conditions import MOST, NODES, PAYLOAD_BYTES, on_this_machin
 from txvbcast.bench.growth import KEYS, longest_step_ms
 from txvbcast.bench.options import seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.bench.targets import Target, ratio_target, show_targets
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -42,7 +42,7 @@ def states(rounds: int, seconds: float, as_json: bool) -> int:
     The exit code is 1 if a bound is missed.
     """
     conditions = on_this_machine(rounds=rounds, seconds=seconds, payload_bytes=PAYLOAD_BYTES, keys=KEYS)
-    found: list[Measured] = []
+    found: list[Measurement] = []
     with ExitStack() as running:
         clusters = {
             OURS: running.enter_context(local_nodes()),
@@ -53,14 +53,14 @@ def states(rounds: int, seconds: float, as_json: bool) -> int:
             found += _measure(clusters, seconds, backwards=each % 2 == 0)
         targets = targets_of(found, longest_step_ms(clusters[OURS]))
     documents = {
-        "targets": [target.document() for target in targets],
-        "rates": [measured.document() for measured in found],
+        "targets": [target.to_json() for target in targets],
+        "rates": [measured.to_json() for measured in found],
     }
     write_report(as_json, conditions, documents, lambda: _show(found, targets))
-    return Exit.REFUSED if any(target.verdict == "FAIL" for target in targets) else Exit.DONE
+    return ExitCode.REFUSED if any(target.verdict == "FAIL" for target in targets) else ExitCode.DONE
 
 
-def _measure(clusters: Mapping[str, LocalNodes], seconds: float, backwards: bool) -> list[Measured]:
+def _measure(clusters: Mapping[str, LocalNodes], seconds: float, backwards: bool) -> list[Measurement]:
     found = []
     for system in sorted(clusters, reverse=backwards):
         point = Point(system, "client", NODES, "master", "broadcast", PAYLOAD_BYTES, MOST, keys=KEYS)
@@ -68,7 +68,7 @@ def _measure(clusters: Mapping[str, LocalNodes], seconds: float, backwards: bool
     return found
 
 
-def targets_of(found: Sequence[Measured], step_ms: float | None) -> list[Target]:
+def targets_of(found: Sequence[Measurement], step_ms: float | None) -> list[PerformanceTarget]:
     """What has to hold."""
 
     def rates(system: str) -> list[float]:
@@ -81,11 +81,13 @@ def targets_of(found: Sequence[Measured], step_ms: float | None) -> list[Target]
     return [
         ratio_target("commits, times those without states", rates(OURS), rates(WITHOUT), RATE_BOUND),
         ratio_target(slowest, slowest_ms(OURS), slowest_ms(WITHOUT), LATENCY_BOUND, aim=1, is_least=False),
-        Target("longest step of a state, as the nodes count it", step_ms, STEP_MS_MAX, is_least=False, unit=" ms"),
+        PerformanceTarget(
+            "longest step of a state, as the nodes count it", step_ms, STEP_MS_MAX, is_least=False, unit=" ms"
+        ),
     ]
 
 
-def _show(found: Sequence[Measured], targets: Sequence[Target]) -> None:
+def _show(found: Sequence[Measurement], targets: Sequence[PerformanceTarget]) -> None:
     ordered = sorted(found, key=lambda each: each.point.system)
     rows = [[each.point.system, number(each.committed_per_s, 0), *latencies(each)] for each in ordered]
     console().print(table(HEADINGS, rows))

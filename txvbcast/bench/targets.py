@@ -11,8 +11,8 @@ import attrs
 import click
 
 from txvbcast.bench import baselines
-from txvbcast.bench.absence import Cost, Plan, measure_absence, show_costs
-from txvbcast.bench.clusters import Peer, local_nodes, measure_all
+from txvbcast.bench.absence import AbsenceCost, AbsencePlan, measure_absence, show_costs
+from txvbcast.bench.clusters import Baseline, local_nodes, measure_all
 from txvbcast.bench.conditions import (
     ALONE,
     FREEZE_S,
@@ -24,7 +24,7 @@ from txvbcast.bench.conditions import (
     SOME,
     beside_peers,
 )
-from txvbcast.bench.copy_baseline import Compared, compare
+from txvbcast.bench.copy_baseline import CopyComparison, compare
 from txvbcast.bench.failover import Kill, measure_kill, show_kills
 from txvbcast.bench.floods import Floods, measure_floods, show_floods
 from txvbcast.bench.options import beside_option, seconds_option, several_option
@@ -36,8 +36,8 @@ from txvbcast.bench.report import (
     show_remarks,
     write_report,
 )
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -57,7 +57,7 @@ HEADINGS = ("figure", ">measured", ">rounds", ">must hold", ">aim", "verdict")
 
 
 @attrs.frozen
-class Target:
+class PerformanceTarget:
     """A figure, and what it has to be.
 
     :ivar measured: None: it could not be measured here.
@@ -83,29 +83,29 @@ class Target:
         holds = self.measured >= self.bound if self.is_least else self.measured <= self.bound
         return "PASS" if holds else "FAIL"
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
         return {**attrs.asdict(self), "verdict": self.verdict}
 
 
 @attrs.define
-class Found:
+class TargetResults:
     """Everything that was measured."""
 
-    rates: list[Measured] = attrs.field(factory=list)
-    copies: list[Compared] = attrs.field(factory=list)
-    costs: list[Cost] = attrs.field(factory=list)
+    rates: list[Measurement] = attrs.field(factory=list)
+    copies: list[CopyComparison] = attrs.field(factory=list)
+    costs: list[AbsenceCost] = attrs.field(factory=list)
     kills: list[Kill] = attrs.field(factory=list)
     floods: list[Floods] = attrs.field(factory=list)
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """Ready for JSON."""
         return {
-            "rates": [measured.document() for measured in self.rates],
-            "copies": [compared.document() for compared in self.copies],
-            "absences": [cost.document() for cost in self.costs],
+            "rates": [measured.to_json() for measured in self.rates],
+            "copies": [compared.to_json() for compared in self.copies],
+            "absences": [cost.to_json() for cost in self.costs],
             "kills": [attrs.asdict(kill) for kill in self.kills],
-            "floods": [floods.document() for floods in self.floods],
+            "floods": [floods.to_json() for floods in self.floods],
         }
 
 
@@ -134,16 +134,16 @@ def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: 
     """
     programs = baselines.found(baselines.NAMES)
     conditions = {**beside_peers((), seconds), "rounds": rounds}
-    found = Found()
+    found = TargetResults()
     if "rates" in groups:
         for each in range(1, rounds + 1):
             progress(f"rates, round {each} of {rounds}")
             found.rates += _measure_rates(programs, beside, seconds, conditions["peers"])
     _measure_others(found, groups, seconds, rounds)
     wanted = targets_of(found, groups)
-    documents = {"targets": [target.document() for target in wanted], **found.document()}
+    documents = {"targets": [target.to_json() for target in wanted], **found.to_json()}
     write_report(as_json, conditions, documents, lambda: _show(conditions, found, wanted))
-    return Exit.REFUSED if any(target.verdict == "FAIL" for target in wanted) else Exit.DONE
+    return ExitCode.REFUSED if any(target.verdict == "FAIL" for target in wanted) else ExitCode.DONE
 
 
 # --- measuring ---------------------------------------------------------------------------
@@ -151,7 +151,7 @@ def targets(groups: tuple[str, ...], rounds: int, beside: Path | None, seconds: 
 
 def _measure_rates(
     programs: Mapping[str, str], beside: Path | None, seconds: float, versions: dict[str, str]
-) -> list[Measured]:
+) -> list[Measurement]:
     """One round of all systems, one after the other."""
     ours = [("master", "broadcast", count) for count in OUTSTANDING]
     ours += [("other", "broadcast", MOST), ("master", "2pc", MOST), ("master", "3pc", MOST)]
@@ -166,17 +166,17 @@ def _measure_rates(
         points = [Point(name, name, NODES, via, "", PAYLOAD_BYTES, n) for via in ("master", "all") for n in OUTSTANDING]
         with baselines.running(name, program, NODES) as running:
             versions[name] = running.version
-            found += measure_all(Peer(running), points, seconds, clients=1)
+            found += measure_all(Baseline(running), points, seconds, clients=1)
     return found
 
 
-def _measure_others(found: Found, groups: Sequence[str], seconds: float, rounds: int) -> None:
+def _measure_others(found: TargetResults, groups: Sequence[str], seconds: float, rounds: int) -> None:
     """What is measured of our own nodes alone: each in a cluster of its own."""
     if "copy" in groups:
         with local_nodes() as nodes:
             found.copies.append(compare(nodes, SOME, LARGE_PAYLOAD_BYTES, seconds, clients=1))
     if "absence" in groups:
-        plans = [Plan(how, who, FREEZE_S, PAYLOAD_BYTES, SOME, load) for load in LOADS for how, who in ABSENCES]
+        plans = [AbsencePlan(how, who, FREEZE_S, PAYLOAD_BYTES, SOME, load) for load in LOADS for how, who in ABSENCES]
         times = max(rounds, FOLLOWER_ABSENCES)
         for each in range(1, times + 1):
             progress(f"absences, round {each} of {times}")
@@ -199,9 +199,9 @@ def _measure_others(found: Found, groups: Sequence[str], seconds: float, rounds:
 # --- what has to hold --------------------------------------------------------------------
 
 
-def targets_of(found: Found, groups: Sequence[str]) -> list[Target]:
+def targets_of(found: TargetResults, groups: Sequence[str]) -> list[PerformanceTarget]:
     """The targets of these groups."""
-    made: dict[str, Callable[[Found], list[Target]]] = {
+    made: dict[str, Callable[[TargetResults], list[PerformanceTarget]]] = {
         "rates": _rate_targets,
         "copy": _copy_targets,
         "absence": _absence_targets,
@@ -211,7 +211,7 @@ def targets_of(found: Found, groups: Sequence[str]) -> list[Target]:
     return [target for group in GROUPS if group in groups for target in made[group](found)]
 
 
-def _rate_targets(found: Found) -> list[Target]:
+def _rate_targets(found: TargetResults) -> list[PerformanceTarget]:
     def rates(system: str, via: str, mode: str, outstanding: int = MOST) -> list[float]:
         wanted = (system, via, mode, outstanding)
         return [each.committed_per_s for each in found.rates if _case(each.point) == wanted]
@@ -254,39 +254,39 @@ def ratio_target(
     bound: float,
     aim: float | None = None,
     is_least: bool = True,
-) -> Target:
+) -> PerformanceTarget:
     """One figure against another, each by round."""
     ratios = tuple(one / other for one, other in zip(ours, theirs, strict=False) if other)
-    return Target(figure, statistics.median(ratios) if ratios else None, bound, aim, is_least, rounds=ratios)
+    return PerformanceTarget(figure, statistics.median(ratios) if ratios else None, bound, aim, is_least, rounds=ratios)
 
 
-def _copy_targets(found: Found) -> list[Target]:
+def _copy_targets(found: TargetResults) -> list[PerformanceTarget]:
     figure = "64 KiB values, bytes/s, times a plain copy to three fsynced files"
-    return [Target(figure, compared.ratio, 0.3) for compared in found.copies]
+    return [PerformanceTarget(figure, compared.ratio, 0.3) for compared in found.copies]
 
 
-def _absence_targets(found: Found) -> list[Target]:
+def _absence_targets(found: TargetResults) -> list[PerformanceTarget]:
     wanted = []
-    rounds_of: dict[Plan, list[Cost]] = {}
+    rounds_of: dict[AbsencePlan, list[AbsenceCost]] = {}
     for cost in found.costs:
         rounds_of.setdefault(cost.plan, []).append(cost)
     for plan, costs in rounds_of.items():
         absence = f"{plan.how} freeze of the {plan.who} at {plan.load}"
         gap, longest_ms = f"{absence}: longest gap", max(cost.gaps.longest_ms for cost in costs)
         if plan.how == "unannounced":
-            wanted.append(Target(gap, longest_ms / 1000, 1.0, 0.5, is_least=False, unit=" s"))
+            wanted.append(PerformanceTarget(gap, longest_ms / 1000, 1.0, 0.5, is_least=False, unit=" s"))
             continue
         if plan.who == "master":
-            wanted.append(Target(gap, longest_ms, 25, 10, is_least=False, unit=" ms"))
+            wanted.append(PerformanceTarget(gap, longest_ms, 25, 10, is_least=False, unit=" ms"))
         else:
             ratio = _median([cost.gaps.ratio for cost in costs])
-            wanted.append(Target(f"{gap}, times the longest before", ratio, 1.5, is_least=False))
+            wanted.append(PerformanceTarget(f"{gap}, times the longest before", ratio, 1.5, is_least=False))
         failed = sum(cost.failed for cost in costs)
-        wanted.append(Target(f"{absence}: failed operations", failed, 0, is_least=False))
+        wanted.append(PerformanceTarget(f"{absence}: failed operations", failed, 0, is_least=False))
     for plan, costs in rounds_of.items():
         if plan.how == "announced" and plan.rate_per_s is None:
             figure = f"catch-up of the {plan.who} at {plan.load}, times the commit rate that it missed"
-            wanted.append(Target(figure, _median([cost.catch_up_ratio for cost in costs]), 3))
+            wanted.append(PerformanceTarget(figure, _median([cost.catch_up_ratio for cost in costs]), 3))
     return wanted
 
 
@@ -296,29 +296,29 @@ def _median(ratios: Sequence[float | None]) -> float | None:
     return statistics.median(known) if len(known) == len(ratios) else None
 
 
-def _kill_targets(found: Found) -> list[Target]:
+def _kill_targets(found: TargetResults) -> list[PerformanceTarget]:
     if not found.kills:
         return []
     figure = "from SIGKILL of the master to the next commit on another node"
     median_ms = statistics.median(kill.next_commit_ms for kill in found.kills)
-    return [Target(figure, median_ms, 50, is_least=False, unit=" ms")]
+    return [PerformanceTarget(figure, median_ms, 50, is_least=False, unit=" ms")]
 
 
-def _flood_targets(found: Found) -> list[Target]:
+def _flood_targets(found: TargetResults) -> list[PerformanceTarget]:
     if not found.floods:
         return []
     figure = "p99 at twice the sustainable rate, times that at half of it"
     memory = "memory of the largest node in the second half of a flood, times the first"
     return [
-        Target(figure, _median([floods.p99_ratio for floods in found.floods]), 4, is_least=False),
-        Target(memory, max(floods.memory_ratio for floods in found.floods), 1.25, is_least=False),
+        PerformanceTarget(figure, _median([floods.p99_ratio for floods in found.floods]), 4, is_least=False),
+        PerformanceTarget(memory, max(floods.memory_ratio for floods in found.floods), 1.25, is_least=False),
     ]
 
 
 # --- for people --------------------------------------------------------------------------
 
 
-def _show(conditions: Mapping[str, Any], found: Found, wanted: Sequence[Target]) -> None:
+def _show(conditions: Mapping[str, Any], found: TargetResults, wanted: Sequence[PerformanceTarget]) -> None:
     show_conditions(conditions)
     if found.rates:
         show_details(found.rates)
@@ -335,13 +335,13 @@ def _show(conditions: Mapping[str, Any], found: Found, wanted: Sequence[Target])
     show_targets(wanted)
 
 
-def show_targets(wanted: Sequence[Target]) -> None:
+def show_targets(wanted: Sequence[PerformanceTarget]) -> None:
     """Print which are met."""
     click.echo()
     console().print(table(HEADINGS, [_row(target) for target in wanted]))
 
 
-def _row(target: Target) -> list[object]:
+def _row(target: PerformanceTarget) -> list[object]:
     sign = ">=" if target.is_least else "<="
     return [
         target.figure,

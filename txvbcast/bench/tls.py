@@ -11,9 +11,9 @@ from txvbcast.bench.clusters import local_nodes, measure_all
 from txvbcast.bench.conditions import ALONE, MOST, NODES, PAYLOAD_BYTES, SOME, on_this_machine
 from txvbcast.bench.options import payload_option, seconds_option
 from txvbcast.bench.report import latencies, number, progress, show_remarks, write_report
-from txvbcast.bench.runner import OURS, Measured, Point
-from txvbcast.bench.targets import Target, ratio_target, show_targets
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.bench.runner import OURS, Measurement, Point
+from txvbcast.bench.targets import PerformanceTarget, ratio_target, show_targets
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import json_command
 from txvbcast.cli.tables import console, table
 
@@ -42,21 +42,21 @@ def closed(rounds: int, payload_bytes: int, seconds: float, as_json: bool) -> in
     The exit code is 1 if a bound is missed.
     """
     conditions = on_this_machine(rounds=rounds, seconds=seconds, payload_bytes=payload_bytes)
-    found: list[Measured] = []
+    found: list[Measurement] = []
     for each in range(1, rounds + 1):
         progress(f"round {each} of {rounds}")
         for system in (OURS, CLOSED) if each % 2 else (CLOSED, OURS):
             found += _measure(system, payload_bytes, seconds)
     targets = targets_of(found)
     documents = {
-        "targets": [target.document() for target in targets],
-        "rates": [measured.document() for measured in found],
+        "targets": [target.to_json() for target in targets],
+        "rates": [measured.to_json() for measured in found],
     }
     write_report(as_json, conditions, documents, lambda: _show(found, targets))
-    return Exit.REFUSED if any(target.verdict == "FAIL" for target in targets) else Exit.DONE
+    return ExitCode.REFUSED if any(target.verdict == "FAIL" for target in targets) else ExitCode.DONE
 
 
-def _measure(system: str, payload_bytes: int, seconds: float) -> list[Measured]:
+def _measure(system: str, payload_bytes: int, seconds: float) -> list[Measurement]:
     points = [
         Point(system, "client", NODES, "master", "broadcast", payload_bytes, count) for count in (ALONE, SOME, MOST)
     ]
@@ -64,10 +64,10 @@ def _measure(system: str, payload_bytes: int, seconds: float) -> list[Measured]:
         return measure_all(nodes, points, seconds, clients=1)
 
 
-def targets_of(found: Sequence[Measured]) -> list[Target]:
+def targets_of(found: Sequence[Measurement]) -> list[PerformanceTarget]:
     """What has to hold."""
 
-    def of(system: str, outstanding: int) -> list[Measured]:
+    def of(system: str, outstanding: int) -> list[Measurement]:
         return [each for each in found if (each.point.system, each.point.outstanding) == (system, outstanding)]
 
     closed_ms, open_ms = ([each.p50_ms or 0.0 for each in of(system, ALONE)] for system in (CLOSED, OURS))
@@ -80,14 +80,14 @@ def targets_of(found: Sequence[Measured]) -> list[Target]:
     return targets
 
 
-def _show(found: Sequence[Measured], targets: Sequence[Target]) -> None:
+def _show(found: Sequence[Measurement], targets: Sequence[PerformanceTarget]) -> None:
     ordered = sorted(found, key=lambda each: (each.point.outstanding, each.point.system))
     console().print(table(HEADINGS, map(_row, ordered)))
     show_remarks(found)
     show_targets(targets)
 
 
-def _row(measured: Measured) -> list[object]:
+def _row(measured: Measurement) -> list[object]:
     of_clients, per_s = measured.cores_of_clients, measured.committed_per_s
     costs = [cores * 1e6 / per_s if per_s else None for cores in (measured.cores_used - of_clients, of_clients)]
     return [

@@ -21,7 +21,7 @@ WATCH_PATH = "/etcdserverpb.Watch/Watch"
 
 
 @attrs.frozen
-class Heard:
+class WatchLatencies:
     """What came of some puts, one after the other.
 
     :ivar system: ``txvbcast``, or the name of a peer.
@@ -47,7 +47,7 @@ class Heard:
         return max(self.times_ms)
 
 
-class Audience:
+class WatcherGroup:
     """Waits until so many messages have come."""
 
     def __init__(self, clients: Sequence[EtcdClient]) -> None:
@@ -88,12 +88,12 @@ def watch(key: bytes, end: bytes = b"") -> Any:
     return WatchRequest(create_request=WatchCreateRequest(key=key, range_end=end))
 
 
-async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -> Audience:
+async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -> WatcherGroup:
     """Begin watches, each with a stream of its own as separate programs have them, and wait until all watch.
 
     :raises LoadFailed: they do not come to that.
     """
-    audience = Audience(clients)
+    audience = WatcherGroup(clients)
     audience.expect(len(requests))
     for number, request in enumerate(requests):
         clients[number % len(clients)].open_stream(WATCH_PATH, request, audience.hear)
@@ -103,7 +103,7 @@ async def open_watches(clients: Sequence[EtcdClient], requests: Sequence[Any]) -
 
 async def measure_watchers(
     system: str, servers: Mapping[str, int], watchers: int, connections: int, keys: Sequence[bytes], value: bytes
-) -> Heard:
+) -> WatchLatencies:
     """Put one key after the other, each when all have heard of the one before.
 
     :param servers: their addresses and process ids; the watchers are spread over them, and the first one gets the puts.
@@ -121,7 +121,7 @@ async def measure_watchers(
             await answer
         cores = (time.process_time() - cpu_s) / (time.monotonic() - began_s)
         server_ms = (_cpu_s(servers) - servers_s) * 1000 / len(keys)
-    return Heard(system, watchers, tuple(times_ms), server_ms, cores)
+    return WatchLatencies(system, watchers, tuple(times_ms), server_ms, cores)
 
 
 def _cpu_s(servers: Mapping[str, int]) -> float:

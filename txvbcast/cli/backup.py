@@ -15,13 +15,13 @@ import click
 
 from txvbcast.cli.atomic_file import whole_file
 from txvbcast.cli.backup_source import choose_source
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import STREAM_SILENCE_S
-from txvbcast.cli.session import NODE_ID, Session, json_command, node_command, printable
+from txvbcast.cli.session import NODE_ID, CommandSession, json_command, node_command, printable
 from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
-from txvbcast.node.backup_format import Title, mark_without_quorum, unpack
+from txvbcast.node.backup_format import BackupHeader, mark_without_quorum, unpack
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.restore import refuse_used
 from txvbcast.store.restore import restore as restore_to
@@ -29,7 +29,7 @@ from txvbcast.store.space import about_size
 from txvbcast.store.verify import verify as verify_directory
 
 #: So much of a file is read at once.
-PIECE_BYTES = 1 << 18
+CHUNK_BYTES = 1 << 18
 
 _WITHOUT_QUORUM = "Warning: this backup was taken without a quorum, so it may be stale and lack acknowledged writes."
 
@@ -37,7 +37,7 @@ _WITHOUT_QUORUM = "Warning: this backup was taken without a quorum, so it may be
 @click.command(short_help="Back up the cluster's data to a file.")
 @click.argument("file", metavar="FILE")
 @node_command
-def backup(session: Session, file: str) -> None:
+def backup(session: CommandSession, file: str) -> None:
     """Back up the cluster's data to FILE, or to stdout (-).
 
     The backup comes from the first node in --node that a quorum confirms to be up to date. If there is none, it comes
@@ -62,7 +62,7 @@ def backup(session: Session, file: str) -> None:
             title, size = _receive(pieces, opened)
     except OSError as error:
         detail = f"cannot write {file!r}: {error.strerror}"
-        raise Failed("output-failed", detail, code=Exit.OUTPUT_FAILED) from error
+        raise CommandError("output-failed", detail, code=ExitCode.OUTPUT_FAILED) from error
     session.emit({"file": file, "bytes": size, **_facts(title)}, _told(file, title, size))
 
 
@@ -108,7 +108,7 @@ def verify(path: Path, as_json: bool) -> None:
         facts, text = _verify_directory(path) if path.is_dir() else _verify_backup(path)
     except StoreError as error:
         told = str(error) if str(error).startswith(str(path)) else f"{path}: {error}"
-        raise Failed("damaged", told, code=Exit.REFUSED) from error
+        raise CommandError("damaged", told, code=ExitCode.REFUSED) from error
     click.echo(json.dumps({"path": str(path), **facts}) if as_json else f"{printable(str(path))} is in order: {text}")
 
 
@@ -128,7 +128,7 @@ def _verify_backup(path: Path) -> tuple[dict[str, Any], str]:
 # --- what they share -------------------------------------------------------------------------------
 
 
-def _receive(pieces: Iterable[bytes], out: IO[bytes]) -> tuple[Title, int]:
+def _receive(pieces: Iterable[bytes], out: IO[bytes]) -> tuple[BackupHeader, int]:
     """Write a backup as it comes, and check it; what it is, and its size."""
     size = 0
 
@@ -143,16 +143,16 @@ def _receive(pieces: Iterable[bytes], out: IO[bytes]) -> tuple[Title, int]:
         return _check(written()), size
     except StoreError as error:
         raise _refused(f"what the node has sent is of no use: {error}; ask another node") from error
-    except Failed as failed:
+    except CommandError as failed:
         if not size:
             raise
         raise failed.saying(f"{failed.message}; the backup is not complete, and the node's log says why") from failed
 
 
-def _check(pieces: Iterable[bytes]) -> Title:
+def _check(pieces: Iterable[bytes]) -> BackupHeader:
     contents = unpack(pieces)
     title = next(contents)
-    assert isinstance(title, Title)
+    assert isinstance(title, BackupHeader)
     for _ in contents:
         pass
     return title
@@ -168,19 +168,19 @@ def _opened(file: str) -> Any:
 
 def _pieces(file: IO[bytes]) -> Iterator[bytes]:
     try:
-        yield from iter(partial(file.read, PIECE_BYTES), b"")
+        yield from iter(partial(file.read, CHUNK_BYTES), b"")
     except OSError as error:
         raise StoreError(f"the backup cannot be read: {error.strerror}") from error
 
 
-def _refused(detail: str) -> Failed:
-    return Failed("refused", detail, code=Exit.REFUSED)
+def _refused(detail: str) -> CommandError:
+    return CommandError("refused", detail, code=ExitCode.REFUSED)
 
 
 def _config(directory: Path, node_id: int | None) -> Config:
     """Of the node that is to have the data.
 
-    :raises Failed: this is no new cluster.
+    :raises CommandError: this is no new cluster.
     """
     if (directory / DATABASE_NAME).exists():
         raise _refused(
@@ -201,20 +201,20 @@ def _config(directory: Path, node_id: int | None) -> Config:
     return configs[node_id or min(configs)]
 
 
-def _facts(title: Title) -> dict[str, Any]:
+def _facts(title: BackupHeader) -> dict[str, Any]:
     facts = {"seq": title.seq, "cluster": title.cluster_name, "cluster_id": title.cluster_id}
     stale = {"without_quorum": True} if title.without_quorum else {}
     return {**facts, "made_by": title.node_id, "made": title.made_unix_s, **stale}
 
 
-def _as_of(title: Title) -> str:
+def _as_of(title: BackupHeader) -> str:
     made = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(title.made_unix_s))
     return f"cluster {title.cluster_name} as of seq {title.seq}, backed up from node {title.node_id} at {made}"
 
 
-def _told(file: str, title: Title, size: int) -> str:
+def _told(file: str, title: BackupHeader, size: int) -> str:
     return printable(f"{file}: {about_size(size)}: {_as_of(title)}") + _warning(title)
 
 
-def _warning(title: Title) -> str:
+def _warning(title: BackupHeader) -> str:
     return f"\n{_WITHOUT_QUORUM}" if title.without_quorum else ""

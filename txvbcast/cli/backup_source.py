@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import attrs
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import SHORT_S, Api
 
 #: Linearizable reads for nodes below feature level 8, which do not check their backups against a quorum.  The first
@@ -44,7 +44,7 @@ def choose_source(nodes: Sequence[Api]) -> BackupSource:
 def _examine(api: Api) -> BackupSource:
     try:
         headers = api.send("HEAD", "/v1/backup", wait_s=SHORT_S, changes=False).headers
-    except Failed:
+    except CommandError:
         return BackupSource(api)  # if no other node is better, the request for the backup reports the reason
     applied = headers.get("vbcast-applied", "")
     quorum = headers.get("vbcast-quorum")
@@ -56,8 +56,8 @@ def _serves_linearizable_read(api: Api) -> bool:
     for path in _LINEARIZABLE_READS:
         try:
             api.get(path, {"timeout_ms": _READ_TIMEOUT_MS}, SHORT_S)
-        except Failed as failed:
-            if failed.code is not Exit.REFUSED:
+        except CommandError as failed:
+            if failed.code is not ExitCode.REFUSED:
                 return False
         else:
             return True

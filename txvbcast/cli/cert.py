@@ -12,12 +12,12 @@ from typing import Any, Final
 import click
 from cryptography import x509
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command, printable, text_argument
 from txvbcast.cli.tables import console, table
 from txvbcast.config.file import load as load_config
 from txvbcast.errors import ConfigError
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.credentials import WARNED, load, read_authorities, subject_of, told
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
@@ -40,7 +40,7 @@ def _refusing() -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        raise Failed("refused", str(error), code=Exit.REFUSED) from error
+        raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
 
 
 @cert.command(short_help="Show whose certificates there are, and how long they are valid.")
@@ -53,7 +53,7 @@ def show(directory: Path, as_json: bool) -> None:
     The exit code is 1 if one of them cannot be used.
     """
     now = _now()
-    there = Directory(directory)
+    there = CertDirectory(directory)
     found = [_authority(certificate, now) for certificate in read_authorities(there.ca)]
     found += [_certificate(there, name, now) for name in there.names()]
     problems = [each["problem"] for each in found if each["problem"]]
@@ -65,7 +65,7 @@ def show(directory: Path, as_json: bool) -> None:
         for problem in problems:
             click.echo(printable(problem))
     if problems:
-        click.get_current_context().exit(Exit.REFUSED)
+        click.get_current_context().exit(ExitCode.REFUSED)
 
 
 @cert.command(short_help="Renew certificates.")
@@ -83,7 +83,7 @@ def renew(
 
     Each is for whom it was, and the one before stays valid until it expires. DIR must have the key of the authority.
     """
-    there = Directory(directory)
+    there = CertDirectory(directory)
     if hosts and len(names) != 1:
         raise click.UsageError("--host is for one node: name it")
     if there.ca.stem in names:
@@ -107,7 +107,7 @@ def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> N
 
     DIR gets NAME.pem and NAME-key.pem, and must have the key of the authority.
     """
-    files = Directory(directory).add_user(text_argument(name, "name"), _now(), _lifetime(days))
+    files = CertDirectory(directory).add_user(text_argument(name, "name"), _now(), _lifetime(days))
     _tell([files.certificate, files.key, files.ca], "Give these to the user, the second in secret:", as_json)
 
 
@@ -125,7 +125,7 @@ def add_nodes(directory: Path, config: Path, as_json: bool) -> None:
     """
     known = load_config(config)
     hosts = {member.id: member.peer.host for member in known.members}
-    written = Directory(directory).provide(known.cluster_name, known.cluster_id, hosts, _now())
+    written = CertDirectory(directory).provide(known.cluster_name, known.cluster_id, hosts, _now())
     _tell(written, "Written. Give each node its own files and ca.pem, and nobody ca-key.pem:", as_json)
 
 
@@ -145,7 +145,7 @@ def rotate(directory: Path, finish: bool, as_json: bool) -> None:
     3. vbcast cert rotate DIR --finish: ca.pem has the new authority alone.
        Copy it to all machines, and have all nodes read it.
     """
-    there = Directory(directory)
+    there = CertDirectory(directory)
     if finish:
         there.retire()
     else:
@@ -166,7 +166,7 @@ def _authority(certificate: x509.Certificate, now: datetime.datetime) -> dict[st
     return _described("ca.pem", f"authority {subject_of(certificate)}", certificate, now)
 
 
-def _certificate(there: Directory, name: str, now: datetime.datetime) -> dict[str, Any]:
+def _certificate(there: CertDirectory, name: str, now: datetime.datetime) -> dict[str, Any]:
     files = there.files(name)
     try:
         credentials = load(files, now)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command, printable
 from txvbcast.errors import ConfigError
 from txvbcast.node.hooks import flaws
@@ -27,7 +27,7 @@ def check_config(file: Path, as_json: bool) -> None:
     try:
         config = Service.from_config(file).config
     except ConfigError as error:
-        raise Failed("refused", str(error), code=Exit.REFUSED) from error
+        raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
     warnings = flaws(config.hooks)
     if as_json:
         facts = {"node_id": config.node_id, "cluster": config.cluster_name, "warnings": warnings}

@@ -6,13 +6,13 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Exit
-from txvbcast.cli.session import Duration, Session, node_command, printable
+from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.session import CommandSession, Duration, node_command, printable
 
 #: The node answers when the timeout is over; the command waits this much longer for that answer.
 MARGIN_S = 5.0
 
-_EXITS = {"ok": Exit.DONE, "outvoted": Exit.REFUSED, "undecided": Exit.REFUSED}
+_EXITS = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
 _RESULTS = {
     "outvoted": "differs from the majority; the node stops",
     "undecided": "differs from another node; no majority",
@@ -30,7 +30,7 @@ _RESULTS = {
     help="Time to wait for the nodes' checksums, at most 10m.",
 )
 @node_command
-def check_corruption(session: Session, timeout: float) -> int:
+def check_corruption(session: CommandSession, timeout: float) -> int:
     """Compare checksums of the data of all nodes now, and print each node's result.
 
     A node whose data differs from the majority's stops. Exits with 0 if all nodes agree, with 1 if some differ, and
@@ -40,10 +40,8 @@ def check_corruption(session: Session, timeout: float) -> int:
     answer = session.api.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
     result = answer.field("result", str)
     lines = [_line(node) for node in answer.objects("nodes")]
-    session.emit(
-        answer.document(), "\n".join([*lines, f"check at seq {answer.field('seq', int)}: {printable(result)}"])
-    )
-    return _EXITS.get(result, Exit.UNKNOWN)
+    session.emit(answer.to_json(), "\n".join([*lines, f"check at seq {answer.field('seq', int)}: {printable(result)}"]))
+    return _EXITS.get(result, ExitCode.UNKNOWN)
 
 
 def _line(node: dict[str, Any]) -> str:

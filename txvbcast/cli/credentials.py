@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import click
 
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.errors import ConfigError
 
 if TYPE_CHECKING:
-    from txvbcast.security.client_credentials import ProgramCredentials
+    from txvbcast.security.client_credentials import ClientCredentials
 
 _CA: Final = "VBCAST_CA"
 _CERT: Final = "VBCAST_CERT"
@@ -49,19 +49,21 @@ def credential_options(command: Command, hidden: bool) -> Command:
     return command
 
 
-def given_credentials() -> ProgramCredentials | None:
+def given_credentials() -> ClientCredentials | None:
     """Those that the user has named; None: he has named none.
 
-    :raises Failed: they cannot be used.
+    :raises CommandError: they cannot be used.
     """
     ca, cert, key, token = (os.environ.get(name) or None for name in (_CA, _CERT, _KEY, _TOKEN))
     if ca is None and cert is None and key is None and token is None:
         return None
     from txvbcast.security.client_credentials import (
-        ProgramCredentials,  # takes a while to load, which others need not wait for
+        ClientCredentials,  # takes a while to load, which others need not wait for
     )
 
     try:
-        return ProgramCredentials(ca, cert, key, token or "")
+        return ClientCredentials(ca, cert, key, token or "")
     except ConfigError as error:
-        raise Failed("bad-request", f"{error} (--ca, --cert, --key, ${_CA}, ${_CERT}, ${_KEY}, ${_TOKEN})") from error
+        raise CommandError(
+            "bad-request", f"{error} (--ca, --cert, --key, ${_CA}, ${_CERT}, ${_KEY}, ${_TOKEN})"
+        ) from error

@@ -14,9 +14,9 @@ import click
 import msgspec
 
 from txvbcast.adapters.pause import Clocks
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.http_client import Answer
-from txvbcast.cli.session import Session, node_command, printable
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.http_client import ApiResponse
+from txvbcast.cli.session import CommandSession, node_command, printable
 from txvbcast.cli.status_text import differences, diverged, fetch, master_of, needed, refusals, repairs, voters, what
 from txvbcast.cli.tables import percent, short_duration
 from txvbcast.config.units import format_duration
@@ -62,7 +62,7 @@ class Finding:
 
 @click.command()
 @node_command
-def doctor(session: Session) -> int:
+def doctor(session: CommandSession) -> int:
     """Look for what is wrong with a node and its surroundings, and say what to do.
 
     \b
@@ -83,8 +83,8 @@ def doctor(session: Session) -> int:
     told = [line for finding in findings for line in lines(finding)]
     session.emit(document, "\n".join([*told, "", f"problems: {problems}, warnings: {warnings}"]))
     if not reached:
-        return Exit.UNREACHABLE
-    return Exit.REFUSED if problems else Exit.DONE
+        return ExitCode.UNREACHABLE
+    return ExitCode.REFUSED if problems else ExitCode.DONE
 
 
 def lines(finding: Finding) -> Iterator[str]:
@@ -94,11 +94,11 @@ def lines(finding: Finding) -> Iterator[str]:
         yield printable(f"{'':8} -> {finding.advice}")
 
 
-def _of_node(session: Session) -> tuple[list[Finding], bool]:
+def _of_node(session: CommandSession) -> tuple[list[Finding], bool]:
     """What the node says, and whether it says anything."""
     try:
-        status = fetch(session).document()
-    except Failed as failed:
+        status = fetch(session).to_json()
+    except CommandError as failed:
         advice = "start the node, or give the address of its HTTP interface with --node"
         return [Finding(PROBLEM, "node", failed.message, advice)], False
     return of_status(session.api.url, status) + of_history(lambda: session.api.get("/v1/inactive/history")), True
@@ -304,8 +304,8 @@ def _adapter(document: dict[str, Any]) -> Finding:
     state, where = document.get("state"), document.get("where")
     since = short_duration(document.get("since_ms"))
     if state == "connected":
-        under_way = document.get("under_way") or ()
-        doing = f", changes under way: {len(under_way)}" if under_way else ""
+        in_progress = document.get("under_way") or ()
+        doing = f", changes under way: {len(in_progress)}" if in_progress else ""
         return Finding(OK, about, f"hears {where or 'its platform'} since {since}{doing}")
     if state == "lost":
         advice = "it tries again by itself; until then changes come without a word. See its page in docs/adapters"
@@ -337,7 +337,7 @@ def _hook(about: str, document: dict[str, Any]) -> Finding:
 # --- how well absences are foretold ----------------------------------------------------------------
 
 
-def of_history(ask: Callable[[], Answer]) -> list[Finding]:
+def of_history(ask: Callable[[], ApiResponse]) -> list[Finding]:
     """What a node's past absences say."""
     try:
         answer = ask()
@@ -347,7 +347,7 @@ def of_history(ask: Callable[[], Answer]) -> list[Finding]:
         except msgspec.ValidationError as error:
             raise answer.not_understood(str(error)) from error
         return [_unsafe(absences), *(_prediction(each, margin) for each in predictions)]
-    except Failed as failed:
+    except CommandError as failed:
         advice = "use a vbcast of the node's own version"
         return [Finding(WARNING, "history", failed.message, advice)]
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Failed
-from txvbcast.cli.session import Session, node_command, printable
+from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.session import CommandSession, node_command, printable
 
 _NAMED = ("id", "kind", "node_id", "reason", "time_s")
 
@@ -17,7 +17,7 @@ _NAMED = ("id", "kind", "node_id", "reason", "time_s")
 @click.option("--follow", is_flag=True, help="Go on with what happens from now on, until Ctrl-C.")
 @click.option("--from", "first", type=click.IntRange(0), metavar="N", help="Begin with event N; 0: the oldest kept.")
 @node_command
-def events(session: Session, follow: bool, first: int | None) -> None:
+def events(session: CommandSession, follow: bool, first: int | None) -> None:
     """Show what happened in the cluster, as one node saw it.
 
     Without --follow: what the node remembers. With --json each event is one line.
@@ -32,7 +32,7 @@ def events(session: Session, follow: bool, first: int | None) -> None:
     except KeyboardInterrupt:
         return
     if follow:
-        raise Failed("unreachable", f"{session.api.url} ended the stream of events: it is stopping")
+        raise CommandError("unreachable", f"{session.api.url} ended the stream of events: it is stopping")
 
 
 def line(event: dict[str, Any]) -> str:

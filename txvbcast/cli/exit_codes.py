@@ -11,7 +11,7 @@ import click
 TYPE_PREFIX = "urn:txvbcast:error:"
 
 
-class Exit(enum.IntEnum):
+class ExitCode(enum.IntEnum):
     """The exit codes of ``vbcast``."""
 
     DONE = 0
@@ -27,23 +27,23 @@ class Exit(enum.IntEnum):
 
 
 #: The kinds of problem document and what they mean for the exit code.
-CODES: dict[str, Exit] = {
-    "bad-request": Exit.USAGE,
-    "unauthenticated": Exit.REFUSED,
-    "forbidden": Exit.REFUSED,
-    "not-found": Exit.REFUSED,
-    "method-not-allowed": Exit.REFUSED,
-    "aborted": Exit.REFUSED,
-    "too-large": Exit.USAGE,
-    "overloaded": Exit.REFUSED,
-    "no-quorum": Exit.UNREACHABLE,
-    "unreachable": Exit.UNREACHABLE,
-    "not-understood": Exit.UNREACHABLE,
-    "outcome-unknown": Exit.UNKNOWN,
+CODES: dict[str, ExitCode] = {
+    "bad-request": ExitCode.USAGE,
+    "unauthenticated": ExitCode.REFUSED,
+    "forbidden": ExitCode.REFUSED,
+    "not-found": ExitCode.REFUSED,
+    "method-not-allowed": ExitCode.REFUSED,
+    "aborted": ExitCode.REFUSED,
+    "too-large": ExitCode.USAGE,
+    "overloaded": ExitCode.REFUSED,
+    "no-quorum": ExitCode.UNREACHABLE,
+    "unreachable": ExitCode.UNREACHABLE,
+    "not-understood": ExitCode.UNREACHABLE,
+    "outcome-unknown": ExitCode.UNKNOWN,
 }
 
 
-class Failed(click.ClickException):
+class CommandError(click.ClickException):
     """A command's end that is not the good one.
 
     :ivar code: the exit code.
@@ -51,24 +51,24 @@ class Failed(click.ClickException):
     """
 
     def __init__(
-        self, kind: str, detail: str, facts: Mapping[str, Any] | None = None, code: Exit | None = None
+        self, kind: str, detail: str, facts: Mapping[str, Any] | None = None, code: ExitCode | None = None
     ) -> None:
         super().__init__(detail)
         self.kind = kind
         self.code = CODES[kind] if code is None else code
         self.document: dict[str, Any] = {"type": TYPE_PREFIX + kind, "detail": detail, **(facts or {})}
 
-    def saying(self, detail: str, **facts: Any) -> Failed:
+    def saying(self, detail: str, **facts: Any) -> CommandError:
         """The same failure in other words, and with more facts."""
         known = {name: value for name, value in self.document.items() if name not in ("type", "detail")}
-        return Failed(self.kind, detail, {**known, **facts}, self.code)
+        return CommandError(self.kind, detail, {**known, **facts}, self.code)
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Write the message to stderr."""
         click.echo(f"vbcast: {self.message}", file=file, err=file is None)
 
 
-class Interrupted(Failed):
+class Interrupted(CommandError):
     """Ctrl-C came when a request had left and its answer had not come."""
 
     def __init__(self) -> None:

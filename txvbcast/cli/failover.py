@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from typing import TypeVar
 
 from txvbcast.cli.credentials import given_credentials
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.config.addresses import parse_address
 
@@ -56,13 +56,13 @@ class Failover:
     def ask(self, request: Callable[[Api], Answered]) -> Answered:
         """What ``request`` gives for the first node that can say.
 
-        :raises Failed: the cluster says no, or no node can say.
+        :raises CommandError: the cluster says no, or no node can say.
         """
         for api in self._in_turn():
             try:
                 answer = request(api)
-            except Failed as failed:
-                if failed.code not in (Exit.UNREACHABLE, Exit.UNKNOWN):
+            except CommandError as failed:
+                if failed.code not in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN):
                     raise
                 reason = failed
             else:
@@ -77,7 +77,7 @@ def apis(given: str) -> list[Api]:
     Without http:// or https:// it is https if the user has named credentials.
 
     :raises ValueError: one is not of that form, or there is none.
-    :raises Failed: the credentials cannot be used.
+    :raises CommandError: the credentials cannot be used.
     """
     addresses = given.replace(",", " ").split()
     if not addresses:
@@ -96,10 +96,10 @@ def _url(scheme: str, address: str) -> str:
 def first_that_answers(found: Iterable[Api]) -> Api:
     """The first node that answers a request; a single one is not asked before it has to do something.
 
-    :raises Failed: none does.
+    :raises CommandError: none does.
     """
     known = list(found)
     chosen = known[0] if len(known) == 1 else next((api for api in known if api.answers(ANSWER_S)), None)
     if chosen is None:
-        raise Failed("unreachable", f"none of these nodes answers: {', '.join(api.url for api in known)}")
+        raise CommandError("unreachable", f"none of these nodes answers: {', '.join(api.url for api in known)}")
     return chosen

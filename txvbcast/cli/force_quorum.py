@@ -11,7 +11,7 @@ from typing import Final
 import click
 
 from txvbcast.cli.atomic_file import whole_file
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command, printable
 from txvbcast.config import Config
 from txvbcast.config.file import load
@@ -71,7 +71,7 @@ Name its ca.pem, {name}.pem and {name}-key.pem under 'security:' in {config}."""
 
 
 def _tell_only(node: Config, found: Survivor) -> None:
-    """:raises Failed: always; nothing is to be done."""
+    """:raises CommandError: always; nothing is to be done."""
     raise _refused(
         f"nothing is done yet. Node {node.node_id} has all up to seq {found.seq}, in epoch {epochs.text(found.epoch)}, "
         "and would go on alone with that; what only the other nodes know would be lost. Compare with their data "
@@ -96,5 +96,5 @@ def _with_another_id(path: Path, node: Config) -> Config:
     )
 
 
-def _refused(detail: str) -> Failed:
-    return Failed("refused", printable(detail), code=Exit.REFUSED)
+def _refused(detail: str) -> CommandError:
+    return CommandError("refused", printable(detail), code=ExitCode.REFUSED)

@@ -20,8 +20,8 @@ from xml.etree import ElementTree
 import attrs
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.session import DURATION, Session, node_command, printable, to_ms
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, to_ms
 from txvbcast.cli.subprocesses import end_change
 from txvbcast.config.units import format_duration
 
@@ -66,7 +66,7 @@ def hook() -> None:
     "--expect", type=DURATION, metavar="DURATION", help="How long it will take; default: the node's estimate."
 )
 @click.option("--veto", is_flag=True, help="Refuse a guest if the cluster says that the absence is unsafe now.")
-@click.option("--veto-status", type=int, default=int(Exit.REFUSED), hidden=True, help="For the installed script.")
+@click.option("--veto-status", type=int, default=int(ExitCode.REFUSED), hidden=True, help="For the installed script.")
 @click.option("--state", type=click.Path(path_type=Path), metavar="DIR", help="Where announcements are noted.")
 @click.option("--install", is_flag=True, help="Write the hook script with these options, instead of being it.")
 @click.option(
@@ -75,7 +75,7 @@ def hook() -> None:
 @click.argument("words", nargs=-1, metavar="[GUEST OPERATION SUBOPERATION EXTRA]")
 @node_command
 def libvirt(
-    session: Session,
+    session: CommandSession,
     bound: float,
     expect: float | None,
     veto: bool,
@@ -97,7 +97,7 @@ def libvirt(
     --install writes the script, which libvirt sees after the next start of its daemon. It notes those
     two moments and announces the guest at `prepare begin`: an offline migration never gets there.
     """
-    hook = Hook(session, bound, expect, veto_status if veto else None, _state(state))
+    hook = LibvirtHook(session, bound, expect, veto_status if veto else None, _state(state))
     if install:
         return _install(hook, path)
     if len(words) != 4:
@@ -107,16 +107,16 @@ def libvirt(
         return hook.on_moment(guest, f"{operation} {suboperation}")
     except OSError as error:
         say(f"{guest}: what was announced cannot be noted: {error}")
-        return Exit.DONE
+        return ExitCode.DONE
 
 
 @hook.command(name="hand-over", hidden=True)
 @click.option("--state", type=click.Path(path_type=Path), required=True)
 @click.argument("guest")
 @node_command
-def hand_over(session: Session, state: Path, guest: str) -> None:
+def hand_over(session: CommandSession, state: Path, guest: str) -> None:
     """Wait until the node's own adapter has announced the guest too, then end the hook's announcement."""
-    Hook(session, END_S, None, None, state).hand_over(guest)
+    LibvirtHook(session, END_S, None, None, state).hand_over(guest)
 
 
 def say(text: str) -> None:
@@ -155,14 +155,14 @@ class Word:
 
 
 @attrs.frozen
-class Hook:
+class LibvirtHook:
     """One run of the hook.
 
     :ivar veto_status: how it ends for a guest that the cluster refuses; None if nobody is refused.
     :ivar state: holds a note for each guest whose move is announced, and the script's own for each that is coming.
     """
 
-    session: Session
+    session: CommandSession
     bound_s: float
     expect_s: float | None
     veto_status: int | None
@@ -182,7 +182,7 @@ class Hook:
             self._end(guest, note, "failed")
         elif note is not None and moment == "started begin":
             self._on_started(guest, note)
-        return Exit.DONE
+        return ExitCode.DONE
 
     # --- begin ---
 
@@ -190,9 +190,9 @@ class Hook:
         before = self._noted(guest)
         try:
             word = within(self.bound_s, lambda: self._announce(guest, before))
-        except Failed as failed:
+        except CommandError as failed:
             say(f"{guest} moves in without the cluster's word: {failed.message}")
-            return Exit.DONE
+            return ExitCode.DONE
         why = f"the cluster cannot afford it: {word.unsafe}" if word.unsafe else "the cluster did not confirm in time"
         if word.is_veto and self.veto_status is not None:
             say(f"{guest} is refused: {why}")
@@ -202,18 +202,18 @@ class Hook:
             say(f"{guest} moves in all the same: {why}")
         self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._path(guest).write_text(json.dumps(attrs.asdict(Note(word.change_id, moment))))
-        return Exit.DONE
+        return ExitCode.DONE
 
     def _announce(self, guest: str, before: Note | None) -> Word:
         """Have the node say that the guest moves in, and wait for the cluster's word.
 
         :param before: what was announced for it already.
-        :raises Failed: the node does not know.
+        :raises CommandError: the node does not know.
         """
         if before is not None and self._goes_on(before):
             return Word(before.change_id, confirmed=True)
         answer = self.session.api.send("POST", "/v1/inactive", body=self._body(guest))
-        unsafe = str(answer.document().get("unsafe") or "")
+        unsafe = str(answer.to_json().get("unsafe") or "")
         is_veto = bool(unsafe) and self.veto_status is not None and self._has_quorum()
         return Word(answer.field("change_id", int), answer.field("confirmed", bool), unsafe, is_veto)
 
@@ -236,7 +236,7 @@ class Hook:
     def _has_quorum(self) -> bool:
         """Whether it is the cluster that speaks, not a node that has lost it."""
         status = self.session.api.get("/v1/status")
-        return status.document().get("master") is not None and status.field("quorum", dict).get("ok") is True
+        return status.to_json().get("master") is not None and status.field("quorum", dict).get("ok") is True
 
     def _body(self, guest: str) -> dict[str, Any]:
         wait_ms = max(to_ms(self.bound_s * (1 - _OVERHEAD)), 1)
@@ -293,7 +293,7 @@ class Hook:
     def _is_taken_over(self, note: Note) -> bool:
         try:
             changes = self.session.api.get("/v1/inactive").field("changes", list)
-        except Failed:
+        except CommandError:
             return False
         return any(
             isinstance(change, dict)
@@ -312,7 +312,7 @@ class Hook:
     def _send_end(self, guest: str, change_id: int, outcome: str) -> None:
         try:
             within(END_S, lambda: end_change(self.session, change_id, outcome))
-        except Failed as failed:
+        except CommandError as failed:
             if failed.kind != "not-found":  # its time limit was quicker
                 say(f"{guest}: the node does not know that change {change_id} is over: {failed.message}")
 
@@ -342,14 +342,14 @@ def _receives_memory() -> bool:
 def within(bound_s: float, ask: Callable[[], Result]) -> Result:
     """What ``ask`` returns or raises, if it does so in time: in a thread, because nothing else bounds it as a whole.
 
-    :raises Failed: it does not.
+    :raises CommandError: it does not.
     """
     answers: SimpleQueue[Callable[[], Result]] = SimpleQueue()
 
     def run() -> None:
         try:
             result = ask()
-        except Failed as failed:
+        except CommandError as failed:
             failure = failed
             answers.put(lambda: _raise(failure))
         else:
@@ -359,11 +359,11 @@ def within(bound_s: float, ask: Callable[[], Result]) -> Result:
     try:
         answer = answers.get(timeout=bound_s)
     except Empty:
-        raise Failed("unreachable", f"the node did not answer within {format_duration(bound_s)}") from None
+        raise CommandError("unreachable", f"the node did not answer within {format_duration(bound_s)}") from None
     return answer()
 
 
-def _raise(failed: Failed) -> Any:
+def _raise(failed: CommandError) -> Any:
     raise failed
 
 
@@ -389,7 +389,7 @@ def _program() -> str:
     return str(Path(sys.executable).with_name("vbcast"))
 
 
-def _install(hook: Hook, path: Path) -> int:
+def _install(hook: LibvirtHook, path: Path) -> int:
     options = ["--node", hook.session.api.url, "--bound", format_duration(hook.bound_s)]
     options += ["--state", str(hook.state)]
     if hook.expect_s is not None:
@@ -411,7 +411,7 @@ def _install(hook: Hook, path: Path) -> int:
         raise click.UsageError(f"--path: cannot write {str(path)!r}: {error.strerror}") from error
     text = f"{path} is written; restart libvirt's daemon (virtqemud or libvirtd) if it knew of no hooks before"
     hook.session.emit({"path": str(path)}, text)
-    return Exit.DONE
+    return ExitCode.DONE
 
 
 _MARK = "vbcast hook libvirt --install"

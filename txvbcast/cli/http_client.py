@@ -1,4 +1,5 @@
-"""A plain blocking client of a node's HTTP interface; every failure becomes a :class:`Failed` with its exit code."""
+"""A plain blocking client of a node's HTTP interface; every failure becomes a :class:`CommandError` with its exit
+code."""
 
 from __future__ import annotations
 
@@ -18,11 +19,11 @@ from urllib.parse import quote, urlencode, urlsplit
 import attrs
 
 from txvbcast.api.listeners.local_socket import dial
-from txvbcast.cli.exit_codes import CODES, TYPE_PREFIX, Exit, Failed, Interrupted
+from txvbcast.cli.exit_codes import CODES, TYPE_PREFIX, CommandError, ExitCode, Interrupted
 from txvbcast.wire.bodies import CLIENTS, PEERS
 
 if TYPE_CHECKING:
-    from txvbcast.security.client_credentials import ProgramCredentials
+    from txvbcast.security.client_credentials import ClientCredentials
 
 DEFAULT_NODE = "http://127.0.0.1:8412"
 #: Waiting for a connection, and for an answer that needs no other node.
@@ -34,7 +35,7 @@ MOMENT_S = 0.01
 #: A stream of events shows a sign of life every 15 s.
 STREAM_SILENCE_S = 40.0
 #: So much is read at once of what is no text.
-PIECE_BYTES = 1 << 18
+CHUNK_BYTES = 1 << 18
 DEFAULT_PORT = 80
 _DEFAULT_PORTS = {"http": DEFAULT_PORT, "https": 443}
 
@@ -46,7 +47,7 @@ Value = TypeVar("Value")
 
 
 @attrs.frozen
-class Answer:
+class ApiResponse:
     """A successful answer: its headers (names in lower case) and its body."""
 
     url: str
@@ -54,10 +55,10 @@ class Answer:
     content: bytes
     changes: bool
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """The JSON object in the body.
 
-        :raises Failed: there is none.
+        :raises CommandError: there is none.
         """
         try:
             document = json.loads(self.content)
@@ -70,9 +71,9 @@ class Answer:
     def field(self, name: str, kind: type[Value]) -> Value:
         """A member of the JSON object.
 
-        :raises Failed: it is missing or of another type.
+        :raises CommandError: it is missing or of another type.
         """
-        value = self.document().get(name)
+        value = self.to_json().get(name)
         if not isinstance(value, kind):
             raise self.not_understood(f"its field {name!r} is missing or not of the type {kind.__name__}")
         return value
@@ -80,7 +81,7 @@ class Answer:
     def objects(self, name: str) -> list[dict[str, Any]]:
         """A member of the JSON object that is a list of objects.
 
-        :raises Failed: it is missing or something else.
+        :raises CommandError: it is missing or something else.
         """
         values = self.field(name, list)
         if not all(isinstance(value, dict) for value in values):
@@ -90,19 +91,19 @@ class Answer:
     def header_number(self, name: str) -> int:
         """The number in a header.
 
-        :raises Failed: it is missing or no number.
+        :raises CommandError: it is missing or no number.
         """
         text = self.headers.get(name.lower(), "")
         if not (text.isascii() and text.isdigit()):
             raise self.not_understood(f"its header {name} is missing or no number")
         return int(text)
 
-    def not_understood(self, why: str) -> Failed:
+    def not_understood(self, why: str) -> CommandError:
         """The failure for an answer that is not what it should be."""
-        return Failed(
+        return CommandError(
             "not-understood",
             f"the answer of {self.url} is not understood: {why}; is it a node of this version of txvbcast?",
-            code=Exit.UNKNOWN if self.changes else None,
+            code=ExitCode.UNKNOWN if self.changes else None,
         )
 
 
@@ -115,7 +116,7 @@ class Api:
     :raises ValueError: ``url`` is not of the form http://HOST[:PORT] or https://HOST[:PORT].
     """
 
-    def __init__(self, url: str, credentials: ProgramCredentials | None = None) -> None:
+    def __init__(self, url: str, credentials: ClientCredentials | None = None) -> None:
         try:
             parts = urlsplit(url)
             host, port = parts.hostname, parts.port
@@ -136,10 +137,10 @@ class Api:
     def logged_in(self, name: str, password: str) -> Api:
         """The same node, which is told with each request that a user with this password asks.
 
-        :raises Failed: the password would not be encrypted.
+        :raises CommandError: the password would not be encrypted.
         """
         if not self._has_tls:
-            raise Failed(
+            raise CommandError(
                 "bad-request",
                 "a password is sent with TLS alone: give the certificate of the cluster's authority with --ca FILE or "
                 "$VBCAST_CA",
@@ -173,7 +174,7 @@ class Api:
         """Whether it says anything within so many seconds."""
         try:
             connection = self.connect(wait_s)
-        except Failed:
+        except CommandError:
             return False
         try:
             connection.request("GET", "/healthz")
@@ -184,10 +185,10 @@ class Api:
             connection.close()
         return True
 
-    def get(self, path: str, query: Mapping[str, Any] | None = None, wait_s: float | None = None) -> Answer:
+    def get(self, path: str, query: Mapping[str, Any] | None = None, wait_s: float | None = None) -> ApiResponse:
         """Read something; ``wait_s`` is how long the node may take over it, None for what needs no other node.
 
-        :raises Failed: the node cannot be reached, or says no.
+        :raises CommandError: the node cannot be reached, or says no.
         """
         return self._call("GET", path, query, None, wait_s, changes=False)
 
@@ -199,11 +200,11 @@ class Api:
         body: Mapping[str, Any] | bytes | None = None,
         wait_s: float | None = None,
         changes: bool = True,
-    ) -> Answer:
+    ) -> ApiResponse:
         """Have something done; once the request has left, a lost connection is an unknown outcome.
 
         :param changes: False if it only asks: then nothing can have happened.
-        :raises Failed: the node cannot be reached, says no, or cannot say.
+        :raises CommandError: the node cannot be reached, says no, or cannot say.
         """
         content = json.dumps(body).encode() if isinstance(body, Mapping) else body
         return self._call(method, path, query, content, wait_s, changes)
@@ -211,22 +212,22 @@ class Api:
     def events(self, query: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         """The events of the node, until the node ends the stream.
 
-        :raises Failed: the node cannot be reached or does not give a sign of life any more.
+        :raises CommandError: the node cannot be reached or does not give a sign of life any more.
         """
         for line in self.lines("/v1/events", query, STREAM_SILENCE_S):
             if line.startswith(b"data: "):
-                yield Answer(self.url, {}, line[6:], changes=False).document()
+                yield ApiResponse(self.url, {}, line[6:], changes=False).to_json()
 
     def lines(self, path: str, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
         """Read something line by line, as it comes; ``silence_s`` is how long nothing may come.
 
-        :raises Failed: the node cannot be reached, says no, or does not go on.
+        :raises CommandError: the node cannot be reached, says no, or does not go on.
         """
         return self._stream(path, query, silence_s, iter)
 
     def pieces(self, path: str, silence_s: float) -> Iterator[bytes]:
         """The same in pieces, as they come."""
-        return self._stream(path, {}, silence_s, lambda response: iter(partial(response.read1, PIECE_BYTES), b""))
+        return self._stream(path, {}, silence_s, lambda response: iter(partial(response.read1, CHUNK_BYTES), b""))
 
     def _stream(
         self,
@@ -256,7 +257,7 @@ class Api:
         body: bytes | None,
         wait_s: float | None,
         changes: bool,
-    ) -> Answer:
+    ) -> ApiResponse:
         until_s = time.monotonic() + (SHORT_S if wait_s is None else wait_s) + GRACE_S
         connection = self._kept or self.connect(min(SHORT_S, until_s - time.monotonic()))
         self._kept = None
@@ -281,7 +282,7 @@ class Api:
         if not 200 <= response.status < 300:
             raise self._problem(response.status, content, changes)
         headers = {name.lower(): value for name, value in response.getheaders()}
-        return Answer(self.url, headers, content, changes)
+        return ApiResponse(self.url, headers, content, changes)
 
     def _headers(self) -> dict[str, str]:
         if self._login:
@@ -292,7 +293,7 @@ class Api:
     def connect(self, timeout_s: float) -> http.client.HTTPConnection:
         """A new connection, whose other end is known to be a node if there are credentials.
 
-        :raises Failed: there can be none.
+        :raises CommandError: there can be none.
         """
         if not self._login and (self._credentials is None or not self._credentials.names_somebody):
             own = dial(self._host, self._port, timeout_s)
@@ -305,7 +306,7 @@ class Api:
     def _connect_by_tcp(self, timeout_s: float) -> http.client.HTTPConnection:
         credentials = self._credentials
         if self._has_tls and credentials is None:
-            raise Failed(
+            raise CommandError(
                 "unreachable",
                 f"{self.url} cannot be believed without the certificate of the cluster's authority: give it with --ca "
                 "FILE or $VBCAST_CA, and yours with --cert FILE or $VBCAST_CERT",
@@ -322,25 +323,31 @@ class Api:
                 credentials.check(connection.sock)
         except (OSError, UnicodeError) as error:
             connection.close()
-            raise Failed(
+            raise CommandError(
                 "unreachable",
                 f"cannot reach {self.url}: {_reason(error)}; is the node running, and is this its HTTP address?",
             ) from error
         return connection
 
-    def _lost(self, error: Exception, changes: bool) -> Failed:
+    def _lost(self, error: Exception, changes: bool) -> CommandError:
         """The failure for a connection that was there and brought no answer."""
         if isinstance(error, http.client.HTTPException) and not isinstance(error, _CUT_SHORT):
-            return Failed("not-understood", f"what answers at {self.url} does not speak HTTP: {_spoken(str(error))}")
+            return CommandError(
+                "not-understood", f"what answers at {self.url} does not speak HTTP: {_spoken(str(error))}"
+            )
         if isinstance(error, ssl.SSLError):  # TLS 1.3 tells a client so late that its certificate is refused
-            return Failed("unreachable", f"{self.url} has ended the connection: {_reason(error)}")
+            return CommandError("unreachable", f"{self.url} has ended the connection: {_reason(error)}")
         if isinstance(error, TimeoutError):
             why = f"{self.url} took the request and did not answer in time; is the node frozen?"
         else:
             why = f"{self.url} took the request and closed the connection: {_reason(error)}"
-        return Failed("outcome-unknown", f"{why}; it may have happened") if changes else Failed("unreachable", why)
+        return (
+            CommandError("outcome-unknown", f"{why}; it may have happened")
+            if changes
+            else CommandError("unreachable", why)
+        )
 
-    def _problem(self, status: int, content: bytes, changes: bool) -> Failed:
+    def _problem(self, status: int, content: bytes, changes: bool) -> CommandError:
         """The failure that a problem document speaks of."""
         try:
             document = json.loads(content)
@@ -348,13 +355,13 @@ class Api:
             detail = str(document["detail"])
         except (ValueError, TypeError, KeyError, RecursionError):
             if CLIENTS.port.encode() in content:
-                return Failed("not-understood", f"{self.url} is {CLIENTS.port}; {_RIGHT_PORT}")
-            return Failed(
+                return CommandError("not-understood", f"{self.url} is {CLIENTS.port}; {_RIGHT_PORT}")
+            return CommandError(
                 "not-understood", f"{self.url} answered with HTTP status {status}, not as a node does; is it one?"
             )
         code = CODES.get(kind, _code_of(status, changes))
         facts = {name: value for name, value in document.items() if name != "detail"}
-        return Failed(kind, detail, facts, code)
+        return CommandError(kind, detail, facts, code)
 
 
 def _look_up(host: str, timeout_s: float) -> None:
@@ -384,11 +391,11 @@ def _spoken(beginning: str) -> str:
     return f"it says {ascii(beginning[:_QUOTED_CHARS_MAX])}; {_RIGHT_PORT}"
 
 
-def _code_of(status: int, changes: bool) -> Exit:
+def _code_of(status: int, changes: bool) -> ExitCode:
     """The exit code for a kind of problem that this version does not know."""
     if status < 500:
-        return Exit.REFUSED
-    return Exit.UNKNOWN if changes else Exit.UNREACHABLE
+        return ExitCode.REFUSED
+    return ExitCode.UNKNOWN if changes else ExitCode.UNREACHABLE
 
 
 def _target(path: str, query: Mapping[str, Any] | None) -> str:

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.session import DURATION, NODE_ID, Session, node_command, to_ms
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.session import DURATION, NODE_ID, CommandSession, node_command, to_ms
 from txvbcast.cli.subprocesses import end_change, run_command
 from txvbcast.cli.tables import console, percent, short_duration, table
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
@@ -48,7 +48,7 @@ def inactive() -> None:
 @click.option("--dry-run", is_flag=True, help="Only ask whether the cluster could afford it now.")
 @node_command
 def begin(
-    session: Session,
+    session: CommandSession,
     kind: str,
     expect: float | None,
     facts: tuple[str, ...],
@@ -76,7 +76,7 @@ def begin(
 @click.argument("change_id", type=click.IntRange(1))
 @click.option("--outcome", type=click.Choice(CHANGE_OUTCOMES), default="done", show_default=True, help="How it ended.")
 @node_command
-def end(session: Session, change_id: int, outcome: str) -> None:
+def end(session: CommandSession, change_id: int, outcome: str) -> None:
     """The change is over; the node catches up and takes part again."""
     session.emit(end_change(session, change_id, outcome), f"change {change_id} is over: {outcome}")
 
@@ -85,21 +85,21 @@ def end(session: Session, change_id: int, outcome: str) -> None:
 @click.argument("change_id", type=click.IntRange(1))
 @click.option("--expect", type=DURATION, metavar="DURATION", required=True, help="How long yet, from now on.")
 @node_command
-def update(session: Session, change_id: int, expect: float) -> None:
+def update(session: CommandSession, change_id: int, expect: float) -> None:
     """Estimate anew how long the change will take."""
     answer = session.api.send("PATCH", f"/v1/inactive/{change_id}", body={"expected_ms": to_ms(expect)})
     expected = format_duration(answer.field("expected_ms", int) / 1000)
-    session.emit(answer.document(), f"change {change_id} is expected to take {expected} more")
+    session.emit(answer.to_json(), f"change {change_id} is expected to take {expected} more")
 
 
 @inactive.command(name="list")
 @node_command
-def list_changes(session: Session) -> None:
+def list_changes(session: CommandSession) -> None:
     """List the absences announced on the node, its own and those of others, newest last."""
     answer = session.api.get("/v1/inactive")
     changes = answer.field("changes", list)
     if session.json:
-        session.emit(answer.document(), "")
+        session.emit(answer.to_json(), "")
         return
     headings = (">id", ">node", "kind", "source", "began", ">expected", ">took", "word", "outcome")
     console().print(table(headings, [_row(change) for change in changes if isinstance(change, dict)]))
@@ -110,7 +110,7 @@ def list_changes(session: Session) -> None:
     "--last", type=click.IntRange(0), default=20, show_default=True, help="How many of the absences to list; 0: all."
 )
 @node_command
-def history(session: Session, last: int) -> None:
+def history(session: CommandSession, last: int) -> None:
     """Compare what was announced with what it took, for absences that are over.
 
     \b
@@ -123,7 +123,7 @@ def history(session: Session, last: int) -> None:
     answer = session.api.get("/v1/inactive/history")
     absences, predictions = answer.objects("absences"), answer.objects("predictions")
     if session.json:
-        session.emit(answer.document(), "")
+        session.emit(answer.to_json(), "")
         return
     console().print(table(PAST_HEADINGS, [_past_row(absence) for absence in absences[-last:]]))
     if predictions:
@@ -139,7 +139,7 @@ def history(session: Session, last: int) -> None:
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @node_command
 def run(
-    session: Session,
+    session: CommandSession,
     kind: str,
     expect: float | None,
     facts: tuple[str, ...],
@@ -161,7 +161,7 @@ def run(
 
 
 def announce(
-    session: Session,
+    session: CommandSession,
     kind: str,
     expect_s: float | None,
     facts: Iterable[str],
@@ -172,34 +172,34 @@ def announce(
     """Announce a change; what the cluster does not confirm is taken back, unless ``force``.
 
     :returns: the answer of the node, complete: ``change_id``, ``confirmed``, ``expected_ms``, perhaps ``unsafe``.
-    :raises Failed: it is unsafe, or not confirmed within ``wait_s``.
+    :raises CommandError: it is unsafe, or not confirmed within ``wait_s``.
     """
     body: dict[str, Any] = {"kind": kind, "facts": dict(map(_fact, facts)), "wait_ms": max(to_ms(wait_s), 1)}
     body |= _whose(expect_s, member)
     try:
         answer = session.api.send("POST", "/v1/inactive", body=body, wait_s=wait_s)
-    except Failed as failed:
-        if failed.code is not Exit.UNKNOWN:
+    except CommandError as failed:
+        if failed.code is not ExitCode.UNKNOWN:
             raise
-        raise Failed(failed.kind, f"{failed.message}; see: vbcast inactive list", code=failed.code) from failed
+        raise CommandError(failed.kind, f"{failed.message}; see: vbcast inactive list", code=failed.code) from failed
     change_id, confirmed = answer.field("change_id", int), answer.field("confirmed", bool)
-    change = {**answer.document(), "expected_ms": answer.field("expected_ms", int)}
+    change = {**answer.to_json(), "expected_ms": answer.field("expected_ms", int)}
     if confirmed or force:
         return change
     _take_back(session, change_id)
     unsafe = change.get("unsafe")
     if unsafe:
         detail = f"the cluster cannot afford this absence: {unsafe}; nothing was done (--force overrides)"
-        raise Failed("unsafe", detail, {"change_id": change_id}, Exit.REFUSED)
+        raise CommandError("unsafe", detail, {"change_id": change_id}, ExitCode.REFUSED)
     detail = f"the cluster did not confirm within {format_duration(wait_s)}; nothing was done (--force overrides)"
-    raise Failed("no-quorum", detail, {"change_id": change_id})
+    raise CommandError("no-quorum", detail, {"change_id": change_id})
 
 
-def _take_back(session: Session, change_id: int) -> None:
+def _take_back(session: CommandSession, change_id: int) -> None:
     """End what was not confirmed, unless its own time limit was quicker."""
     try:
         end_change(session, change_id, "cancelled")
-    except Failed as failed:
+    except CommandError as failed:
         if failed.kind != "not-found":
             raise
 
@@ -209,12 +209,12 @@ def _whose(expect_s: float | None, member: int | None) -> dict[str, Any]:
     return expected if member is None else {**expected, "member": member}
 
 
-def _ask(session: Session, kind: str, expect_s: float | None, member: int | None) -> None:
+def _ask(session: CommandSession, kind: str, expect_s: float | None, member: int | None) -> None:
     body = {"kind": kind, "dry_run": True, **_whose(expect_s, member)}
     answer = session.api.send("POST", "/v1/inactive", body=body, changes=False)
     if not answer.field("safe", bool):
-        raise Failed("unsafe", str(answer.document().get("unsafe")), answer.document(), Exit.REFUSED)
-    session.emit(answer.document(), "the cluster can afford it")
+        raise CommandError("unsafe", str(answer.to_json().get("unsafe")), answer.to_json(), ExitCode.REFUSED)
+    session.emit(answer.to_json(), "the cluster can afford it")
 
 
 def _fact(text: str) -> tuple[str, object]:

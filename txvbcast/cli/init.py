@@ -15,12 +15,12 @@ from txvbcast.cli.credentials import credential_options
 from txvbcast.cli.failover import apis, first_that_answers
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, DEFAULT_HOST, DEFAULT_NAME, DEFAULT_PORT, write_cluster
-from txvbcast.cli.init_join import Joining, join
+from txvbcast.cli.init_join import JoinRequest, join
 from txvbcast.cli.session import NODE_ID, json_command
 from txvbcast.cli.unit import unit_name
 from txvbcast.config.file import load
 from txvbcast.errors import ConfigError
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 
 
 @click.command(short_help="Write the configuration of a new cluster, or of a new node.")
@@ -112,14 +112,14 @@ def init(
         else:
             host = hosts[0] if hosts else ""
             role = _role(witness, learner)
-            wanted = Joining(_api(joined), directory, host, base_port, node_id or 0, role, systemd, insecure, data)
+            wanted = JoinRequest(_api(joined), directory, host, base_port, node_id or 0, role, systemd, insecure, data)
             files = [join(wanted)]
     except ConfigError as error:
         raise click.UsageError(str(error)) from error
     if as_json:
         click.echo(json.dumps({"files": [str(path) for path in files]}))
         return
-    certificate = Directory(directory / CERTS).files(files[0].stem).certificate
+    certificate = CertDirectory(directory / CERTS).files(files[0].stem).certificate
     if not insecure and not certificate.exists():
         click.echo(_MISSING.format(config=_quoted(files[0]), name=files[0].stem, certs=_quoted(certificate.parent)))
     _tell_start(files, systemd)

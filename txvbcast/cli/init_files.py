@@ -17,7 +17,7 @@ from txvbcast.config import Address
 from txvbcast.config.addresses import check_host, is_wildcard
 from txvbcast.config.validation import check_name
 from txvbcast.errors import ConfigError
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 
 DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_NAME: Final = "vbcast"
@@ -64,7 +64,7 @@ insecure: true
 
 
 @attrs.frozen
-class Node:
+class NodeSpec:
     """What differs between the files of one cluster.
 
     :ivar number: 1 for the first; also its node id; witness: it has a vote, and no data.
@@ -85,7 +85,7 @@ class Node:
         return str(Address(self.host, self.base_port + PORTS_PER_NODE * self.number + place))
 
 
-class Line(NamedTuple):
+class MemberSpec(NamedTuple):
     """A line of ``members``."""
 
     node_id: int
@@ -102,7 +102,7 @@ DEFAULT_HEARTBEAT: Final = """\
 
 
 @attrs.frozen
-class Cluster:
+class ClusterSpec:
     """What the files of all nodes of one cluster say alike.
 
     :ivar mode: one of :data:`_MODES`; heartbeat: that part of the files.
@@ -111,7 +111,7 @@ class Cluster:
 
     name: str
     cluster_id: str
-    members: Sequence[Line]
+    members: Sequence[MemberSpec]
     mode: str
     heartbeat: str = DEFAULT_HEARTBEAT
     is_new: bool = False
@@ -149,8 +149,8 @@ def write_cluster(
     if directory.parts[:1] == ("~",):
         raise ConfigError(f"{directory}: ~ is not replaced by your home folder here: write the path out")
     placed = _nodes(nodes, [bare(host) for host in hosts], base_port, witness)
-    members = [Line(node.number, node.name, node.address(0)) for node in placed]
-    cluster = Cluster(name, secrets.token_hex(16), members, "plain" if insecure else "tls", is_new=True)
+    members = [MemberSpec(node.number, node.name, node.address(0)) for node in placed]
+    cluster = ClusterSpec(name, secrets.token_hex(16), members, "plain" if insecure else "tls", is_new=True)
     if insecure:
         return write_nodes(directory, placed, cluster, systemd, data)
     _refuse_what_is_there([directory / CERTS])
@@ -159,18 +159,18 @@ def write_cluster(
     return paths
 
 
-def certify(directory: Path, nodes: Iterable[Node], cluster: Cluster) -> None:
+def certify(directory: Path, nodes: Iterable[NodeSpec], cluster: ClusterSpec) -> None:
     """Make certificates for those nodes that have none; the first time the cluster's authority, too.
 
     :raises ConfigError: a file cannot be written, or is of another cluster.
     """
     hosts = {node.number: node.host for node in nodes}
     now = datetime.datetime.now(datetime.UTC)
-    Directory(directory / CERTS).provide(cluster.name, cluster.cluster_id, hosts, now)
+    CertDirectory(directory / CERTS).provide(cluster.name, cluster.cluster_id, hosts, now)
 
 
 def write_nodes(
-    directory: Path, nodes: Sequence[Node], cluster: Cluster, systemd: bool = False, data: Path | None = None
+    directory: Path, nodes: Sequence[NodeSpec], cluster: ClusterSpec, systemd: bool = False, data: Path | None = None
 ) -> list[Path]:
     """Write the configurations and data directories of some nodes.
 
@@ -197,8 +197,8 @@ def write_nodes(
     return list(configs)
 
 
-def _units(directory: Path, nodes: Sequence[Node], mode: str, data: Path | None) -> dict[Path, str]:
-    certs = Directory(directory / CERTS)
+def _units(directory: Path, nodes: Sequence[NodeSpec], mode: str, data: Path | None) -> dict[Path, str]:
+    certs = CertDirectory(directory / CERTS)
     return {
         directory / unit_name(node.name): unit(
             directory / f"{node.name}.yaml",
@@ -210,7 +210,7 @@ def _units(directory: Path, nodes: Sequence[Node], mode: str, data: Path | None)
     }
 
 
-def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> list[Node]:
+def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> list[NodeSpec]:
     if not 1 <= nodes <= NODES_MAX:
         raise ConfigError(f"the number of nodes must be from 1 to {NODES_MAX}, got {nodes}")
     if witness and nodes < 3:
@@ -224,7 +224,7 @@ def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> l
             "choose it so that they are from 1 to 65535"
         )
     each = list(hosts) * (nodes if len(hosts) == 1 else 1)
-    return [Node(number, host, base_port, witness and number == nodes) for number, host in enumerate(each, 1)]
+    return [NodeSpec(number, host, base_port, witness and number == nodes) for number, host in enumerate(each, 1)]
 
 
 def bare(host: str) -> str:
@@ -246,7 +246,7 @@ def _refuse_what_is_there(paths: Sequence[Path]) -> None:
         raise ConfigError(f"{', '.join(there)}: there already; name another directory, or remove what is not needed")
 
 
-def _yaml(node: Node, cluster: Cluster, data: Path | None) -> str:
+def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
     lines = "\n".join(
         f"  - id: {member.node_id}\n    name: {_text(member.name)}\n    peer: {json.dumps(member.peer)}"
         for member in cluster.members

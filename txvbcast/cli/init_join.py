@@ -12,15 +12,15 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from txvbcast.cli.exit_codes import Failed
-from txvbcast.cli.http_client import Answer, Api
+from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.cli.init_files import (
     CERTS,
     DEFAULT_HEARTBEAT,
     PORTS_PER_NODE,
-    Cluster,
-    Line,
-    Node,
+    ClusterSpec,
+    MemberSpec,
+    NodeSpec,
     bare,
     certify,
     write_nodes,
@@ -29,18 +29,18 @@ from txvbcast.cli.unit import unit_name
 from txvbcast.config import HEARTBEAT_PRESETS
 from txvbcast.config.units import format_duration
 from txvbcast.errors import ConfigError
-from txvbcast.security.cert_dir import Directory
+from txvbcast.security.cert_dir import CertDirectory
 
 #: How long the cluster may take over a change of its members; it gives up by itself before this.
 CHANGE_S: Final = 150.0
 
 #: How long a cluster may take to find a master, as right after its first start, and how often that is looked at.
 MASTER_S: Final = 15.0
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 
 @attrs.frozen
-class Joining:
+class JoinRequest:
     """What an operator wants.
 
     :ivar api: a node of the cluster.
@@ -60,12 +60,12 @@ class Joining:
     insecure: bool
     data: Path | None = None
 
-    def node(self, node_id: int, host: str) -> Node:
+    def node(self, node_id: int, host: str) -> NodeSpec:
         """The new one, with that id."""
-        return Node(node_id, host, self.base_port, self.role == "witness")
+        return NodeSpec(node_id, host, self.base_port, self.role == "witness")
 
 
-def join(wanted: Joining) -> Path:
+def join(wanted: JoinRequest) -> Path:
     """Write the configuration of a new node, and have the cluster take it for a member.
 
     It gets a certificate if the cluster's authority is in the same directory.
@@ -79,11 +79,15 @@ def join(wanted: Joining) -> Path:
     members = answer.objects("members")
     host = bare(wanted.host) if wanted.host else _own_address(wanted.api.url)
     node = _node(wanted, host, members, answer.field("removed", list))
-    line = Line(node.number, node.name, node.address(0))
-    others = [Line(each["node_id"], each["name"], each["peer"]) for each in members if each["node_id"] != node.number]
+    line = MemberSpec(node.number, node.name, node.address(0))
+    others = [
+        MemberSpec(each["node_id"], each["name"], each["peer"]) for each in members if each["node_id"] != node.number
+    ]
     lines = sorted([*others, line])
-    cluster = Cluster(answer.field("cluster", str), answer.field("cluster_id", str), lines, mode, _heartbeat(answer))
-    certs = Directory(wanted.directory / CERTS)
+    cluster = ClusterSpec(
+        answer.field("cluster", str), answer.field("cluster_id", str), lines, mode, _heartbeat(answer)
+    )
+    certs = CertDirectory(wanted.directory / CERTS)
     has_authority = mode != "plain" and certs.ca_key.exists()
     if has_authority:
         certs.check_cluster(cluster.cluster_id)
@@ -91,7 +95,7 @@ def join(wanted: Joining) -> Path:
     body = {"node_id": line.node_id, "name": line.name, "peer": line.peer, "role": wanted.role}
     try:
         wanted.api.send("POST", "/v1/members", body=body, wait_s=CHANGE_S)
-    except Failed:
+    except CommandError:
         _clear(wanted.directory, node)
         raise
     if has_authority:
@@ -101,7 +105,7 @@ def join(wanted: Joining) -> Path:
 
 def _mode(api: Api, insecure: bool) -> str:
     """Who may connect to the new node: the same as to the one that is asked, unless it is to have no certificate."""
-    security = api.get("/v1/status").document().get("security")  # a program of before says nothing of it
+    security = api.get("/v1/status").to_json().get("security")  # a program of before says nothing of it
     mode = str(security["mode"]) if isinstance(security, dict) else "plain"
     if insecure and mode == "tls":
         raise ConfigError(f"{api.url} has links with TLS alone: leave out --insecure")
@@ -116,11 +120,11 @@ def _mode(api: Api, insecure: bool) -> str:
 def _wait_for_master(api: Api) -> None:
     """Give the cluster time to find one; if there is none then, whoever is asked for a change says why."""
     until_s = time.monotonic() + MASTER_S
-    while api.get("/v1/status").document().get("master") is None and time.monotonic() < until_s:
-        time.sleep(LOOK_S)
+    while api.get("/v1/status").to_json().get("master") is None and time.monotonic() < until_s:
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _node(wanted: Joining, host: str, members: Sequence[Mapping[str, Any]], removed: Sequence[int]) -> Node:
+def _node(wanted: JoinRequest, host: str, members: Sequence[Mapping[str, Any]], removed: Sequence[int]) -> NodeSpec:
     if wanted.node_id:
         return wanted.node(wanted.node_id, host)
     for member in members:  # an earlier attempt may have got so far
@@ -130,7 +134,7 @@ def _node(wanted: Joining, host: str, members: Sequence[Mapping[str, Any]], remo
     return wanted.node(1 + max([*(member["node_id"] for member in members), *removed]), host)
 
 
-def _heartbeat(answer: Answer) -> str:
+def _heartbeat(answer: ApiResponse) -> str:
     """As the others have it: members that differ in it take each other for failed too early, or too late."""
     interval_s, timeout_s = (answer.field(f"heartbeat_{name}_ms", int) / 1000 for name in ("interval", "timeout"))
     usual = HEARTBEAT_PRESETS["lan"]
@@ -154,7 +158,7 @@ def _own_address(url: str) -> str:
     raise ConfigError("this machine's own address is not known: give it with --host")
 
 
-def _clear(directory: Path, node: Node) -> None:
+def _clear(directory: Path, node: NodeSpec) -> None:
     """Take away what was written for a node that is none."""
     shutil.rmtree(directory / node.name, ignore_errors=True)
     for name in (f"{node.name}.yaml", unit_name(node.name)):

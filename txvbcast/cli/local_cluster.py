@@ -16,12 +16,12 @@ from typing import Any
 import attrs
 
 from txvbcast.api.listeners.local_socket import IS_THERE
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, DEFAULT_HOST, write_cluster
 from txvbcast.config import Address
-from txvbcast.security.cert_dir import ADMIN, Directory
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.cert_dir import ADMIN, CertDirectory
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.store.sqlite import dump
 from txvbcast.wire.messages import Entry
 
@@ -30,7 +30,7 @@ ENDS = (signal.SIGTERM, signal.SIGHUP)
 #: How long anything of a local cluster may take before it is given up.
 TIMEOUT_S = 30.0
 #: How often a condition is looked at.
-LOOK_S = 0.02
+POLL_INTERVAL_S = 0.02
 #: Where base ports are looked for: below the range that the kernel gives to outgoing connections.
 _BASE_PORTS = range(20_000, 30_000, 100)
 
@@ -183,8 +183,8 @@ class LocalNode:
         if self.process is None or self.process.poll() is not None:
             return None  # whoever answers there is another
         try:
-            return self.api.get("/v1/status").document()
-        except Failed:
+            return self.api.get("/v1/status").to_json()
+        except CommandError:
             return None
 
 
@@ -236,8 +236,8 @@ class LocalCluster:
             raise ValueError("a version of before may know no certificates")
         else:
             paths = _write_by(program, directory, nodes, host, base, name)
-        self.admin = Directory(directory / CERTS).files(ADMIN).certificate
-        self.credentials = ProgramCredentials(cert=self.admin) if closed else None
+        self.admin = CertDirectory(directory / CERTS).files(ADMIN).certificate
+        self.credentials = ClientCredentials(cert=self.admin) if closed else None
         self.nodes = {
             k: LocalNode(
                 k,
@@ -276,7 +276,7 @@ class LocalCluster:
             self._claim.close()
 
     def wait(
-        self, what: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S, look_s: float = LOOK_S
+        self, what: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S, look_s: float = POLL_INTERVAL_S
     ) -> float:
         """Wait until ``condition`` holds, which is looked at every ``look_s``; how long that took, in seconds.
 

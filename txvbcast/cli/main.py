@@ -15,7 +15,7 @@ from typing import Any
 import click
 from click.shell_completion import CompletionItem
 
-from txvbcast.cli.exit_codes import Exit, Failed, OutputClosed
+from txvbcast.cli.exit_codes import CommandError, ExitCode, OutputClosed
 from txvbcast.cli.session import root_options
 
 #: Command: module and attribute, in the order of the help.
@@ -113,22 +113,22 @@ def main(arguments: Sequence[str] | None = None) -> int:
             stream.reconfigure(errors="backslashreplace")  # a terminal that cannot show a name is not a failure
     try:
         code = root.main(arguments, prog_name="vbcast", standalone_mode=False)
-    except Failed as failed:
+    except CommandError as failed:
         failed.show()
         return failed.code
     except click.ClickException as failure:
         failure.show()
         return failure.exit_code
     except click.Abort:
-        return Exit.INTERRUPTED
+        return ExitCode.INTERRUPTED
     except OutputClosed:
         _forget_stdout()
-        return Exit.OUTPUT_CLOSED
+        return ExitCode.OUTPUT_CLOSED
     except OSError as error:
         _forget_stdout()
         click.echo(f"vbcast: cannot write the output: {error.strerror}", err=True)
-        return Exit.OUTPUT_FAILED
-    return int(code or Exit.DONE)
+        return ExitCode.OUTPUT_FAILED
+    return int(code or ExitCode.DONE)
 
 
 def _forget_stdout() -> None:

@@ -7,9 +7,9 @@ from typing import Any
 import click
 
 from txvbcast.cli.force_quorum import force_quorum
-from txvbcast.cli.http_client import Answer
+from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.init_join import CHANGE_S
-from txvbcast.cli.session import NODE_ID, Session, node_command, printable
+from txvbcast.cli.session import NODE_ID, CommandSession, node_command, printable
 from txvbcast.cli.status_text import fetch, master_of, standing, what
 from txvbcast.cli.tables import console, table
 
@@ -24,14 +24,14 @@ def members() -> None:
 
 @members.command(name="list")
 @node_command
-def list_members(session: Session) -> None:
+def list_members(session: CommandSession) -> None:
     """List the nodes and their standing."""
     answer = fetch(session)
     found = answer.field("members", list)
     if session.json:
         session.emit({"members": found}, "")
         return
-    master = master_of(answer.document())
+    master = master_of(answer.to_json())
     rows = [
         (
             each.get("node_id"),
@@ -63,7 +63,7 @@ def _part(member: dict[str, Any]) -> str:
 @click.option("--name", help="What it is called. Default: nodeID.")
 @click.option("--learner", is_flag=True, help="It gets everything, and has no vote until it is promoted.")
 @node_command
-def add(session: Session, node_id: int, address: str, name: str | None, learner: bool) -> None:
+def add(session: CommandSession, node_id: int, address: str, name: str | None, learner: bool) -> None:
     """Make a new node a member, which the others reach at HOST:PORT (its listen.peer).
 
     This is for nodes whose configuration somebody else writes: vbcast init --join does both on the new machine. Then
@@ -79,7 +79,7 @@ def add(session: Session, node_id: int, address: str, name: str | None, learner:
 @members.command()
 @click.argument("node_id", metavar="ID", type=NODE_ID)
 @node_command
-def remove(session: Session, node_id: int) -> None:
+def remove(session: CommandSession, node_id: int) -> None:
     """Remove a node from the cluster, for good.
 
     Its process ends by itself, now or when it is started again, and its id cannot be used any more. Nothing is done if
@@ -92,7 +92,7 @@ def remove(session: Session, node_id: int) -> None:
 @members.command()
 @click.argument("node_id", metavar="ID", type=NODE_ID)
 @node_command
-def promote(session: Session, node_id: int) -> None:
+def promote(session: CommandSession, node_id: int) -> None:
     """Give a learner a vote."""
     answer = session.api.send("POST", f"/v1/members/{node_id}/promote", wait_s=CHANGE_S)
     _tell(session, answer, f"node {node_id} is no learner any more: it has a vote as soon as it lacks nothing")
@@ -102,7 +102,7 @@ def promote(session: Session, node_id: int) -> None:
 @click.argument("node_id", metavar="ID", type=NODE_ID)
 @click.argument("address", metavar="HOST:PORT")
 @node_command
-def set_address(session: Session, node_id: int, address: str) -> None:
+def set_address(session: CommandSession, node_id: int, address: str) -> None:
     """Tell the cluster that a node is reached at HOST:PORT from now on (its listen.peer).
 
     Links that stand go on. Then stop the node, change listen.peer in its configuration, and start it there.
@@ -111,14 +111,14 @@ def set_address(session: Session, node_id: int, address: str) -> None:
     _tell(session, answer, f"the others reach node {node_id} at {address}")
 
 
-def _tell(session: Session, answer: Answer, text: str) -> None:
-    session.emit(answer.document(), printable(text))
+def _tell(session: CommandSession, answer: ApiResponse, text: str) -> None:
+    session.emit(answer.to_json(), printable(text))
 
 
 @members.command()
 @click.argument("node_id", metavar="ID", type=NODE_ID)
 @node_command
-def replace(session: Session, node_id: int) -> None:
+def replace(session: CommandSession, node_id: int) -> None:
     """Give the disk of a node up for lost, so that the others go on without it.
 
     This is needed only when the cluster itself says that it waits for that disk: vbcast status and vbcast doctor show
@@ -131,7 +131,7 @@ def replace(session: Session, node_id: int) -> None:
     Ask a node that still has the cluster's log.
     """
     answer = session.api.send("POST", f"/v1/members/{node_id}/replace", wait_s=ELECTION_S)
-    document = answer.document()
+    document = answer.to_json()
     waits = f"the cluster still waits: {document.get('hindrance')}"
     state = f"node {document['master']} is master" if document.get("master") else waits
     session.emit(

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command, printable
 from txvbcast.errors import StoreError
 from txvbcast.store.sqlite import draw_disk_id
@@ -29,7 +29,7 @@ def new_disk(data_dir: Path, as_json: bool) -> None:
     try:
         disk_id, was = draw_disk_id(data_dir)
     except StoreError as error:
-        raise Failed("refused", str(error), code=Exit.REFUSED) from error
+        raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
     if as_json:
         click.echo(json.dumps({"data_dir": str(data_dir), "disk_id": disk_id, "was": was.split()}))
         return

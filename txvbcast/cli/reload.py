@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from txvbcast.cli.session import Session, node_command
+from txvbcast.cli.session import CommandSession, node_command
 
 
 @click.command(short_help="Have a node read its configuration again.")
 @node_command
-def reload(session: Session) -> None:
+def reload(session: CommandSession) -> None:
     """Have a node read its configuration and its certificates again.
 
     It says which settings have changed, and which wait until the node is started again. If something is wrong with the
@@ -20,4 +20,4 @@ def reload(session: Session) -> None:
     lines = [f"changed: {', '.join(changed) or 'nothing'}"]
     if waiting:
         lines.append(f"changes at the next start of the node: {', '.join(waiting)}")
-    session.emit(answer.document(), "\n".join(lines))
+    session.emit(answer.to_json(), "\n".join(lines))

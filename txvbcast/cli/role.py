@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 import click
 
 from txvbcast.cli.accounts import Accounts, name_argument
-from txvbcast.cli.session import Session, node_command, text_argument
+from txvbcast.cli.session import CommandSession, node_command, text_argument
 from txvbcast.cli.submit import timeout_option
 
 Command = TypeVar("Command", bound=Callable[..., Any])
@@ -40,7 +40,7 @@ def role() -> None:
 @role.command(name="list")
 @timeout_option
 @node_command
-def list_roles(session: Session, timeout: float) -> None:
+def list_roles(session: CommandSession, timeout: float) -> None:
     """List the roles, and what each allows."""
     _ROLES.list(session, ("name", "allows"), lambda each: (each.get("name"), _allows(each)), timeout)
 
@@ -49,7 +49,7 @@ def list_roles(session: Session, timeout: float) -> None:
 @name_argument
 @timeout_option
 @node_command
-def add(session: Session, name: str, timeout: float) -> None:
+def add(session: CommandSession, name: str, timeout: float) -> None:
     """Add a role, which allows nothing yet."""
     _ROLES.add(session, {"name": text_argument(name, "name")}, timeout)
 
@@ -58,7 +58,7 @@ def add(session: Session, name: str, timeout: float) -> None:
 @name_argument
 @timeout_option
 @node_command
-def remove(session: Session, name: str, timeout: float) -> None:
+def remove(session: CommandSession, name: str, timeout: float) -> None:
     """Remove a role, also from its users."""
     _ROLES.remove(session, name, timeout)
 
@@ -69,7 +69,7 @@ def remove(session: Session, name: str, timeout: float) -> None:
 @_keys
 @timeout_option
 @node_command
-def allow(session: Session, name: str, right: str, key: str | None, prefix: str | None, timeout: float) -> None:
+def allow(session: CommandSession, name: str, right: str, key: str | None, prefix: str | None, timeout: float) -> None:
     """Have a role allow to read, or to read and write, KEY, or all keys with --prefix."""
     _ROLES.change(session, name, {"allow": [{"right": right, **_span(key, prefix)}]}, timeout)
 
@@ -79,7 +79,7 @@ def allow(session: Session, name: str, right: str, key: str | None, prefix: str 
 @_keys
 @timeout_option
 @node_command
-def forbid(session: Session, name: str, key: str | None, prefix: str | None, timeout: float) -> None:
+def forbid(session: CommandSession, name: str, key: str | None, prefix: str | None, timeout: float) -> None:
     """Have a role allow nothing any more for what it was given with just this KEY or --prefix."""
     _ROLES.change(session, name, {"forbid": [_span(key, prefix)]}, timeout)
 

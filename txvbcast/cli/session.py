@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import click
 
 from txvbcast.cli.credentials import credential_options
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import Failover, apis, first_that_answers
 from txvbcast.cli.http_client import DEFAULT_NODE, Api
 from txvbcast.config.units import format_duration, parse_duration
@@ -24,7 +24,7 @@ NODE_VARIABLE = "VBCAST_NODE"
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
-class Session:
+class CommandSession:
     """One run of a command against one node.
 
     :ivar json: print JSON, and nothing else, on stdout.
@@ -54,7 +54,7 @@ def failing_in_json(as_json: bool) -> Iterator[None]:
     """Print a failure as a document too, if that is asked for."""
     try:
         yield
-    except Failed as failed:
+    except CommandError as failed:
         if as_json:
             click.echo(json.dumps(failed.document))
         raise
@@ -99,7 +99,7 @@ def root_options(command: Command) -> Command:
 
 
 def node_command(command: Command) -> Command:
-    """Add the shared options to a command and give it a :class:`Session` as its first argument."""
+    """Add the shared options to a command and give it a :class:`CommandSession` as its first argument."""
 
     @functools.wraps(command)
     @click.pass_context
@@ -113,7 +113,7 @@ def node_command(command: Command) -> Command:
             except ValueError as error:
                 source = "--node" if node or root_node else f"${NODE_VARIABLE}"
                 raise click.BadParameter(str(error), param_hint=source) from error
-            return command(Session(first_that_answers(known), as_json, known), *args, **kwargs)
+            return command(CommandSession(first_that_answers(known), as_json, known), *args, **kwargs)
 
     return _shared(with_session, is_root=False)  # type: ignore[return-value]
 

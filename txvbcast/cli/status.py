@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Failed
-from txvbcast.cli.session import DURATION, Session, node_command
+from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.session import DURATION, CommandSession, node_command
 from txvbcast.cli.status_text import fetch, view
 from txvbcast.cli.status_watch import show
 from txvbcast.cli.tables import console
@@ -18,7 +18,7 @@ from txvbcast.cli.tables import console
 @click.option("--watch", is_flag=True, help="Go on showing it until Ctrl-C, also while nodes are away.")
 @click.option("--interval", type=DURATION, default="1s", show_default=True, help="How often --watch asks.")
 @node_command
-def status(session: Session, watch: bool, interval: float) -> None:
+def status(session: CommandSession, watch: bool, interval: float) -> None:
     """Show the cluster as one node sees it.
 
     The star marks the master. The timeouts are those for the member's heartbeats and for its answers, as they are
@@ -33,12 +33,12 @@ def status(session: Session, watch: bool, interval: float) -> None:
         return
     answer = fetch(session)
     if session.json:
-        session.emit(answer.document(), "")
+        session.emit(answer.to_json(), "")
     else:
-        console().print(view(answer.document()))
+        console().print(view(answer.to_json()))
 
 
-def _watch(session: Session, interval_s: float) -> None:
+def _watch(session: CommandSession, interval_s: float) -> None:
     out = console()
     if out.is_terminal and not out.is_dumb_terminal and not session.json:
         show(session.nodes, interval_s, out)
@@ -55,9 +55,9 @@ def _watch(session: Session, interval_s: float) -> None:
         return
 
 
-def _document(session: Session) -> dict[str, Any]:
+def _document(session: CommandSession) -> dict[str, Any]:
     """The status, or the problem that there is none: someone who watches wants to see that too."""
     try:
-        return fetch(session).document()
-    except Failed as failed:
+        return fetch(session).to_json()
+    except CommandError as failed:
         return failed.document

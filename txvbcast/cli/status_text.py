@@ -9,8 +9,8 @@ from typing import Any
 from rich.console import Group, RenderableType
 from rich.text import Text
 
-from txvbcast.cli.http_client import Answer, Api
-from txvbcast.cli.session import Session, printable
+from txvbcast.cli.http_client import Api, ApiResponse
+from txvbcast.cli.session import CommandSession, printable
 from txvbcast.cli.tables import short_duration, table
 from txvbcast.store.space import about_size
 
@@ -19,7 +19,7 @@ BAR_CHARS = 30
 HEADINGS = (">id", "name", "standing", "what", ">timeouts", ">stored", ">applied", ">queue", "vms")
 
 
-def fetch(session: Session) -> Answer:
+def fetch(session: CommandSession) -> ApiResponse:
     """The status of the node.
 
     :raises Failed: it cannot be had, or lacks what every status has.
@@ -27,7 +27,7 @@ def fetch(session: Session) -> Answer:
     return ask(session.api)
 
 
-def ask(api: Api, wait_s: float | None = None) -> Answer:
+def ask(api: Api, wait_s: float | None = None) -> ApiResponse:
     """The status of a node, which may take that long to answer; None: as long as with everything.
 
     :raises Failed: it cannot be had, or lacks what every status has.

@@ -13,7 +13,7 @@ from rich.console import Console, Group, RenderableType
 from rich.live import Live
 from rich.text import Text
 
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.local_cluster import ended_like_interrupted
@@ -32,7 +32,7 @@ _HEADINGS: Final = (">id", "name", "standing", "until it is back", ">owed", "vms
 
 
 @attrs.frozen
-class Seen:
+class PolledStatus:
     """A status, who has given it, and when, by the monotonic clock."""
 
     document: dict[str, Any]
@@ -47,7 +47,7 @@ class Rate:
         self._life: tuple[object, object] = (None, None)
         self._counts: deque[tuple[float, int]] = deque()
 
-    def take(self, seen: Seen) -> str:
+    def take(self, seen: PolledStatus) -> str:
         """Count what has come since the answers before, and say how much that is."""
         life, performed = (seen.document["node_id"], seen.document.get("incarnation")), seen.document.get("performed")
         if not isinstance(performed, int):
@@ -64,7 +64,7 @@ class Rate:
         return f"{(last - first) / (to_s - from_s):,.0f} transactions/s".replace(",", " ")
 
 
-class Page:
+class StatusScreen:
     """Asks one thread, and draws in another.
 
     :param nodes: that are asked, one at a time.
@@ -74,7 +74,7 @@ class Page:
     def __init__(self, nodes: Failover, clock: Callable[[], float] = time.monotonic) -> None:
         self._nodes = nodes
         self._clock = clock
-        self._seen: Seen | None = None
+        self._seen: PolledStatus | None = None
         self._trouble = ""
         self._asked_s: float | None = None
         self._rate = Rate()
@@ -87,7 +87,7 @@ class Page:
         self._asked_s = self._clock()
         try:
             seen = self._nodes.ask(self._ask_one)
-        except Failed as failed:
+        except CommandError as failed:
             self._trouble = failed.message
         else:
             self._speed = self._rate.take(seen)
@@ -96,11 +96,11 @@ class Page:
             self._follow_master(seen)
         self._asked_s = None
 
-    def _ask_one(self, api: Api) -> Seen:
-        document = ask(api, ANSWER_S if self._nodes.has_others else None).document()
-        return Seen(document, api, self._clock())
+    def _ask_one(self, api: Api) -> PolledStatus:
+        document = ask(api, ANSWER_S if self._nodes.has_others else None).to_json()
+        return PolledStatus(document, api, self._clock())
 
-    def _follow_master(self, seen: Seen) -> None:
+    def _follow_master(self, seen: PolledStatus) -> None:
         """Turn to the master, if it can be asked from here: only it knows what is owed. Each is tried once."""
         master = seen.document.get("master")
         if master in (seen.document["node_id"], self._tried):
@@ -108,7 +108,7 @@ class Page:
         self._tried = master
         api = others(seen.api, seen.document).get(master) if isinstance(master, int) else None
         if api is not None:
-            with suppress(Failed):
+            with suppress(CommandError):
                 ask(api, ANSWER_S)
                 self._nodes.turn_to(api)
 
@@ -136,7 +136,7 @@ class Page:
         lines = [*notes(seen.document, only_troubles=True), Text("Ctrl-C ends this.", style="dim")]
         return Group(*self._head(seen, master), Text(), members, Text(), *lines)
 
-    def _head(self, seen: Seen, master: object) -> list[Text]:
+    def _head(self, seen: PolledStatus, master: object) -> list[Text]:
         document = seen.document
         quorum = document["quorum"]
         if master is None:
@@ -165,7 +165,7 @@ class Page:
             return f"{self._nodes.api.url} has not answered yet"
         return ""
 
-    def _row(self, member: dict[str, Any], master: object, seen: Seen) -> list[object]:
+    def _row(self, member: dict[str, Any], master: object, seen: PolledStatus) -> list[object]:
         node_id = member.get("node_id")
         unknown = "" if member.get("queue_entries") is not None else "?"
         return [
@@ -177,7 +177,7 @@ class Page:
             ", ".join(map(str, member.get("vms") or ())),
         ]
 
-    def _way_back(self, member: dict[str, Any], seen: Seen) -> str:
+    def _way_back(self, member: dict[str, Any], seen: PolledStatus) -> str:
         """How far an absence is, or the catching up after it."""
         expected_ms, entries = member.get("expected_ms"), member.get("queue_entries")
         if member.get("kind") and expected_ms:
@@ -191,7 +191,7 @@ class Page:
 
 def show(nodes: Failover, interval_s: float, out: Console) -> None:
     """Show the page until Ctrl-C, and then the terminal as it was."""
-    page = Page(nodes)
+    page = StatusScreen(nodes)
     with ended_like_interrupted():
         live = Live(get_renderable=page.draw, console=out, screen=True, refresh_per_second=DRAWS_PER_S)
         try:

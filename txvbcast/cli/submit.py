@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.session import TIMEOUT, Session, node_command, printable, read_input, text_argument, to_ms
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.session import TIMEOUT, CommandSession, node_command, printable, read_input, text_argument, to_ms
 from txvbcast.wire.kv import decode_result
 
 MODES = ("broadcast", "2pc", "3pc")
@@ -37,7 +37,7 @@ request_id_option = click.option(
 @request_id_option
 @node_command
 def submit(
-    session: Session,
+    session: CommandSession,
     rm: str,
     payload: str | None,
     file: str | None,
@@ -56,15 +56,15 @@ def submit(
     body |= {"timeout_ms": to_ms(timeout), **as_json("payload", content)}
     try:
         answer = session.api.send("POST", "/v1/tx", body=body, wait_s=timeout)
-    except Failed as failed:
+    except CommandError as failed:
         raise with_request_id(failed, named) from failed
     seq, index = answer.field("seq", int), answer.field("index", int)
-    document = {**answer.document(), "request_id": named}
+    document = {**answer.to_json(), "request_id": named}
     text = f"committed as entry {seq}, place {index}"
     refusal = _refusal(document)
     if refusal:
         advice = "vbcast kv put and vbcast kv delete write keys"
-        raise Failed("aborted", f"{text}, and nothing was changed: {refusal}; {advice}", document)
+        raise CommandError("aborted", f"{text}, and nothing was changed: {refusal}; {advice}", document)
     result = printable(str(document.get("result", document.get("result_b64", ""))))
     label = "result" if "result" in document else "result (base64)"
     session.emit(document, f"{text}\n{label}: {result}" if result else text)
@@ -84,9 +84,9 @@ def new_request_id() -> str:
     return uuid.uuid4().hex
 
 
-def with_request_id(failed: Failed, request_id: str) -> Failed:
+def with_request_id(failed: CommandError, request_id: str) -> CommandError:
     """``failed``; an unknown outcome with the way to learn it."""
-    if failed.code is not Exit.UNKNOWN:
+    if failed.code is not ExitCode.UNKNOWN:
         return failed
     detail = (
         f"{failed.message}; repeat it with --request-id {request_id} to learn what became of it, it takes effect once"

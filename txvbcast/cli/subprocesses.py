@@ -13,8 +13,8 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed, Interrupted
-from txvbcast.cli.session import Session
+from txvbcast.cli.exit_codes import CommandError, ExitCode, Interrupted
+from txvbcast.cli.session import CommandSession
 
 #: What shells say of a command that is not there, or cannot be run.
 NOT_FOUND = 127
@@ -24,15 +24,15 @@ TELLING_S = 30.0
 TELLING_PAUSE_S = 0.5
 
 
-def end_change(session: Session, change_id: int, outcome: str) -> dict[str, Any]:
+def end_change(session: CommandSession, change_id: int, outcome: str) -> dict[str, Any]:
     """Tell the node that a change is over.
 
-    :raises Failed: it cannot be reached, or knows of no such change under way.
+    :raises CommandError: it cannot be reached, or knows of no such change under way.
     """
-    return session.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": outcome}).document()
+    return session.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": outcome}).to_json()
 
 
-def run_command(session: Session, change_id: int, command: Sequence[str]) -> int:
+def run_command(session: CommandSession, change_id: int, command: Sequence[str]) -> int:
     """Run ``command``, end the change, and return the command's exit code (128 + N if signal N ended it).
 
     Its end is told even if Ctrl-C or SIGTERM comes meanwhile: the command gets it, this process waits.
@@ -86,17 +86,17 @@ class CommandRun:
         return code if code >= 0 else 128 - code
 
 
-def _tell(session: Session, change_id: int, outcome: str) -> None:
+def _tell(session: CommandSession, change_id: int, outcome: str) -> None:
     """Tell it until it is heard; the message that it was not is all that can be done then."""
     try:
         _tell_until_heard(session, change_id, outcome)
-    except (Failed, KeyboardInterrupt) as error:
-        why = error.message if isinstance(error, Failed) else "interrupted"
+    except (CommandError, KeyboardInterrupt) as error:
+        why = error.message if isinstance(error, CommandError) else "interrupted"
         hint = f"say it with: vbcast inactive end {change_id} --outcome {outcome}"
         click.echo(f"vbcast: the node does not know that the change is over: {why}; {hint}", err=True)
 
 
-def _tell_until_heard(session: Session, change_id: int, outcome: str) -> None:
+def _tell_until_heard(session: CommandSession, change_id: int, outcome: str) -> None:
     give_up_at = time.monotonic() + TELLING_S
     while True:
         try:
@@ -104,9 +104,9 @@ def _tell_until_heard(session: Session, change_id: int, outcome: str) -> None:
             return
         except Interrupted:
             raise
-        except Failed as failed:
+        except CommandError as failed:
             if failed.kind == "not-found":
                 return  # its time limit, or the node's own word, was quicker
-            if failed.code not in (Exit.UNREACHABLE, Exit.UNKNOWN) or time.monotonic() > give_up_at:
+            if failed.code not in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN) or time.monotonic() > give_up_at:
                 raise
         time.sleep(TELLING_PAUSE_S)

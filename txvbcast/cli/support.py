@@ -16,9 +16,9 @@ import click
 
 from txvbcast.cli.atomic_file import whole_file
 from txvbcast.cli.doctor import Finding, lines, of_history, of_machine, of_status
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.http_client import Answer, Api
-from txvbcast.cli.session import Session, node_command
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.http_client import Api, ApiResponse
+from txvbcast.cli.session import CommandSession, node_command
 from txvbcast.cli.status_text import others
 
 #: Nodes that are asked at once.
@@ -31,7 +31,7 @@ _DOCUMENTS: Final = ("versions", "settings", "status", "changes", "history")
 
 
 @attrs.frozen
-class Report:
+class NodeReport:
     """What a node has said.
 
     :ivar node: its document, empty if it ``failed``; metrics: for Prometheus.
@@ -40,7 +40,7 @@ class Report:
     api: Api
     node: Mapping[str, Any] = attrs.field(factory=dict)
     metrics: bytes = b""
-    failed: Failed | None = None
+    failed: CommandError | None = None
 
     @property
     def reason(self) -> str:
@@ -57,7 +57,7 @@ class Report:
 @click.command(short_help="Write what others need to find a fault to a file.")
 @click.argument("file", metavar="FILE")
 @node_command
-def support(session: Session, file: str) -> None:
+def support(session: CommandSession, file: str) -> None:
     """Write to FILE (.tar.gz) what somebody else needs to know of the cluster to find a fault.
 
     \b
@@ -77,7 +77,9 @@ def support(session: Session, file: str) -> None:
         with whole_file(file) as opened:
             _write(opened, reached, missing)
     except OSError as error:
-        raise Failed("output-failed", f"cannot write {file!r}: {error.strerror}", code=Exit.OUTPUT_FAILED) from error
+        raise CommandError(
+            "output-failed", f"cannot write {file!r}: {error.strerror}", code=ExitCode.OUTPUT_FAILED
+        ) from error
     nodes = [_name(report) for report in reached]
     said = [
         f"{file} has what is known of {', '.join(nodes)}.",
@@ -86,7 +88,7 @@ def support(session: Session, file: str) -> None:
     session.emit({"file": file, "nodes": nodes, "missing": missing}, "\n".join(said))
 
 
-def _gather(named: Sequence[Api]) -> list[Report]:
+def _gather(named: Sequence[Api]) -> list[NodeReport]:
     """What the nodes say, one report for each: of those that are named, and of others that these know."""
     reports = _ask_all(named)
     found = {node_id: api for report in reports for node_id, api in others(report.api, report.status).items()}
@@ -96,26 +98,26 @@ def _gather(named: Sequence[Api]) -> list[Report]:
     return list({report.status.get("node_id", report.api.url): report for report in reports}.values())
 
 
-def _ask_all(apis: Sequence[Api]) -> list[Report]:
+def _ask_all(apis: Sequence[Api]) -> list[NodeReport]:
     with ThreadPoolExecutor(AT_ONCE) as pool:
         return list(pool.map(_ask, apis))
 
 
-def _ask(api: Api) -> Report:
+def _ask(api: Api) -> NodeReport:
     try:
         answer = api.get("/v1/support", wait_s=ANSWER_S)
         for name in ("status", "history"):
             answer.field(name, dict)
-        return Report(api, answer.document(), api.get("/metrics").content)
-    except Failed as failed:
-        return Report(api, failed=failed)
+        return NodeReport(api, answer.to_json(), api.get("/metrics").content)
+    except CommandError as failed:
+        return NodeReport(api, failed=failed)
 
 
-def _name(report: Report) -> str:
+def _name(report: NodeReport) -> str:
     return f"node {report.status.get('node_id')}"
 
 
-def _missing(reports: Iterable[Report]) -> dict[str, str]:
+def _missing(reports: Iterable[NodeReport]) -> dict[str, str]:
     """Why something is not in the file: addresses that were of no use, and members of which there is nothing."""
     documents = [report.status for report in reports]
     members = {member.get("node_id") for document in documents for member in document.get("members") or ()}
@@ -126,7 +128,7 @@ def _missing(reports: Iterable[Report]) -> dict[str, str]:
     }
 
 
-def _write(file: IO[bytes], reports: Sequence[Report], missing: Mapping[str, str]) -> None:
+def _write(file: IO[bytes], reports: Sequence[NodeReport], missing: Mapping[str, str]) -> None:
     with tarfile.open(fileobj=file, mode="w:gz") as archive:
         for name, content in _files(reports, missing):
             entry = tarfile.TarInfo(f"{_FOLDER}/{name}")
@@ -134,7 +136,7 @@ def _write(file: IO[bytes], reports: Sequence[Report], missing: Mapping[str, str
             archive.addfile(entry, io.BytesIO(content))
 
 
-def _files(reports: Sequence[Report], missing: Mapping[str, str]) -> Iterator[tuple[str, bytes]]:
+def _files(reports: Sequence[NodeReport], missing: Mapping[str, str]) -> Iterator[tuple[str, bytes]]:
     about = {
         "written": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "txvbcast": version("txvbcast"),
@@ -148,14 +150,14 @@ def _files(reports: Sequence[Report], missing: Mapping[str, str]) -> Iterator[tu
         yield from ((f"{folder}/{name}", content) for name, content in _files_of(report))
 
 
-def _files_of(report: Report) -> Iterator[tuple[str, bytes]]:
+def _files_of(report: NodeReport) -> Iterator[tuple[str, bytes]]:
     node = report.node
     for name in _DOCUMENTS:
         yield f"{name}.json", _json(node.get(name))
     yield "events.jsonl", "".join(f"{json.dumps(event)}\n" for event in node.get("events", ())).encode()
     yield "log.txt", "".join(f"{line}\n" for line in node.get("log", ())).encode()
     yield "metrics.txt", report.metrics
-    history = Answer(report.api.url, {}, _json(node["history"]), changes=False)
+    history = ApiResponse(report.api.url, {}, _json(node["history"]), changes=False)
     yield "doctor.txt", _findings(of_status(report.api.url, report.status) + of_history(lambda: history))
 
 

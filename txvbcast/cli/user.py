@@ -10,7 +10,7 @@ from urllib.parse import quote
 import click
 
 from txvbcast.cli.accounts import Accounts, name_argument
-from txvbcast.cli.session import Session, node_command, printable, text_argument, to_ms
+from txvbcast.cli.session import CommandSession, node_command, printable, text_argument, to_ms
 from txvbcast.cli.submit import timeout_option
 
 
@@ -26,7 +26,7 @@ def user() -> None:
 @user.command(name="list")
 @timeout_option
 @node_command
-def list_users(session: Session, timeout: float) -> None:
+def list_users(session: CommandSession, timeout: float) -> None:
     """List the users, with their roles and tokens."""
     _USERS.list(session, ("name", "roles", "password", "tokens"), _row, timeout)
 
@@ -37,7 +37,7 @@ def list_users(session: Session, timeout: float) -> None:
 @click.option("--password", "with_password", is_flag=True, help="Ask for a password, or read it from stdin.")
 @timeout_option
 @node_command
-def add(session: Session, name: str, roles: tuple[str, ...], with_password: bool, timeout: float) -> None:
+def add(session: CommandSession, name: str, roles: tuple[str, ...], with_password: bool, timeout: float) -> None:
     """Add a user.
 
     Without --password, a user needs a certificate (vbcast cert add-client) or a token (vbcast user token).
@@ -54,7 +54,7 @@ def add(session: Session, name: str, roles: tuple[str, ...], with_password: bool
 @name_argument
 @timeout_option
 @node_command
-def remove(session: Session, name: str, timeout: float) -> None:
+def remove(session: CommandSession, name: str, timeout: float) -> None:
     """Remove a user, with all tokens."""
     _USERS.remove(session, name, timeout)
 
@@ -64,7 +64,7 @@ def remove(session: Session, name: str, timeout: float) -> None:
 @click.argument("roles", metavar="ROLE...", nargs=-1, required=True)
 @timeout_option
 @node_command
-def grant(session: Session, name: str, roles: tuple[str, ...], timeout: float) -> None:
+def grant(session: CommandSession, name: str, roles: tuple[str, ...], timeout: float) -> None:
     """Give a user roles."""
     _USERS.change(session, name, {"grant": [text_argument(role, "role") for role in roles]}, timeout)
 
@@ -74,7 +74,7 @@ def grant(session: Session, name: str, roles: tuple[str, ...], timeout: float) -
 @click.argument("roles", metavar="ROLE...", nargs=-1, required=True)
 @timeout_option
 @node_command
-def revoke(session: Session, name: str, roles: tuple[str, ...], timeout: float) -> None:
+def revoke(session: CommandSession, name: str, roles: tuple[str, ...], timeout: float) -> None:
     """Take roles from a user. Watches that they have allowed end at once."""
     _USERS.change(session, name, {"revoke": [text_argument(role, "role") for role in roles]}, timeout)
 
@@ -85,7 +85,7 @@ def revoke(session: Session, name: str, roles: tuple[str, ...], timeout: float) 
 @click.option("--own", is_flag=True, help="You are this user: ask for the present password first.")
 @timeout_option
 @node_command
-def password(session: Session, name: str, without: bool, own: bool, timeout: float) -> None:
+def password(session: CommandSession, name: str, without: bool, own: bool, timeout: float) -> None:
     """Set a user's password, which is asked for at the terminal, or else read from stdin.
 
     With --own this needs no right. The present password is asked for first; on stdin it is the first line.
@@ -100,7 +100,7 @@ def password(session: Session, name: str, without: bool, own: bool, timeout: flo
 @click.option("--remove", "token_id", metavar="ID", help="Remove a token instead; vbcast user list shows its ID.")
 @timeout_option
 @node_command
-def token(session: Session, name: str, note: str, token_id: str | None, timeout: float) -> None:
+def token(session: CommandSession, name: str, note: str, token_id: str | None, timeout: float) -> None:
     """Make a token, with which a program shows that it is this user, and print it.
 
     Nobody can be told it again: the cluster keeps only a hash.
@@ -108,11 +108,11 @@ def token(session: Session, name: str, note: str, token_id: str | None, timeout:
     query = {"timeout_ms": to_ms(timeout)}
     if token_id is not None:
         answer = session.api.send("DELETE", f"/v1/tokens/{quote(token_id, safe='')}", query, wait_s=timeout)
-        session.emit(answer.document(), f"token {printable(token_id)} is removed")
+        session.emit(answer.to_json(), f"token {printable(token_id)} is removed")
         return
     body = {"user": text_argument(name, "name"), "note": text_argument(note, "note")}
     answer = session.api.send("POST", "/v1/tokens", query, body, timeout)
-    session.emit(answer.document(), answer.field("token", str))
+    session.emit(answer.to_json(), answer.field("token", str))
 
 
 def read_password() -> str:

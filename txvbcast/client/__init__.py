@@ -4,10 +4,13 @@ Importing this installs no reactor.
 """
 
 from txvbcast.client.effects import Event
-from txvbcast.client.failures import BadRequest, ChangesLost, ClientClosed, Unreachable
+from txvbcast.client.failures import BadRequest, ClientClosed, HistoryCompacted, Unreachable
 from txvbcast.client.reactor_client import Client, connect
 from txvbcast.client.results import KeyValue, Outcomes
-from txvbcast.security.client_credentials import ProgramCredentials as Credentials
+from txvbcast.security.client_credentials import ClientCredentials as Credentials
+
+#: The former name of :class:`HistoryCompacted`.
+ChangesLost = HistoryCompacted
 
 __all__ = [
     "BadRequest",
@@ -16,6 +19,7 @@ __all__ = [
     "ClientClosed",
     "Credentials",
     "Event",
+    "HistoryCompacted",
     "KeyValue",
     "Outcomes",
     "Unreachable",

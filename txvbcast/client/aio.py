@@ -15,7 +15,7 @@ from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_session
 from txvbcast.errors import Committed
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
@@ -28,7 +28,7 @@ async def connect(
     cluster_id: str = "",
     timeout: float = CONNECT_S,
     program: str = "",
-    tls: ProgramCredentials | None = None,
+    tls: ClientCredentials | None = None,
 ) -> Client:
     """Connect to a cluster.
 
@@ -99,9 +99,7 @@ class Client(LoopClient):
     stop listening, not to undo.  ``async with`` closes the client at the end.
     """
 
-    def __init__(
-        self, loop: asyncio.AbstractEventLoop, session: Session, tls: ProgramCredentials | None = None
-    ) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, session: Session, tls: ClientCredentials | None = None) -> None:
         self._tls = tls
         self._loop = loop
         self._dials: dict[int, asyncio.Task[None]] = {}
@@ -242,7 +240,7 @@ class Client(LoopClient):
         self._links[number] = link
         self._carry_out(self._session.opened(self._now_s(), number))
 
-    def _hang_up(self, effect: effects.HangUp) -> None:
+    def _hang_up(self, effect: effects.Close) -> None:
         dial = self._dials.pop(effect.link, None)
         if dial is not None:
             dial.cancel()

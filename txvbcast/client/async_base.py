@@ -13,14 +13,14 @@ from typing import Any, Protocol
 import attrs
 
 from txvbcast.client import effects
-from txvbcast.client.async_kv import AwaitedCalls
+from txvbcast.client.async_kv import AsyncKvCalls
 from txvbcast.client.effects import Event
-from txvbcast.client.failures import ClientClosed, Failure, Unreachable
+from txvbcast.client.failures import CallFailure, ClientClosed, Unreachable
 from txvbcast.client.query import Question
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CLOSED, SessionDriver
-from txvbcast.client.subscriptions import Waiting
+from txvbcast.client.subscriptions import EventBuffer
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.security.tls_errors import explain
 from txvbcast.wire import arguments
@@ -31,7 +31,7 @@ from txvbcast.wire.messages import Mode
 Answer = Callable[[Any, object], None]
 
 
-class Link(Protocol):
+class AsyncLink(Protocol):
     """One connection to a node."""
 
     def send(self, message: wire.ToNode) -> None:
@@ -56,13 +56,13 @@ class Gathered:
     request_ids: list[str] = attrs.field(factory=list)
     waiting: list[Any] = attrs.field(factory=list)
 
-    def on_committed(self, told: effects.TellCommitted) -> None:
+    def on_committed(self, told: effects.DeliverCommitted) -> None:
         """Some are committed."""
         place, seq, index = told.place, told.seq, told.index
         for offset, result in enumerate(told.results):
             self.answer(self.waiting[place + offset], Committed(seq, index + offset, result))
 
-    def on_failed(self, told: effects.TellFailed) -> None:
+    def on_failed(self, told: effects.DeliverFailed) -> None:
         """Some failed."""
         names: Sequence[str | None] = told.request_ids or (None,) * len(told.places)
         for place, name in zip(told.places, names, strict=True):
@@ -77,12 +77,12 @@ class Many:
     promise: Any
     answer: Answer
 
-    def on_committed(self, told: effects.TellCommitted) -> None:
+    def on_committed(self, told: effects.DeliverCommitted) -> None:
         """Some are committed."""
         self.outcomes.on_committed(told)
         self._look()
 
-    def on_failed(self, told: effects.TellFailed) -> None:
+    def on_failed(self, told: effects.DeliverFailed) -> None:
         """Some failed."""
         self.outcomes.on_failed(told)
         self._look()
@@ -102,7 +102,7 @@ class Events:
         self._on_close = on_close
         self._promise = promise
         self._answer = answer
-        self._waiting = Waiting()
+        self._waiting = EventBuffer()
         self._next: Any = None
 
     def close(self) -> None:
@@ -144,14 +144,14 @@ def _nothing() -> None:
     """There is nothing to cancel."""
 
 
-class LoopClient(SessionDriver, AwaitedCalls):
+class LoopClient(SessionDriver, AsyncKvCalls):
     """A client that an event loop drives.
 
     :param now_s: the loop's clock.
     """
 
     def __init__(self, session: Session, now_s: Callable[[], float]) -> None:
-        self._links: dict[int, Link] = {}
+        self._links: dict[int, AsyncLink] = {}
         self._cancel_timer: Callable[[], None] = _nothing
         self._cancel_turn: Callable[[], None] | None = None
         self._gathering: dict[tuple[str, Mode, float, bool], Gathered] = {}
@@ -162,16 +162,16 @@ class LoopClient(SessionDriver, AwaitedCalls):
         self._connecting: Any = None
         carry_out: dict[type, Callable[[Any], None]] = {
             effects.Dial: self._dial,
-            effects.HangUp: self._hang_up,
+            effects.Close: self._hang_up,
             effects.Send: lambda effect: self._links[effect.link].send(effect.message),
             effects.SetTimer: self._set_timer,
             effects.Using: self._using,
             effects.AllRefused: lambda effect: self._cannot_connect(effect.reason),
-            effects.TellCommitted: self._tell_committed,
-            effects.TellFailed: self._tell_failed,
-            effects.TellAnswer: lambda effect: self._tell(effect.ticket, effect.answer),
-            effects.TellQueryFailed: self._tell_query_failed,
-            effects.TellEvent: self._tell_event,
+            effects.DeliverCommitted: self._tell_committed,
+            effects.DeliverFailed: self._tell_failed,
+            effects.DeliverResponse: lambda effect: self._tell(effect.ticket, effect.answer),
+            effects.DeliverQueryFailed: self._tell_query_failed,
+            effects.DeliverEvent: self._tell_event,
         }
         super().__init__(session, now_s, carry_out)
 
@@ -198,7 +198,7 @@ class LoopClient(SessionDriver, AwaitedCalls):
         """Connect."""
 
     @abstractmethod
-    def _hang_up(self, effect: effects.HangUp) -> None:
+    def _hang_up(self, effect: effects.Close) -> None:
         """Close a connection, or stop to dial."""
 
     # --- life -------------------------------------------------------------------------------------
@@ -261,8 +261,8 @@ class LoopClient(SessionDriver, AwaitedCalls):
             try:
                 self._submit(gathered, gathered.rm, gathered.payloads, gathered.mode, gathered.timeout_s, names)
             except ValueError as error:  # another node came into use in this turn, and takes less
-                refused = Failure(wire.FailureKind.BAD_REQUEST, str(error))
-                gathered.on_failed(effects.TellFailed(0, tuple(range(len(gathered.payloads))), refused))
+                refused = CallFailure(wire.FailureKind.BAD_REQUEST, str(error))
+                gathered.on_failed(effects.DeliverFailed(0, tuple(range(len(gathered.payloads))), refused))
 
     def _submit_together(
         self, rm: str, payloads: Sequence[bytes], mode: Mode | str, timeout_s: float, request_ids: Sequence[str] | None
@@ -294,12 +294,12 @@ class LoopClient(SessionDriver, AwaitedCalls):
         self._unanswered[ticket] = len(payloads)
         self._carry_out(wanted)
 
-    def _tell_committed(self, effect: effects.TellCommitted) -> None:
+    def _tell_committed(self, effect: effects.DeliverCommitted) -> None:
         whom = self._submissions[effect.ticket]
         self._count(effect.ticket, len(effect.results))
         whom.on_committed(effect)
 
-    def _tell_failed(self, effect: effects.TellFailed) -> None:
+    def _tell_failed(self, effect: effects.DeliverFailed) -> None:
         whom = self._submissions[effect.ticket]
         self._count(effect.ticket, len(effect.places))
         whom.on_failed(effect)
@@ -336,7 +336,7 @@ class LoopClient(SessionDriver, AwaitedCalls):
         if promise is not None:
             self._answer(promise, answer)
 
-    def _tell_query_failed(self, effect: effects.TellQueryFailed) -> None:
+    def _tell_query_failed(self, effect: effects.DeliverQueryFailed) -> None:
         error = self._query_error(effect)
         follower = self._followers.pop(effect.ticket, None)
         if follower is not None:
@@ -363,7 +363,7 @@ class LoopClient(SessionDriver, AwaitedCalls):
         self._carry_out(wanted)
         return events
 
-    def _tell_event(self, effect: effects.TellEvent) -> None:
+    def _tell_event(self, effect: effects.DeliverEvent) -> None:
         follower = self._followers.get(effect.ticket)
         if follower is not None:  # else it was closed by whoever was told something just before
             follower.add(effect.event)

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any
 
-from txvbcast.client.external_manager import Serving, give_state, next_work, offer_state
+from txvbcast.client.external_manager import ExternalManagerRunner, give_state, next_work, offer_state
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.query import Question
 from txvbcast.client.recipes import Flow
@@ -15,7 +15,7 @@ from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.wire import client_messages as wire
 
 
-class AwaitedServing:
+class AsyncExternalManager:
     """A program's service of ``manager``.
 
     :param run: carries out a flow.
@@ -30,7 +30,7 @@ class AwaitedServing:
         ask: Callable[[Question, float | None], Awaitable[Any]],
         begin_task: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        self._serving = Serving(manager)
+        self._serving = ExternalManagerRunner(manager)
         self._run = run
         self._ask = ask
         self._begin_task = begin_task

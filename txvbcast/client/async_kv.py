@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any, TypeVar
 
 from txvbcast.client import recipes, results
-from txvbcast.client.async_external import AwaitedServing
+from txvbcast.client.async_external import AsyncExternalManager
 from txvbcast.client.failures import ClientClosed
-from txvbcast.client.keepalive import Keeping, full_time_s
-from txvbcast.client.kv_results import ChangedKeys, Transacted, Watching
+from txvbcast.client.keepalive import LeaseKeepAlive, full_time_s
+from txvbcast.client.kv_results import ChangedKeys, TxnResult, Watching
 from txvbcast.client.query import Question
-from txvbcast.client.recipes import Flow, KeyStep, Pause, Submission, Wanted
+from txvbcast.client.recipes import Flow, KeyStep, SleepStep, SubmitStep, Wanted
 from txvbcast.client.results import KeyValue
 from txvbcast.client.session_driver import new_lease_id, this_program
 from txvbcast.errors import Aborted, Committed, SubmissionError
@@ -27,7 +27,7 @@ from txvbcast.wire.messages import Mode
 T = TypeVar("T")
 
 
-class AwaitedCalls(ABC):
+class AsyncKvCalls(ABC):
     """A client whose calls are awaited; they fail with one of the :class:`~txvbcast.errors.SubmissionError`."""
 
     # --- for each event loop --------------------------------------------------------------------
@@ -108,7 +108,7 @@ class AwaitedCalls(ABC):
         A long listing comes in parts, each of its own moment, and ``timeout`` is for each of them.  A watch from behind
         the ``applied`` of the result misses nothing.
         """
-        listing = results.Listing(rm, prefix, consistency)
+        listing = results.ListingCollector(rm, prefix, consistency)
         while not listing.complete:
             listing.add(await self._ask(listing.question, timeout))
         return listing.items
@@ -133,7 +133,7 @@ class AwaitedCalls(ABC):
         timeout: float = 5.0,
         request_id: str | None = None,
         rm: str = "kv",
-    ) -> Transacted:
+    ) -> TxnResult:
         """Do the steps ``then`` if all conditions hold, else ``otherwise``, as one change.
 
         :mod:`txvbcast.client.steps` makes conditions and steps.
@@ -173,7 +173,7 @@ class AwaitedCalls(ABC):
 
         :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` is not theirs.
         """
-        serving = AwaitedServing(manager, self._run, self._ask, self._begin_task)
+        serving = AsyncExternalManager(manager, self._run, self._ask, self._begin_task)
         await serving.serve(self._payload_bytes_max)
 
     async def _run(self, flow: Flow[T]) -> T:
@@ -193,9 +193,9 @@ class AwaitedCalls(ABC):
                 error = failure
 
     def _give(self, wanted: Wanted) -> Awaitable[Any]:
-        if isinstance(wanted, Submission):
+        if isinstance(wanted, SubmitStep):
             return self.submit(wanted.rm, wanted.payload, Mode.BROADCAST, wanted.timeout_s, wanted.request_id)
-        if isinstance(wanted, Pause):
+        if isinstance(wanted, SleepStep):
             return self._sleep(wanted.delay_s)
         return self._ask(wanted.question, wanted.timeout_s)
 
@@ -219,7 +219,7 @@ class Watch:
     async def __anext__(self) -> ChangedKeys:
         """The next entry.
 
-        :raises ChangesLost: the history does not go back to it.
+        :raises HistoryCompacted: the history does not go back to it.
         """
         while True:
             entry = self._watching.take()
@@ -238,13 +238,13 @@ class Lease:
     :ivar id: for the keys that go with it; ttl: its full time in seconds.
     """
 
-    def __init__(self, client: AwaitedCalls, lease: int, ttl_s: int, timeout_s: float, rm: str) -> None:
+    def __init__(self, client: AsyncKvCalls, lease: int, ttl_s: int, timeout_s: float, rm: str) -> None:
         self.id = lease
         self.ttl = ttl_s
         self._client = client
         self._timeout_s = timeout_s
         self._rm = rm
-        self._keeping = Keeping(ttl_s, time.monotonic())
+        self._keeping = LeaseKeepAlive(ttl_s, time.monotonic())
         self._end: Callable[[], object] = lambda: None
 
     @property
@@ -300,7 +300,7 @@ class Lock:
     """
 
     def __init__(
-        self, client: AwaitedCalls, name: str, ttl_s: int, wait_s: float | None, timeout_s: float, rm: str
+        self, client: AsyncKvCalls, name: str, ttl_s: int, wait_s: float | None, timeout_s: float, rm: str
     ) -> None:
         self.name = name
         self.key = ""
@@ -322,7 +322,7 @@ class Lock:
         until_s = None if self._wait_s is None else time.monotonic() + self._wait_s
         lease = self._lease = await self._client.lease(self._ttl_s, self._timeout_s, self._rm)
         await lease.__aenter__()
-        claim = recipes.Claim(self._rm, self.name, lease.id, lease.ttl, this_program())
+        claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, this_program())
         try:
             left_s = (lambda: None) if until_s is None else (lambda: until_s - time.monotonic())
             self.token = await self._client._run(recipes.take(claim, self._timeout_s, left_s))

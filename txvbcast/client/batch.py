@@ -13,7 +13,7 @@ from typing import Final
 
 import attrs
 
-from txvbcast.client.failures import Failure
+from txvbcast.client.failures import CallFailure
 from txvbcast.wire.messages import Mode
 
 # What becomes of a transaction, as bytes of ``Batch.states``.
@@ -46,7 +46,7 @@ class Batch:
     states: bytearray
     doubts: bytearray
     untold: int
-    failures: dict[int, Failure] = attrs.field(factory=dict)
+    failures: dict[int, CallFailure] = attrs.field(factory=dict)
     attempts: list[Attempt] = attrs.field(factory=list)
 
     def in_state(self, state: int, start: int, end: int) -> Iterator[tuple[int, int]]:

@@ -15,18 +15,18 @@ from txvbcast.client.blocking_io import BlockingDriver
 from txvbcast.client.blocking_kv import Lease, Lock, Watch
 from txvbcast.client.effects import Event
 from txvbcast.client.endpoints import host_and_port
-from txvbcast.client.external_manager import Serving, give_state, next_work, offer_state
+from txvbcast.client.external_manager import ExternalManagerRunner, give_state, next_work, offer_state
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import full_time_s
-from txvbcast.client.kv_results import Transacted, Watching
-from txvbcast.client.recipes import Flow, KeyStep, Pause, Submission, Wanted
+from txvbcast.client.kv_results import TxnResult, Watching
+from txvbcast.client.recipes import Flow, KeyStep, SleepStep, SubmitStep, Wanted
 from txvbcast.client.results import KeyValue, Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_lease_id, new_session
-from txvbcast.client.subscriptions import Waiting
+from txvbcast.client.subscriptions import EventBuffer
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.interfaces import IResourceManager
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import FrameDecoder
@@ -44,7 +44,7 @@ def connect(
     timeout: float = CONNECT_S,
     program: str = "",
     patience: float | None = None,
-    tls: ProgramCredentials | None = None,
+    tls: ClientCredentials | None = None,
 ) -> Client:
     """Connect to a cluster.
 
@@ -81,7 +81,7 @@ class Client:
     A failed call raises a subclass of :class:`~txvbcast.errors.SubmissionError`.
     """
 
-    def __init__(self, session: Session, tls: ProgramCredentials | None = None) -> None:
+    def __init__(self, session: Session, tls: ClientCredentials | None = None) -> None:
         self._driver = BlockingDriver(session, tls)
 
     @property
@@ -212,7 +212,7 @@ class Client:
         A long listing is fetched in pages. Each page is read at its own point in time, and ``timeout`` applies to each.
         A watch that starts after the result's ``applied`` misses no change.
         """
-        listing = results.Listing(rm, prefix, consistency)
+        listing = results.ListingCollector(rm, prefix, consistency)
         while not listing.complete:
             listing.add(self._driver.ask(listing.question, timeout))
         return listing.items
@@ -227,7 +227,7 @@ class Client:
         timeout: float = 5.0,
         request_id: str | None = None,
         rm: str = "kv",
-    ) -> Transacted:
+    ) -> TxnResult:
         """Atomically run the operations ``then`` if all conditions hold, and ``otherwise`` if not.
 
         :mod:`txvbcast.client.steps` builds conditions and operations.
@@ -271,7 +271,7 @@ class Client:
 
         :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match theirs.
         """
-        serving = Serving(manager)
+        serving = ExternalManagerRunner(manager)
         try:
             while True:
                 work = self.run(next_work(serving))
@@ -305,9 +305,9 @@ class Client:
                 error = failure
 
     def _execute(self, wanted: Wanted) -> Any:
-        if isinstance(wanted, Submission):
+        if isinstance(wanted, SubmitStep):
             return self.submit(wanted.rm, wanted.payload, Mode.BROADCAST, wanted.timeout_s, wanted.request_id)
-        if isinstance(wanted, Pause):
+        if isinstance(wanted, SleepStep):
             return time.sleep(wanted.delay_s)
         return self._driver.ask(wanted.question, wanted.timeout_s)
 
@@ -331,7 +331,7 @@ class Client:
         """
         return Events(self, *self._driver.follow(after))
 
-    def next_event(self, waiting: Waiting, timeout_s: float | None) -> Event | None:
+    def next_event(self, waiting: EventBuffer, timeout_s: float | None) -> Event | None:
         """Wait for a subscription's next event. Applications use :meth:`Events.wait`."""
         return self._driver.next_event(waiting, timeout_s)
 
@@ -343,7 +343,7 @@ class Client:
 class Events:
     """An iterator over cluster events, created by :meth:`Client.events`. It ends when the client is closed."""
 
-    def __init__(self, client: Client, ticket: int, waiting: Waiting) -> None:
+    def __init__(self, client: Client, ticket: int, waiting: EventBuffer) -> None:
         self._client = client
         self._ticket = ticket
         self._waiting = waiting

@@ -28,10 +28,10 @@ from txvbcast.client.query import Question
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CLOSED, SessionDriver
-from txvbcast.client.subscriptions import Waiting
+from txvbcast.client.subscriptions import EventBuffer
 from txvbcast.client.tls_channel import TlsChannel
 from txvbcast.errors import SubmissionError
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.tls_errors import explain
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -84,21 +84,21 @@ class _PendingQuery:
 class BlockingDriver(SessionDriver):
     """A thread-safe driver that runs a client session over non-blocking sockets."""
 
-    def __init__(self, session: Session, tls: ProgramCredentials | None = None) -> None:
+    def __init__(self, session: Session, tls: ClientCredentials | None = None) -> None:
         self._tls = tls
-        self._followers: dict[int, Waiting] = {}
+        self._followers: dict[int, EventBuffer] = {}
         carry_out: dict[type, Callable[[Any], None]] = {
             effects.Dial: self._dial,
-            effects.HangUp: self._close_link,
+            effects.Close: self._close_link,
             effects.Send: self._send,
             effects.SetTimer: self._set_timer,
             effects.Using: lambda effect: None,
             effects.AllRefused: self._all_refused,
-            effects.TellCommitted: self._tell_committed,
-            effects.TellFailed: self._tell_failed,
-            effects.TellAnswer: self._tell_answer,
-            effects.TellQueryFailed: self._tell_query_failed,
-            effects.TellEvent: self._tell_event,
+            effects.DeliverCommitted: self._tell_committed,
+            effects.DeliverFailed: self._tell_failed,
+            effects.DeliverResponse: self._tell_answer,
+            effects.DeliverQueryFailed: self._tell_query_failed,
+            effects.DeliverEvent: self._tell_event,
         }
         super().__init__(session, time.monotonic, carry_out)
         self._reset()
@@ -190,12 +190,12 @@ class BlockingDriver(SessionDriver):
                 del self._submissions[ticket]
         return outcomes
 
-    def _tell_committed(self, effect: effects.TellCommitted) -> None:
+    def _tell_committed(self, effect: effects.DeliverCommitted) -> None:
         outcomes = self._submissions.get(effect.ticket)
         if outcomes is not None:  # otherwise its call was interrupted
             outcomes.on_committed(effect)
 
-    def _tell_failed(self, effect: effects.TellFailed) -> None:
+    def _tell_failed(self, effect: effects.DeliverFailed) -> None:
         outcomes = self._submissions.get(effect.ticket)
         if outcomes is not None:
             outcomes.on_failed(effect)
@@ -221,12 +221,12 @@ class BlockingDriver(SessionDriver):
             raise question.answer
         return question.answer
 
-    def _tell_answer(self, effect: effects.TellAnswer) -> None:
+    def _tell_answer(self, effect: effects.DeliverResponse) -> None:
         question = self._questions.get(effect.ticket)
         if question is not None:  # otherwise its call was interrupted
             question.answer = effect.answer
 
-    def _tell_query_failed(self, effect: effects.TellQueryFailed) -> None:
+    def _tell_query_failed(self, effect: effects.DeliverQueryFailed) -> None:
         follower = self._followers.get(effect.ticket)
         question = self._questions.get(effect.ticket)
         error = self._query_error(effect)
@@ -237,17 +237,17 @@ class BlockingDriver(SessionDriver):
 
     # --- events ------------------------------------------------------------------------------------------
 
-    def follow(self, after: int | None) -> tuple[int, Waiting]:
+    def follow(self, after: int | None) -> tuple[int, EventBuffer]:
         """Subscribe to events. Return the subscription's ticket and its event queue."""
         with self._lock:
             self._enter()
             ticket = next(self._tickets)
             wanted = self._session.follow(self._catch_up(), time.time(), ticket, after)
-            waiting = self._followers[ticket] = Waiting()
+            waiting = self._followers[ticket] = EventBuffer()
             self._carry_out(wanted)
         return ticket, waiting
 
-    def next_event(self, waiting: Waiting, timeout_s: float | None) -> Event | None:
+    def next_event(self, waiting: EventBuffer, timeout_s: float | None) -> Event | None:
         """Wait for a subscription's next event. Return None on timeout, or if the client is closed.
 
         :raises SubmissionError: the subscription has failed.
@@ -266,7 +266,7 @@ class BlockingDriver(SessionDriver):
             if self._followers.pop(ticket, None) is not None and not self._closed:
                 self._carry_out(self._session.forget(self._now_s(), ticket))
 
-    def _tell_event(self, effect: effects.TellEvent) -> None:
+    def _tell_event(self, effect: effects.DeliverEvent) -> None:
         self._followers[effect.ticket].add(effect.event)
 
     # --- session effects -------------------------------------------------------------------------------
@@ -489,7 +489,7 @@ class BlockingDriver(SessionDriver):
         self._links.pop(link.number, None)
         self._carry_out(self._session.closed(self._now_s(), link.number, reason))
 
-    def _close_link(self, effect: effects.HangUp) -> None:
+    def _close_link(self, effect: effects.Close) -> None:
         link = self._links.pop(effect.link, None)
         if link is not None:
             self._drop(link)

@@ -9,7 +9,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from txvbcast.client import recipes
 from txvbcast.client.failures import ClientClosed
-from txvbcast.client.keepalive import Keeping
+from txvbcast.client.keepalive import LeaseKeepAlive
 from txvbcast.client.kv_results import ChangedKeys, Watching
 from txvbcast.client.query import Question
 from txvbcast.client.recipes import Flow
@@ -23,7 +23,7 @@ T = TypeVar("T")
 ANSWER_S: Final = 0.1
 
 
-class Client(Protocol):
+class BlockingHost(Protocol):
     """The blocking client, as far as it is used here."""
 
     def run(self, flow: Flow[T], /) -> T:
@@ -57,7 +57,7 @@ class Watch:
         """The next entry; None when ``timeout`` seconds are over, or there will be no more.
 
         :param timeout: less than :data:`ANSWER_S` counts as that much: a node has to be asked.
-        :raises ChangesLost: the history does not go back to it.
+        :raises HistoryCompacted: the history does not go back to it.
         """
         wait_s = None if timeout is None else max(ANSWER_S, arguments.wait("timeout", timeout))
         until_s = None if wait_s is None else time.monotonic() + wait_s
@@ -78,13 +78,13 @@ class Lease:
     :ivar id: for the keys that go with it; ttl: its full time in seconds.
     """
 
-    def __init__(self, client: Client, lease: int, ttl_s: int, timeout_s: float, rm: str) -> None:
+    def __init__(self, client: BlockingHost, lease: int, ttl_s: int, timeout_s: float, rm: str) -> None:
         self.id = lease
         self.ttl = ttl_s
         self._client = client
         self._timeout_s = timeout_s
         self._rm = rm
-        self._keeping = Keeping(ttl_s, time.monotonic())
+        self._keeping = LeaseKeepAlive(ttl_s, time.monotonic())
         self._ended = threading.Event()
 
     @property
@@ -138,7 +138,9 @@ class Lock:
     :ivar token: higher for each holder: the revision at which that key was created.
     """
 
-    def __init__(self, client: Client, name: str, ttl_s: int, wait_s: float | None, timeout_s: float, rm: str) -> None:
+    def __init__(
+        self, client: BlockingHost, name: str, ttl_s: int, wait_s: float | None, timeout_s: float, rm: str
+    ) -> None:
         self.name = name
         self.key = ""
         self.token = 0
@@ -159,7 +161,7 @@ class Lock:
         until_s = None if self._wait_s is None else time.monotonic() + self._wait_s
         lease = self._lease = self._client.lease(self._ttl_s, self._timeout_s, self._rm)
         lease.__enter__()
-        claim = recipes.Claim(self._rm, self.name, lease.id, lease.ttl, this_program())
+        claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, this_program())
         try:
             left_s = (lambda: None) if until_s is None else (lambda: until_s - time.monotonic())
             self.token = self._client.run(recipes.take(claim, self._timeout_s, left_s))

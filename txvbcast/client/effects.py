@@ -10,7 +10,7 @@ from typing import Any, Union
 
 import msgspec
 
-from txvbcast.client.failures import Failure
+from txvbcast.client.failures import CallFailure
 from txvbcast.wire.client_messages import (
     Changes,
     Items,
@@ -32,7 +32,7 @@ class Dial(msgspec.Struct, frozen=True):
     address: str
 
 
-class HangUp(msgspec.Struct, frozen=True):
+class Close(msgspec.Struct, frozen=True):
     """Close the connection, or stop to dial; the session hears no more of it."""
 
     link: int
@@ -64,7 +64,7 @@ class AllRefused(msgspec.Struct, frozen=True):
     reason: str
 
 
-class TellCommitted(msgspec.Struct, frozen=True):
+class DeliverCommitted(msgspec.Struct, frozen=True):
     """Transactions ``place``, ``place + 1``, ... of a submission stand at (seq, index), (seq, index + 1), ..."""
 
     ticket: int
@@ -74,7 +74,7 @@ class TellCommitted(msgspec.Struct, frozen=True):
     results: tuple[bytes, ...]
 
 
-class TellFailed(msgspec.Struct, frozen=True):
+class DeliverFailed(msgspec.Struct, frozen=True):
     """Transactions of a submission that failed alike.
 
     :ivar request_ids: one for each place if the outcome is unknown, else empty.
@@ -82,22 +82,22 @@ class TellFailed(msgspec.Struct, frozen=True):
 
     ticket: int
     places: tuple[int, ...]
-    failure: Failure
+    failure: CallFailure
     request_ids: tuple[str, ...] = ()
 
 
-class TellAnswer(msgspec.Struct, frozen=True):
+class DeliverResponse(msgspec.Struct, frozen=True):
     """The answer to a query."""
 
     ticket: int
     answer: Answer
 
 
-class TellQueryFailed(msgspec.Struct, frozen=True):
+class DeliverQueryFailed(msgspec.Struct, frozen=True):
     """A query has no answer."""
 
     ticket: int
-    failure: Failure
+    failure: CallFailure
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -117,7 +117,7 @@ class Event(msgspec.Struct, frozen=True):
     missed: int = 0
 
 
-class TellEvent(msgspec.Struct, frozen=True):
+class DeliverEvent(msgspec.Struct, frozen=True):
     """An event for whoever follows."""
 
     ticket: int
@@ -126,5 +126,6 @@ class TellEvent(msgspec.Struct, frozen=True):
 
 Answer = Union[Values, Items, Outcome, Status, Changes, Spans, LeaseLeft, Work, VotesCast]
 Effect = Union[
-    Dial, HangUp, Send, SetTimer, Using, AllRefused, TellCommitted, TellFailed, TellAnswer, TellQueryFailed, TellEvent
+    Dial, Close, Send, SetTimer, Using, AllRefused, DeliverCommitted, DeliverFailed, DeliverResponse,
+    DeliverQueryFailed, DeliverEvent
 ]  # fmt: skip

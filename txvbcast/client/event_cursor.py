@@ -21,7 +21,7 @@ from txvbcast.wire.messages import Count
 CLOCKS_DIFFER_S: Final = 1.0
 
 
-class Facts(msgspec.Struct, frozen=True):
+class EventDetails(msgspec.Struct, frozen=True):
     """What a client understands of an event, whatever else it holds."""
 
     id: Count
@@ -34,7 +34,7 @@ class Facts(msgspec.Struct, frozen=True):
 
 
 @attrs.define
-class Progress:
+class EventCursor:
     """That of one follower.
 
     :ivar place: what was told; its ``life`` is empty until the node that tells has said that it counts.
@@ -64,7 +64,7 @@ class Progress:
 
     def on_event(self, event: Event) -> bool:
         """Whether this is news: no other node has told it."""
-        facts = msgspec.convert(event.document, Facts)
+        facts = msgspec.convert(event.document, EventDetails)
         if self.place.life:
             self.place = replace(self.place, event=facts.id)
         if self._is_earlier(event) if self.by_clock else self._is_known(facts):
@@ -78,13 +78,13 @@ class Progress:
         overlap_s = 0.0 if event.told_by == self.told_by else CLOCKS_DIFFER_S
         return event.time_s <= self.told_s - overlap_s
 
-    def _is_known(self, facts: Facts) -> bool:
+    def _is_known(self, facts: EventDetails) -> bool:
         """Whether this node is behind the one before, and sees now what that one has told."""
         if facts.kind == "master_changed":
             return facts.epoch < self.since.epoch
         return 0 < facts.seq < self.since.seq
 
-    def _note(self, facts: Facts) -> None:
+    def _note(self, facts: EventDetails) -> None:
         inactive = set(self.place.inactive)
         if facts.standing == "inactive":
             inactive.add(facts.node_id)

@@ -9,17 +9,17 @@ from collections.abc import Awaitable, Iterator
 from typing import Any, Final
 
 from txvbcast.client.failures import ClientClosed
-from txvbcast.client.recipes import Asking, Flow, Pause, Submission
+from txvbcast.client.recipes import Flow, QueryStep, SleepStep, SubmitStep
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, Overloaded, reason_of
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.external_messages import (
-    PIECE_BYTES,
+    CHUNK_BYTES,
     STATE_BYTES_MAX,
+    Chunk,
+    ExternalTx,
     Offer,
-    Piece,
-    ProgramTx,
     encode_state_message,
     state_manager,
 )
@@ -42,7 +42,7 @@ class _Pending(enum.Enum):
     PERFORMED = "performed"
 
 
-class Serving:
+class ExternalManagerRunner:
     """How far a program has come with the transactions of ``manager``.
 
     :raises TypeError: it has no ``name`` or ``applied_seq``.
@@ -152,7 +152,7 @@ class Serving:
 
     # --- the state ---------------------------------------------------------------------------------
 
-    def pieces(self, giver: str, piece_bytes: int) -> list[Piece]:
+    def pieces(self, giver: str, piece_bytes: int) -> list[Chunk]:
         """The manager's state as it is now.
 
         :raises ValueError: it is empty, or too large.
@@ -165,12 +165,12 @@ class Serving:
             )
         begins = range(0, len(state), piece_bytes)
         return [
-            Piece(giver, place, self._applied, state[begin : begin + piece_bytes], begin == begins[-1])
+            Chunk(giver, place, self._applied, state[begin : begin + piece_bytes], begin == begins[-1])
             for place, begin in enumerate(begins)
         ]
 
 
-def _tx(rm: str, told: ProgramTx) -> Tx:
+def _tx(rm: str, told: ExternalTx) -> Tx:
     return Tx(rm, told.payload, told.mode, told.flight, told.index, told.seq, told.request_id)
 
 
@@ -185,36 +185,36 @@ def _reason(answer: object) -> str:
 # --- flows ---------------------------------------------------------------------------------------------
 
 
-def next_work(serving: Serving) -> Flow[wire.Work]:
+def next_work(serving: ExternalManagerRunner) -> Flow[wire.Work]:
     """Wait until there is something to do.
 
     :raises BadRequest: no program can serve that resource manager, or not with this state.
     """
     while True:
         try:
-            work: wire.Work = yield Asking(serving.question, None)
+            work: wire.Work = yield QueryStep(serving.question, None)
         except ClientClosed:
             raise
         except (NoQuorum, Overloaded):
-            yield Pause(AGAIN_S)
+            yield SleepStep(AGAIN_S)
         else:
             return work
 
 
-def offer_state(serving: Serving, keep_bytes: int, payload_bytes_max: int) -> Flow[Iterator[Submission]]:
+def offer_state(serving: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int) -> Flow[Iterator[SubmitStep]]:
     """The nodes would like a state: what has to be handed in, one after the other, if it is wanted of this program."""
     giver, rm = secrets.token_urlsafe(9), state_manager(serving.rm)
     taken = yield from _insist(
-        Submission(rm, encode_state_message(Offer(giver, keep_bytes)), PIECE_S, f"{giver}.offer")
+        SubmitStep(rm, encode_state_message(Offer(giver, keep_bytes)), PIECE_S, f"{giver}.offer")
     )
     if not taken.result:
         return iter(())
-    overhead = len(encode_state_message(Piece(giver, 1 << 30, 1 << 62, b"", True))) + 8
-    pieces = serving.pieces(giver, max(1, min(PIECE_BYTES, payload_bytes_max - overhead)))
-    return (Submission(rm, encode_state_message(piece), PIECE_S, f"{giver}.{piece.place}") for piece in pieces)
+    overhead = len(encode_state_message(Chunk(giver, 1 << 30, 1 << 62, b"", True))) + 8
+    pieces = serving.pieces(giver, max(1, min(CHUNK_BYTES, payload_bytes_max - overhead)))
+    return (SubmitStep(rm, encode_state_message(piece), PIECE_S, f"{giver}.{piece.place}") for piece in pieces)
 
 
-def give_state(pieces: Iterator[Submission]) -> Flow[None]:
+def give_state(pieces: Iterator[SubmitStep]) -> Flow[None]:
     """Hand in the pieces, as long as they are wanted."""
     for piece in pieces:
         taken = yield from _insist(piece)
@@ -222,7 +222,7 @@ def give_state(pieces: Iterator[Submission]) -> Flow[None]:
             return
 
 
-def _insist(submission: Submission) -> Flow[Committed]:
+def _insist(submission: SubmitStep) -> Flow[Committed]:
     """Hand in something until it is committed; its request id sees to it that it takes effect once."""
     while True:
         try:
@@ -230,6 +230,6 @@ def _insist(submission: Submission) -> Flow[Committed]:
         except ClientClosed:
             raise
         except (NoQuorum, Overloaded, OutcomeUnknown):
-            yield Pause(AGAIN_S)
+            yield SleepStep(AGAIN_S)
         else:
             return committed

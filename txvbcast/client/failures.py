@@ -22,7 +22,7 @@ class Unreachable(VbcastError):
     """No node of the cluster could be reached, or all refused; the text says what each address answered."""
 
 
-class ChangesLost(VbcastError):
+class HistoryCompacted(VbcastError):
     """A watch wants changes that the history of the store does not have any more.
 
     It is also raised if the watch starts beyond the end of the log. ``asked`` is then greater than ``oldest``.
@@ -50,7 +50,7 @@ _CLASSES: Final[dict[FailureKind, type[SubmissionError]]] = {
 
 
 @attrs.frozen
-class Failure:
+class CallFailure:
     """Why something was not answered as hoped; becomes an exception when somebody asks for one.
 
     :ivar closed: the client was closed before anything was sent.

@@ -23,7 +23,7 @@ def full_time_s(ttl: object) -> int:
     return time_s
 
 
-class Keeping:
+class LeaseKeepAlive:
     """That of a lease which lasts ``ttl_s``.
 
     :ivar lost: why it is gone, or may be; empty as long as it is held.

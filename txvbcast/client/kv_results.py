@@ -7,13 +7,13 @@ from typing import Union
 
 import attrs
 
-from txvbcast.client.failures import ChangesLost
+from txvbcast.client.failures import HistoryCompacted
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 
 
 @attrs.frozen
-class KeyState:
+class KeyInfo:
     """All that is known of a key; ``docs/kv.md`` tells what it means.
 
     :ivar key: bytes that are no UTF-8 stand in it as they do in names of files, see :func:`os.fsencode`.
@@ -34,23 +34,23 @@ class ChangedKeys:
     """What the entry ``seq`` of the log has done to the keys that are watched, in order."""
 
     seq: int
-    keys: tuple[KeyState, ...]
+    keys: tuple[KeyInfo, ...]
 
 
 @attrs.frozen
 class FoundKeys:
     """The keys that a step of a transaction has found; ``more``: there were others."""
 
-    keys: tuple[KeyState, ...]
+    keys: tuple[KeyInfo, ...]
     more: bool
 
 
 #: Of a step that puts: None; that gets: the key, or None; that lists: FoundKeys; that deletes: how many keys.
-StepAnswer = Union[KeyState, FoundKeys, int, None]
+StepAnswer = Union[KeyInfo, FoundKeys, int, None]
 
 
 @attrs.frozen
-class Transacted:
+class TxnResult:
     """What came of a transaction on several keys.
 
     :ivar succeeded: whether all conditions held.
@@ -64,10 +64,10 @@ class Transacted:
     results: tuple[StepAnswer, ...]
 
 
-def state_of(told: wire.KeyState) -> KeyState:
+def state_of(told: wire.KeyState) -> KeyInfo:
     """As a user reads it."""
     key = told.key.decode(errors="surrogateescape")
-    return KeyState(key, told.value, told.version, told.revision, told.create_revision, told.writes, told.lease)
+    return KeyInfo(key, told.value, told.version, told.revision, told.create_revision, told.writes, told.lease)
 
 
 class Watching:
@@ -82,18 +82,18 @@ class Watching:
         first = None if since is None else arguments.count("since", since)
         self.question = wire.AskChanges(1, arguments.text("rm", rm), arguments.text("prefix", prefix), first)
         self._waiting: deque[ChangedKeys] = deque()
-        self._part: tuple[KeyState, ...] = ()  # of an entry that comes in several answers
+        self._part: tuple[KeyInfo, ...] = ()  # of an entry that comes in several answers
 
     def add(self, answer: wire.Changes) -> None:
         """The answer to ``question``, which is another one then.
 
-        :raises ChangesLost: what was wanted is not known any more.
+        :raises HistoryCompacted: what was wanted is not known any more.
         """
         asked = self.question
         self.question = wire.AskChanges(1, asked.rm, asked.prefix, answer.next, answer.told)
         if answer.lost:
             self._part = ()
-            raise ChangesLost(asked.first or 0, answer.next)
+            raise HistoryCompacted(asked.first or 0, answer.next)
         for entry in answer.entries:
             keys, self._part = (*self._part, *map(state_of, entry.keys)), ()
             if entry.seq == answer.next:

@@ -9,7 +9,7 @@ import attrs
 
 from txvbcast.client.batch import Attempt
 from txvbcast.client.query import Query
-from txvbcast.client.targets import Target
+from txvbcast.client.targets import DialTarget
 
 #: How long a connection and its Welcome may take.  The kernel of a frozen host accepts connections.
 WELCOME_S: Final = 3.0
@@ -19,7 +19,7 @@ IDLE_PING_S: Final = 5.0
 SILENCE_TIMEOUT_S: Final = 0.8
 
 
-class State(enum.Enum):
+class LinkState(enum.Enum):
     """What a link is good for."""
 
     DIALLING = "dialling"
@@ -30,7 +30,7 @@ class State(enum.Enum):
 
 
 @attrs.define(eq=False)
-class Link:
+class NodeLink:
     """A connection to a node.
 
     :ivar silence_timeout_s: how long the node may be silent while something is unanswered.
@@ -45,10 +45,10 @@ class Link:
     """
 
     number: int
-    target: Target
+    target: DialTarget
     since_s: float
     silence_timeout_s: float
-    state: State = State.DIALLING
+    state: LinkState = LinkState.DIALLING
     node_id: int = 0
     heard_s: float = 0.0
     busy_s: float | None = None
@@ -65,7 +65,7 @@ class Link:
     @property
     def leaving(self) -> bool:
         """Whether its node said that it leaves."""
-        return self.state is State.LEAVING
+        return self.state is LinkState.LEAVING
 
     @property
     def idle(self) -> bool:
@@ -74,7 +74,7 @@ class Link:
 
     def check_s(self) -> float:
         """When something has to be done about its silence."""
-        if self.state in (State.DIALLING, State.GREETING):
+        if self.state in (LinkState.DIALLING, LinkState.GREETING):
             return self.since_s + WELCOME_S
         if self.pinged_s is not None:
             return self.pinged_s + self.silence_timeout_s / 2

@@ -14,9 +14,9 @@ from typing import Final
 
 import msgspec
 
-from txvbcast.client.effects import AllRefused, Dial, Effect, HangUp, Send
-from txvbcast.client.link import SILENCE_TIMEOUT_S, Link, State
-from txvbcast.client.targets import Target, Targets
+from txvbcast.client.effects import AllRefused, Close, Dial, Effect, Send
+from txvbcast.client.link import SILENCE_TIMEOUT_S, LinkState, NodeLink
+from txvbcast.client.targets import DialTarget, DialTargets
 from txvbcast.wire.client_messages import ClientHello, Leaving, Ping, Refused, Welcome
 from txvbcast.wire.limits import VERSION
 
@@ -31,7 +31,7 @@ DIALS_MAX: Final = 4
 LINE_END: Final = int.from_bytes(b"\r\n", "big")
 
 
-class Links:
+class LinkPool:
     """All connections of a client.
 
     :param hello: the first message on each.
@@ -40,43 +40,43 @@ class Links:
     """
 
     def __init__(
-        self, targets: Targets, hello: ClientHello, silence_timeout_s: float | None, out: list[Effect]
+        self, targets: DialTargets, hello: ClientHello, silence_timeout_s: float | None, out: list[Effect]
     ) -> None:
         self.targets = targets
-        self.in_use: Link | None = None
+        self.in_use: NodeLink | None = None
         self.cluster_id = hello.cluster_id
         self._hello = hello
         self._silence_timeout_s = silence_timeout_s
         self._out = out
-        self._links: dict[int, Link] = {}
+        self._links: dict[int, NodeLink] = {}
         self._newest = 0
         self._dialled_s = 0.0
         self._pings = 0
         self._told_refused = False
 
-    def find(self, number: int) -> Link | None:
+    def find(self, number: int) -> NodeLink | None:
         """The link of that number; None when it was given up."""
         return self._links.get(number)
 
-    def of_state(self, *states: State) -> list[Link]:
+    def of_state(self, *states: LinkState) -> list[NodeLink]:
         """Links in these states, the oldest first."""
         return [link for link in self._links.values() if link.state in states]
 
     # --- the life of a link --------------------------------------------------------------
 
-    def on_opened(self, link: Link) -> None:
+    def on_opened(self, link: NodeLink) -> None:
         """The connection stands."""
-        link.state = State.GREETING
+        link.state = LinkState.GREETING
         link.standby = self.in_use is not None
         self._out.append(Send(link.number, msgspec.structs.replace(self._hello, standby=link.standby)))
         self._out.append(Send(link.number, Ping(LINE_END, link.standby)))
 
-    def on_heard(self, now_s: float, link: Link) -> None:
+    def on_heard(self, now_s: float, link: NodeLink) -> None:
         """Something came from the node: it is there."""
         link.heard_s = now_s
         link.pinged_s = None
 
-    def on_welcome(self, now_s: float, link: Link, welcome: Welcome) -> None:
+    def on_welcome(self, now_s: float, link: NodeLink, welcome: Welcome) -> None:
         """The node takes this client, unless it is no use to us."""
         link.target.node_id = welcome.node_id
         objection = self._foreign(welcome)
@@ -88,7 +88,7 @@ class Links:
             link.target.failed(now_s, objection)
             self.hang_up(link, objection)
             return
-        link.state = State.READY if welcome.serving else State.SPARE
+        link.state = LinkState.READY if welcome.serving else LinkState.SPARE
         link.node_id = welcome.node_id
         link.outstanding_max = welcome.outstanding_max
         if self._silence_timeout_s is None and welcome.heartbeat_timeout_ms:
@@ -107,13 +107,13 @@ class Links:
 
     def _useless(self, welcome: Welcome) -> str:
         """Why a link to this node of the cluster is of no use."""
-        if not welcome.serving and (not welcome.passes_on or self.of_state(State.READY)):
+        if not welcome.serving and (not welcome.passes_on or self.of_state(LinkState.READY)):
             return f"node {welcome.node_id} takes no transactions now"
-        if any(other.node_id == welcome.node_id for other in self.of_state(State.READY, State.SPARE)):
+        if any(other.node_id == welcome.node_id for other in self.of_state(LinkState.READY, LinkState.SPARE)):
             return f"there is a link to node {welcome.node_id} already"
         return ""
 
-    def on_refused(self, now_s: float, link: Link, refused: Refused) -> None:
+    def on_refused(self, now_s: float, link: NodeLink, refused: Refused) -> None:
         """The node will not have this client."""
         link.target.said_no(now_s, refused.reason)
         if refused.nodes:
@@ -123,64 +123,64 @@ class Links:
             self._told_refused = True
             self._out.append(AllRefused(self.targets.problems()))
 
-    def on_leaving(self, now_s: float, link: Link, leaving: Leaving) -> None:
+    def on_leaving(self, now_s: float, link: NodeLink, leaving: Leaving) -> None:
         """Its node will soon be away: nothing new goes there."""
-        link.state = State.LEAVING
+        link.state = LinkState.LEAVING
         link.target.leaves(now_s, leaving.reason)
 
-    def on_no_quorum(self, now_s: float, link: Link) -> None:
+    def on_no_quorum(self, now_s: float, link: NodeLink) -> None:
         """The node sees no quorum; another one may."""
         link.no_quorum_until_s = now_s + link.silence_timeout_s
 
-    def lose(self, now_s: float, link: Link, problem: str) -> None:
+    def lose(self, now_s: float, link: NodeLink, problem: str) -> None:
         """The connection is gone, or could not be made."""
         self._links.pop(link.number, None)
         if not link.leaving:
             link.target.failed(now_s, problem)
 
-    def hang_up(self, link: Link, reason: str) -> None:
+    def hang_up(self, link: NodeLink, reason: str) -> None:
         """Give a link up."""
         if self._links.pop(link.number, None) is not None:
-            self._out.append(HangUp(link.number, reason))
+            self._out.append(Close(link.number, reason))
 
     # --- which links there should be ---------------------------------------------------------
 
-    def choose(self, now_s: float) -> Link | None:
+    def choose(self, now_s: float) -> NodeLink | None:
         """The link to use: the one in use if it is any good, else another one that is ready."""
 
-        def worse(link: Link) -> tuple[bool, bool, int]:
+        def worse(link: NodeLink) -> tuple[bool, bool, int]:
             return now_s < link.no_quorum_until_s, link is not self.in_use, link.number
 
-        ready = self.of_state(State.READY)
+        ready = self.of_state(LinkState.READY)
         usable = sorted(ready or self._last_resort(), key=worse)
         self.in_use = usable[0] if usable else None
-        for link in (*usable[:LINKS_MAX], *self.of_state(State.GREETING)):
+        for link in (*usable[:LINKS_MAX], *self.of_state(LinkState.GREETING)):
             self._tell_place(link)
         for link in usable[LINKS_MAX:]:
-            link.state = State.LEAVING
+            link.state = LinkState.LEAVING
         if ready:
             self._leave_spare(now_s)
         return self.in_use
 
-    def _last_resort(self) -> list[Link]:
+    def _last_resort(self) -> list[NodeLink]:
         """The spare links, once every other address has failed."""
-        spare = self.of_state(State.SPARE)
+        spare = self.of_state(LinkState.SPARE)
         return spare if self.targets.all_failed({link.target for link in spare}) else []
 
     def _leave_spare(self, now_s: float) -> None:
         """There is a better node than those that only pass on."""
-        for link in self.of_state(State.SPARE):
-            link.state = State.LEAVING
+        for link in self.of_state(LinkState.SPARE):
+            link.state = LinkState.LEAVING
             link.target.leaves(now_s, f"node {link.node_id} is not normal")
 
-    def _tell_place(self, link: Link) -> None:
+    def _tell_place(self, link: NodeLink) -> None:
         """Let a node know whether this client needs its place there."""
         standby = self.in_use not in (None, link)
         if link.standby != standby:
             link.standby = standby
             self._ping(link)
 
-    def _ping(self, link: Link) -> None:
+    def _ping(self, link: NodeLink) -> None:
         self._pings += 1
         self._out.append(Send(link.number, Ping(self._pings, link.standby)))
 
@@ -192,29 +192,31 @@ class Links:
                 return
             self._newest += 1
             self._dialled_s = now_s
-            self._links[self._newest] = Link(self._newest, target, now_s, self._silence_timeout_s or SILENCE_TIMEOUT_S)
+            self._links[self._newest] = NodeLink(
+                self._newest, target, now_s, self._silence_timeout_s or SILENCE_TIMEOUT_S
+            )
             self._out.append(Dial(self._newest, target.address))
 
     def _may_dial(self, now_s: float) -> bool:
-        dials = len(self.of_state(State.DIALLING, State.GREETING))
-        ready = len(self.of_state(State.READY))
+        dials = len(self.of_state(LinkState.DIALLING, LinkState.GREETING))
+        ready = len(self.of_state(LinkState.READY))
         if ready:
             return ready == 1 and not dials
         return not dials or (dials < DIALS_MAX and now_s >= self._dialled_s + HEAD_START_S)
 
-    def _taken(self) -> tuple[set[Target], set[int]]:
-        ready = {link.node_id for link in self.of_state(State.READY, State.SPARE)}
+    def _taken(self) -> tuple[set[DialTarget], set[int]]:
+        ready = {link.node_id for link in self.of_state(LinkState.READY, LinkState.SPARE)}
         return {link.target for link in self._links.values()}, ready
 
     # --- time ----------------------------------------------------------------------------------
 
-    def silent(self, now_s: float) -> list[Link]:
+    def silent(self, now_s: float) -> list[NodeLink]:
         """Ping the links that need it; those that are to be taken for lost."""
         lost = []
         for link in self._links.values():
             if link.check_s() > now_s:
                 continue
-            if link.state in (State.DIALLING, State.GREETING) or link.pinged_s is not None:
+            if link.state in (LinkState.DIALLING, LinkState.GREETING) or link.pinged_s is not None:
                 lost.append(link)
             else:
                 link.pinged_s = now_s
@@ -235,15 +237,15 @@ class Links:
     def next_s(self) -> float | None:
         """When to look again."""
         times = [link.check_s() for link in self._links.values()]
-        ready = len(self.of_state(State.READY))
-        dials = len(self.of_state(State.DIALLING, State.GREETING))
+        ready = len(self.of_state(LinkState.READY))
+        dials = len(self.of_state(LinkState.DIALLING, LinkState.GREETING))
         if ready == 0 and dials < DIALS_MAX or ready == 1 and not dials:
             next_s = self.targets.next_s(*self._taken())
             if next_s is not None:
                 times.append(max(next_s, self._dialled_s + HEAD_START_S) if dials else next_s)
         return min(times, default=None)
 
-    def retire(self, links: Iterable[Link]) -> None:
+    def retire(self, links: Iterable[NodeLink]) -> None:
         """Hang up those of the links whose node leaves and owes no answer any more."""
         for link in tuple(links):
             if link.leaving and link.idle:

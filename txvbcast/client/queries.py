@@ -16,10 +16,10 @@ from typing import Any, Final
 import msgspec
 
 from txvbcast.client import effects
-from txvbcast.client.effects import Effect, Send, TellAnswer, TellEvent, TellQueryFailed
-from txvbcast.client.event_cursor import Facts, Progress
-from txvbcast.client.failures import Failure
-from txvbcast.client.link import Link
+from txvbcast.client.effects import DeliverEvent, DeliverQueryFailed, DeliverResponse, Effect, Send
+from txvbcast.client.event_cursor import EventCursor, EventDetails
+from txvbcast.client.failures import CallFailure
+from txvbcast.client.link import NodeLink
 from txvbcast.client.query import Query, Question
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire import client_messages as wire
@@ -45,25 +45,25 @@ class Queries:
         self._open: dict[int, Query] = {}
         self._number = 0
 
-    def ask(self, now_s: float, ticket: int, message: Question, timeout_s: float | None, link: Link | None) -> None:
+    def ask(self, now_s: float, ticket: int, message: Question, timeout_s: float | None, link: NodeLink | None) -> None:
         """Ask, now or as soon as a node is there."""
         if len(self._open) >= QUERIES_MAX:
             reason = f"{len(self._open)} queries of this client are not answered yet"
-            self._out.append(TellQueryFailed(ticket, Failure(FailureKind.OVERLOADED, reason)))
+            self._out.append(DeliverQueryFailed(ticket, CallFailure(FailureKind.OVERLOADED, reason)))
             return
         self._begin(now_s, Query(ticket, message, None if timeout_s is None else now_s + timeout_s), link)
 
-    def follow(self, now_s: float, wall_s: float, ticket: int, after: int | None, link: Link | None) -> None:
+    def follow(self, now_s: float, wall_s: float, ticket: int, after: int | None, link: NodeLink | None) -> None:
         """Follow events until ``forget``."""
-        progress = Progress(told_s=wall_s if after is None else 0.0)
+        progress = EventCursor(told_s=wall_s if after is None else 0.0)
         self._begin(now_s, Query(ticket, wire.Follow(1, after, wire.Place()), None, progress=progress), link)
 
-    def _begin(self, now_s: float, query: Query, link: Link | None) -> None:
+    def _begin(self, now_s: float, query: Query, link: NodeLink | None) -> None:
         self._open[query.ticket] = query
         if link is not None:
             self._send(now_s, query, link)
 
-    def _send(self, now_s: float, query: Query, link: Link) -> None:
+    def _send(self, now_s: float, query: Query, link: NodeLink) -> None:
         if type(query.message) in _LATER and link.newest < _LATER[type(query.message)]:
             self._fail(query, f"node {link.node_id} {_EARLIER}", FailureKind.ABORTED)
             return
@@ -78,13 +78,13 @@ class Queries:
         link.queries[self._number] = query
         self._out.append(Send(link.number, message))
 
-    def forget(self, ticket: int, link: Link | None) -> None:
+    def forget(self, ticket: int, link: NodeLink | None) -> None:
         """Nobody listens any more."""
         query = self._open.pop(ticket, None)
         if query is not None and link is not None:
             self._unfollow(link, query)
 
-    def _unfollow(self, link: Link, *unwanted: Query) -> None:
+    def _unfollow(self, link: NodeLink, *unwanted: Query) -> None:
         """Let the node tell no more events to these."""
         for number, query in tuple(link.queries.items()):
             if query in unwanted and not query.awaited:
@@ -94,18 +94,18 @@ class Queries:
 
     # --- links come and go -----------------------------------------------------------------------
 
-    def use(self, now_s: float, link: Link) -> None:
+    def use(self, now_s: float, link: NodeLink) -> None:
         """This link is in use from now on."""
         for query in tuple(self._open.values()):
             if isinstance(query.message, wire.Follow) and query.begun:
                 query.message = wire.Follow(1, 0, query.progress.move())
             self._send(now_s, query, link)
 
-    def leave(self, link: Link) -> None:
+    def leave(self, link: NodeLink) -> None:
         """This link is not in use any more: answers to questions still count, events will come from elsewhere."""
         self._unfollow(link, *link.queries.values())
 
-    def on_lost(self, link: Link) -> None:
+    def on_lost(self, link: NodeLink) -> None:
         """This link answers nothing any more."""
         for query in link.queries.values():
             query.asked -= 1
@@ -113,28 +113,28 @@ class Queries:
 
     # --- what nodes answer -----------------------------------------------------------------------
 
-    def on_answer(self, link: Link, message: effects.Answer) -> None:
+    def on_answer(self, link: NodeLink, message: effects.Answer) -> None:
         """The answer to a question."""
         query = link.queries.pop(message.query, None)
         if query is not None and self._open.pop(query.ticket, None) is not None:
-            self._out.append(TellAnswer(query.ticket, message))
+            self._out.append(DeliverResponse(query.ticket, message))
 
-    def on_failed(self, link: Link, message: wire.QueryFailed) -> None:
+    def on_failed(self, link: NodeLink, message: wire.QueryFailed) -> None:
         """A question that this node does not answer; another one may."""
         query = link.queries.pop(message.query, None)
         if query is None:
             return
         query.asked -= 1
         if query.asked == 0 and self._open.pop(query.ticket, None) is not None:
-            self._out.append(TellQueryFailed(query.ticket, Failure(message.kind, message.reason)))
+            self._out.append(DeliverQueryFailed(query.ticket, CallFailure(message.kind, message.reason)))
 
-    def on_following(self, link: Link, message: wire.Following) -> None:
+    def on_following(self, link: NodeLink, message: wire.Following) -> None:
         """The node says from where on it tells events."""
         query = link.queries.get(message.query)
         if query is not None:
             query.progress.on_following(message)
 
-    def on_event(self, link: Link, message: wire.Event) -> None:
+    def on_event(self, link: NodeLink, message: wire.Event) -> None:
         """Something happened.
 
         :raises RemoteProtocolError: it is not told in the way that was agreed on.
@@ -144,7 +144,7 @@ class Queries:
             return
         event = _event(link, message)
         if query.progress.on_event(event):
-            self._out.append(TellEvent(query.ticket, event))
+            self._out.append(DeliverEvent(query.ticket, event))
 
     # --- time --------------------------------------------------------------------------------------
 
@@ -152,7 +152,7 @@ class Queries:
         """When to look again."""
         return min((query.deadline_s for query in self._open.values() if query.deadline_s is not None), default=None)
 
-    def on_time(self, now_s: float, link: Link | None) -> None:
+    def on_time(self, now_s: float, link: NodeLink | None) -> None:
         """Give up what is late."""
         late = [query for query in self._open.values() if query.deadline_s is not None and now_s >= query.deadline_s]
         for query in late:
@@ -167,13 +167,13 @@ class Queries:
 
     def _fail(self, query: Query, reason: str, kind: FailureKind = FailureKind.NO_QUORUM) -> None:
         del self._open[query.ticket]
-        self._out.append(TellQueryFailed(query.ticket, Failure(kind, reason)))
+        self._out.append(DeliverQueryFailed(query.ticket, CallFailure(kind, reason)))
 
 
-def _event(link: Link, message: wire.Event) -> effects.Event:
+def _event(link: NodeLink, message: wire.Event) -> effects.Event:
     try:
         document: dict[str, Any] = json.loads(message.document)
-        msgspec.convert(document, Facts)
+        msgspec.convert(document, EventDetails)
         return effects.Event(
             link.node_id, document["id"], document["time_s"], document["kind"], document, message.missed
         )

@@ -6,7 +6,7 @@ from typing import Union
 
 import attrs
 
-from txvbcast.client.event_cursor import Progress
+from txvbcast.client.event_cursor import EventCursor
 from txvbcast.wire import client_messages as wire
 
 Question = Union[
@@ -30,7 +30,7 @@ class Query:
     deadline_s: float | None
     begun: bool = False
     asked: int = 0
-    progress: Progress = attrs.field(factory=Progress)
+    progress: EventCursor = attrs.field(factory=EventCursor)
 
     @property
     def awaited(self) -> bool:

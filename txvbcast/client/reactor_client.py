@@ -23,7 +23,7 @@ from txvbcast.client.session_driver import CONNECT_S, new_session
 from txvbcast.errors import Committed
 from txvbcast.runtime.clock import check_thread
 from txvbcast.runtime.sockets import send
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.security.tls_errors import TLS_ERRORS
 from txvbcast.security.transport import start_tls
 from txvbcast.wire import arguments
@@ -44,7 +44,7 @@ def connect(
     timeout: float = CONNECT_S,
     program: str = "",
     patience: float | None = None,
-    tls: ProgramCredentials | None = None,
+    tls: ClientCredentials | None = None,
 ) -> Deferred[Client]:
     """Connect to a cluster.
 
@@ -149,7 +149,7 @@ class Client(LoopClient):
     :ivar tls: what is shown to the nodes; None: TLS is not spoken.
     """
 
-    def __init__(self, reactor: Any, session: Session, tls: ProgramCredentials | None = None) -> None:
+    def __init__(self, reactor: Any, session: Session, tls: ClientCredentials | None = None) -> None:
         self.tls = tls
         self._reactor = reactor
         self._dials: dict[int, Deferred[Any]] = {}
@@ -275,7 +275,7 @@ class Client(LoopClient):
             del self._dials[link]
             self.on_lost(link, failure.getErrorMessage())
 
-    def _hang_up(self, effect: effects.HangUp) -> None:
+    def _hang_up(self, effect: effects.Close) -> None:
         dial = self._dials.pop(effect.link, None)
         if dial is not None:
             dial.cancel()

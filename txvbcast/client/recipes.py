@@ -15,7 +15,7 @@ import attrs
 
 from txvbcast.client import steps
 from txvbcast.client.failures import BadRequest, ClientClosed
-from txvbcast.client.kv_results import FoundKeys, KeyState, StepAnswer, Transacted, state_of
+from txvbcast.client.kv_results import FoundKeys, KeyInfo, StepAnswer, TxnResult, state_of
 from txvbcast.client.query import Question
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.wire import arguments
@@ -23,16 +23,16 @@ from txvbcast.wire import client_messages as wire
 from txvbcast.wire.kv import KEY_CHARS_MAX, decode_result
 from txvbcast.wire.kv_operations import (
     OPERATIONS_MAX,
-    Choose,
     Command,
+    CommandResult,
     Compare,
-    Grant,
-    ReadKeys,
-    RemoveKeys,
-    Result,
-    Revoke,
-    SetKey,
-    Transaction,
+    DeleteRangeOp,
+    GrantLease,
+    PutOp,
+    RangeOp,
+    RevokeLease,
+    Txn,
+    TxnCommand,
     decode_outcome,
     encode_command,
     not_yet,
@@ -43,7 +43,7 @@ T = TypeVar("T")
 
 
 @attrs.frozen
-class Submission:
+class SubmitStep:
     """A transaction to hand in; answered by Committed."""
 
     rm: str
@@ -53,7 +53,7 @@ class Submission:
 
 
 @attrs.frozen
-class Asking:
+class QueryStep:
     """A question to a node; with the timeout None it waits for ever."""
 
     question: Question
@@ -61,40 +61,42 @@ class Asking:
 
 
 @attrs.frozen
-class Pause:
+class SleepStep:
     """Time that has to pass."""
 
     delay_s: float
 
 
-Wanted = Union[Submission, Asking, Pause]
+Wanted = Union[SubmitStep, QueryStep, SleepStep]
 Flow = Generator[Wanted, Any, T]
 #: Behind the name of a lock its keys have a slash and up to 16 digits.
 LOCK_CHARS_MAX: Final = KEY_CHARS_MAX - 17
-KeyStep = Union[SetKey, ReadKeys, RemoveKeys]
-_STEPS: Final = (SetKey, ReadKeys, RemoveKeys)
+KeyStep = Union[PutOp, RangeOp, DeleteRangeOp]
+_STEPS: Final = (PutOp, RangeOp, DeleteRangeOp)
 
 
 # --- transactions ---------------------------------------------------------------------------------
 
 
-def perform(rm: str, command: Command, timeout_s: float, request_id: str | None = None) -> Flow[tuple[int, Result]]:
+def perform(
+    rm: str, command: Command, timeout_s: float, request_id: str | None = None
+) -> Flow[tuple[int, CommandResult]]:
     """Have the store perform a command: its entry in the log, and what came of it.
 
     :raises Aborted: it has changed nothing.
     :raises BadRequest: ``rm`` is no key-value store.
     """
-    committed: Committed = yield Submission(rm, encode_command(command), timeout_s, request_id)
+    committed: Committed = yield SubmitStep(rm, encode_command(command), timeout_s, request_id)
     return committed.seq, _result(rm, committed.result)
 
 
-def _look(rm: str, transaction: Transaction, timeout_s: float) -> Flow[tuple[int, Result]]:
+def _look(rm: str, transaction: TxnCommand, timeout_s: float) -> Flow[tuple[int, CommandResult]]:
     """What comes of a transaction that changes nothing, without an entry in the log: the seq of the state, and that."""
-    told: wire.Spans = yield Asking(wire.ReadSpans(1, rm, (), 1, encode_command(transaction)), timeout_s)
+    told: wire.Spans = yield QueryStep(wire.ReadSpans(1, rm, (), 1, encode_command(transaction)), timeout_s)
     return told.applied, _result(rm, told.result or b"")
 
 
-def _result(rm: str, told: bytes) -> Result:
+def _result(rm: str, told: bytes) -> CommandResult:
     """:raises Aborted: the command has changed nothing; BadRequest: ``rm`` is no key-value store."""
     try:
         result = decode_outcome(told)
@@ -121,7 +123,7 @@ def transact(
     otherwise: Sequence[KeyStep],
     timeout_s: float,
     request_id: str | None = None,
-) -> Flow[Transacted]:
+) -> Flow[TxnResult]:
     """Compare, and do one thing or another; then ask what was read, which follows from the history of the store.
 
     :raises TypeError: something else is among the conditions, or the steps.
@@ -135,7 +137,7 @@ def transact(
     assert result.done is not None
     (chosen,) = result.done.steps
     done = tuple(zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True))
-    spans = [wire.KeySpan(step.key, step.end, told.place) for step, told in done if isinstance(step, ReadKeys)]
+    spans = [wire.KeySpan(step.key, step.end, told.place) for step, told in done if isinstance(step, RangeOp)]
     try:
         found = iter((yield from _read(rm, spans, timeout_s)) if spans else ())
     except SubmissionError as error:
@@ -144,16 +146,16 @@ def transact(
         reason = f"the transaction is committed as entry {seq}, but what it has read is not known: {error.reason}"
         raise OutcomeUnknown(reason, error.who, request_id) from error
     results = tuple(_answer(step, told.count, found) for step, told in done)
-    return Transacted(chosen.succeeded, seq, result.revision, results)
+    return TxnResult(chosen.succeeded, seq, result.revision, results)
 
 
-def _transaction(conditions: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep]) -> Transaction:
+def _transaction(conditions: Sequence[Compare], then: Sequence[KeyStep], otherwise: Sequence[KeyStep]) -> TxnCommand:
     compares = _all("conditions", conditions, (Compare,), "when()")
     steps = [
         _all(name, given, _STEPS, "put(), get(), items(), delete() and delete_prefix()")
         for name, given in (("then", then), ("otherwise", otherwise))
     ]
-    transaction = Transaction((Choose(compares, *map(len, steps)), *chain(*steps)))
+    transaction = TxnCommand((Txn(compares, *map(len, steps)), *chain(*steps)))
     transaction.check()
     return transaction
 
@@ -171,7 +173,7 @@ def _all(name: str, given: object, kinds: tuple[type, ...], makers: str) -> tupl
 def _read(rm: str, spans: Sequence[wire.KeySpan], timeout_s: float) -> Flow[list[FoundKeys]]:
     found: list[wire.SpanRead] = []
     while len(found) < len(spans):
-        answer: wire.Spans = yield Asking(wire.ReadSpans(1, rm, tuple(spans[len(found) :]), 1), timeout_s)
+        answer: wire.Spans = yield QueryStep(wire.ReadSpans(1, rm, tuple(spans[len(found) :]), 1), timeout_s)
         found += answer.spans
     if any(span.forgotten for span in found):
         raise Aborted("it was performed so long ago that the history of the store does not go back to it")
@@ -179,11 +181,11 @@ def _read(rm: str, spans: Sequence[wire.KeySpan], timeout_s: float) -> Flow[list
 
 
 def _answer(step: object, count: int, found: Any) -> StepAnswer:
-    if isinstance(step, ReadKeys):
+    if isinstance(step, RangeOp):
         keys: FoundKeys = next(found)
         is_single = step.end == step.key + b"\0"
         return keys if not is_single else keys.keys[0] if keys.keys else None
-    return count if isinstance(step, RemoveKeys) else None
+    return count if isinstance(step, DeleteRangeOp) else None
 
 
 # --- leases -----------------------------------------------------------------------------------------
@@ -191,7 +193,7 @@ def _answer(step: object, count: int, found: Any) -> StepAnswer:
 
 def grant(rm: str, lease: int, ttl_s: int, timeout_s: float) -> Flow[None]:
     """Begin a lease, and see that somebody counts its time."""
-    yield from perform(rm, Grant(lease, ttl_s), timeout_s)
+    yield from perform(rm, GrantLease(lease, ttl_s), timeout_s)
     yield from keep(rm, lease, timeout_s)
 
 
@@ -200,14 +202,14 @@ def keep(rm: str, lease: int, timeout_s: float) -> Flow[None]:
 
     :raises Aborted: there is none of that id.
     """
-    told: wire.LeaseLeft = yield Asking(wire.AskLease(1, rm, lease, True, 1), timeout_s)
+    told: wire.LeaseLeft = yield QueryStep(wire.AskLease(1, rm, lease, True, 1), timeout_s)
     if not told.full_s:
         raise Aborted(f"lease {lease} has ended")
 
 
 def revoke(rm: str, lease: int, timeout_s: float) -> Flow[None]:
     """End a lease, and delete its keys."""
-    yield from perform(rm, Revoke(lease), timeout_s)
+    yield from perform(rm, RevokeLease(lease), timeout_s)
 
 
 # --- locks --------------------------------------------------------------------------------------------
@@ -226,7 +228,7 @@ def lock_name(name: object) -> str:
 
 
 @attrs.frozen
-class Claim:
+class LockClaim:
     """A key with a lease, below the name of a lock: who was created first has it.
 
     ``etcdctl lock`` and ``vbcast kv lock`` have the same keys, so all respect each other.
@@ -247,7 +249,7 @@ class Claim:
         return f"{self.name}/{self.lease:x}"
 
 
-def take(claim: Claim, timeout_s: float, left_s: Callable[[], float | None]) -> Flow[int]:
+def take(claim: LockClaim, timeout_s: float, left_s: Callable[[], float | None]) -> Flow[int]:
     """Wait for a lock; the revision at which its key was created.
 
     :param left_s: how long it may still take; None: for ever.
@@ -268,7 +270,7 @@ def take(claim: Claim, timeout_s: float, left_s: Callable[[], float | None]) -> 
         done = yield from transact(claim.rm, (), [look], (), timeout_s)
 
 
-def _place(claim: Claim, found: StepAnswer) -> tuple[int, KeyState | None]:
+def _place(claim: LockClaim, found: StepAnswer) -> tuple[int, KeyInfo | None]:
     """The token of a claim, and who has to go before."""
     assert isinstance(found, FoundKeys)
     if found.more:
@@ -280,11 +282,11 @@ def _place(claim: Claim, found: StepAnswer) -> tuple[int, KeyState | None]:
     return token, max(earlier, key=lambda each: each.create_revision, default=None)
 
 
-def _wait(claim: Claim, key: str, first: int, wait_s: float | None) -> Flow[None]:
+def _wait(claim: LockClaim, key: str, first: int, wait_s: float | None) -> Flow[None]:
     """Until something may have become of ``key``, the time is over, or the claim's own lease may have ended."""
     longest_s = claim.ttl_s if wait_s is None else min(wait_s, claim.ttl_s)
     try:
-        yield Asking(wire.AskChanges(1, claim.rm, key, first), longest_s)
+        yield QueryStep(wire.AskChanges(1, claim.rm, key, first), longest_s)
     except ClientClosed:
         raise
     except NoQuorum:

@@ -11,7 +11,7 @@ from typing import Any, cast, overload
 import attrs
 from msgspec.structs import replace
 
-from txvbcast.client.effects import TellCommitted, TellFailed
+from txvbcast.client.effects import DeliverCommitted, DeliverFailed
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.arguments import text
@@ -41,13 +41,13 @@ class Outcomes(Sequence[Committed | SubmissionError]):
         self.committed = 0
         self._count = count
         self._answered = 0
-        self._runs: list[TellCommitted] = []
+        self._runs: list[DeliverCommitted] = []
         self._sorted = True
-        self._failed: dict[int, tuple[TellFailed, str | None]] = {}
+        self._failed: dict[int, tuple[DeliverFailed, str | None]] = {}
 
     # --- what a session tells ---
 
-    def on_committed(self, told: TellCommitted) -> None:
+    def on_committed(self, told: DeliverCommitted) -> None:
         """Some are committed."""
         count = len(told.results)
         self._sorted = self._sorted and (not self._runs or self._runs[-1].place < told.place)
@@ -55,7 +55,7 @@ class Outcomes(Sequence[Committed | SubmissionError]):
         self.committed += count
         self._answered += count
 
-    def on_failed(self, told: TellFailed) -> None:
+    def on_failed(self, told: DeliverFailed) -> None:
         """Some failed."""
         if told.request_ids:
             names = told.request_ids
@@ -140,7 +140,7 @@ class Items(list[wire.Item]):
     applied = 0
 
 
-class Listing:
+class ListingCollector:
     """Keys with a prefix, which come in parts.
 
     :ivar question: for the next part.

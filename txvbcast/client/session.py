@@ -15,11 +15,11 @@ from typing import Final
 
 from txvbcast.client.effects import Effect, SetTimer, Using
 from txvbcast.client.failures import BadRequest
-from txvbcast.client.link import Link, State
-from txvbcast.client.link_pool import Links
+from txvbcast.client.link import LinkState, NodeLink
+from txvbcast.client.link_pool import LinkPool
 from txvbcast.client.queries import Queries
 from txvbcast.client.query import Question
-from txvbcast.client.targets import Targets
+from txvbcast.client.targets import DialTargets
 from txvbcast.client.transactions import Transactions
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire import arguments
@@ -72,13 +72,13 @@ class Session:
         self._bounds = waiting_max, waiting_bytes_max
         self._payload_bytes_max: int | None = None  # None: no node has said it yet
         self._closed = ""
-        self._begin(session, arguments.text("cluster_id", cluster_id), Targets(addresses, session))
+        self._begin(session, arguments.text("cluster_id", cluster_id), DialTargets(addresses, session))
 
-    def _begin(self, name: str, cluster_id: str, targets: Targets) -> None:
+    def _begin(self, name: str, cluster_id: str, targets: DialTargets) -> None:
         self.name = name
         self._out: list[Effect] = []
         hello = wire.ClientHello(VERSION, VERSION, name, self._program, cluster_id, token=self._token)
-        self._links = Links(targets, hello, self._silence_timeout_s, self._out)
+        self._links = LinkPool(targets, hello, self._silence_timeout_s, self._out)
         self._transactions = Transactions(name, *self._bounds, self._out)
         self._queries = Queries(self._out)
         self._timer_s: float | None = None
@@ -206,7 +206,7 @@ class Session:
         self._closed = reason
         self._transactions.close(reason)
         self._queries.close(reason)
-        for link in self._links.of_state(*State):
+        for link in self._links.of_state(*LinkState):
             self._links.hang_up(link, reason)
         self._links.in_use = None
         return self._take()
@@ -246,8 +246,8 @@ class Session:
         except RemoteProtocolError as error:
             return self._break(now_s, link, str(error))
 
-    def _received(self, now_s: float, link: Link, message: wire.ClientMessage) -> list[Effect]:
-        greeted = link.state is not State.GREETING
+    def _received(self, now_s: float, link: NodeLink, message: wire.ClientMessage) -> list[Effect]:
+        greeted = link.state is not LinkState.GREETING
         if greeted == isinstance(message, wire.Welcome) and not isinstance(message, wire.Refused):
             raise RemoteProtocolError(f"{type(message).__name__} came {'after' if greeted else 'before'} Welcome")
         match message:
@@ -287,7 +287,7 @@ class Session:
                 raise RemoteProtocolError(f"a node sent {type(message).__name__}, which only clients send")
         return self._answered(now_s, link)
 
-    def _answered(self, now_s: float, link: Link) -> list[Effect]:
+    def _answered(self, now_s: float, link: NodeLink) -> list[Effect]:
         """Something of what ``link`` owed may have come: there is room for more."""
         if link.idle:
             link.busy_s = None
@@ -302,7 +302,7 @@ class Session:
         link = self._links.find(number)
         return self._break(now_s, link, reason) if link is not None else []
 
-    def _break(self, now_s: float, link: Link, reason: str) -> list[Effect]:
+    def _break(self, now_s: float, link: NodeLink, reason: str) -> list[Effect]:
         self._links.hang_up(link, reason)
         self._lose(now_s, link, reason)
         return self._settle(now_s)
@@ -323,11 +323,11 @@ class Session:
 
     # --- inside ------------------------------------------------------------------------------------
 
-    def _lose(self, now_s: float, link: Link, reason: str) -> None:
+    def _lose(self, now_s: float, link: NodeLink, reason: str) -> None:
         self._links.lose(now_s, link, reason)
         self._forget(link)
 
-    def _forget(self, link: Link) -> None:
+    def _forget(self, link: NodeLink) -> None:
         """Nothing will come over that link any more."""
         self._transactions.on_lost(link)
         self._queries.on_lost(link)
@@ -345,7 +345,7 @@ class Session:
             if link is not None:
                 self._queries.use(now_s, link)
         self._transactions.send(now_s)
-        self._links.retire(self._links.of_state(State.LEAVING))
+        self._links.retire(self._links.of_state(LinkState.LEAVING))
         self._links.dial(now_s)
         return self._effects(now_s)
 

@@ -20,7 +20,7 @@ from txvbcast.client import effects
 from txvbcast.client.effects import Effect
 from txvbcast.client.session import Session
 from txvbcast.errors import RemoteProtocolError, SubmissionError
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
@@ -41,7 +41,7 @@ def new_session(
     patience: float | None,
     cluster_id: str,
     program: str,
-    tls: ProgramCredentials | None,
+    tls: ClientCredentials | None,
 ) -> Session:
     """A session with the options of ``connect``.
 
@@ -50,7 +50,7 @@ def new_session(
     :raises TypeError: an argument has another type.
     :raises ValueError: no endpoint, or one that cannot be dialled; a time that is not positive.
     """
-    if not isinstance(tls, ProgramCredentials | None):
+    if not isinstance(tls, ClientCredentials | None):
         raise TypeError(f"tls must be txvbcast.client.Credentials, got {type(tls).__name__}")
     for endpoint in arguments.many_texts("endpoints", endpoints):
         check_endpoint(endpoint)
@@ -148,7 +148,7 @@ class SessionDriver:
         finally:
             self._busy = False
 
-    def _query_error(self, effect: effects.TellQueryFailed) -> SubmissionError:
+    def _query_error(self, effect: effects.DeliverQueryFailed) -> SubmissionError:
         """What whoever asked is told."""
         return attrs.evolve(effect.failure, closed=self._closed).error()
 

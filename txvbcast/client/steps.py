@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from txvbcast.wire import arguments
-from txvbcast.wire.key_names import span_of, span_of_prefix
+from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv import checked_key
-from txvbcast.wire.kv_operations import NUMBER_MAX, Compare, ReadKeys, Relation, RemoveKeys, SetKey, Target
+from txvbcast.wire.kv_operations import NUMBER_MAX, Compare, DeleteRangeOp, PutOp, RangeOp, Relation, Target
 
 
 def when(
@@ -47,51 +47,51 @@ def when(
         )
     if (key is None) == (prefix is None):
         raise ValueError("a condition is on a key, or on all keys with a prefix: give one of both")
-    span = span_of(_key(key)) if key is not None else span_of_prefix(arguments.text("prefix", prefix or "").encode())
+    span = range_of(_key(key)) if key is not None else range_of_prefix(arguments.text("prefix", prefix or "").encode())
     return Compare(*span, given[0][0], Relation(relation), given[0][1])
 
 
-def put(key: str, value: bytes | str, lease: int = 0) -> SetKey:
+def put(key: str, value: bytes | str, lease: int = 0) -> PutOp:
     """Sets a key; with the id of a lease it is deleted when that ends.
 
     :raises TypeError: an argument has another type.
     :raises ValueError: the key cannot be one.
     """
-    return SetKey(_key(key), _bytes(value), _number("lease", lease))
+    return PutOp(_key(key), _bytes(value), _number("lease", lease))
 
 
-def get(key: str) -> ReadKeys:
+def get(key: str) -> RangeOp:
     """Reads a key.
 
     :raises TypeError: it is not a str.
     :raises ValueError: it cannot be a key.
     """
-    return ReadKeys(*span_of(_key(key)))
+    return RangeOp(*range_of(_key(key)))
 
 
-def items(prefix: str) -> ReadKeys:
+def items(prefix: str) -> RangeOp:
     """Reads the keys that start with ``prefix``, up to 1000.
 
     :raises TypeError: it is not a str.
     """
-    return ReadKeys(*span_of_prefix(arguments.text("prefix", prefix).encode()))
+    return RangeOp(*range_of_prefix(arguments.text("prefix", prefix).encode()))
 
 
-def delete(key: str) -> RemoveKeys:
+def delete(key: str) -> DeleteRangeOp:
     """Removes a key.
 
     :raises TypeError: it is not a str.
     :raises ValueError: it cannot be a key.
     """
-    return RemoveKeys(*span_of(_key(key)))
+    return DeleteRangeOp(*range_of(_key(key)))
 
 
-def delete_prefix(prefix: str) -> RemoveKeys:
+def delete_prefix(prefix: str) -> DeleteRangeOp:
     """Removes all keys that start with ``prefix``.
 
     :raises TypeError: it is not a str.
     """
-    return RemoveKeys(*span_of_prefix(arguments.text("prefix", prefix).encode()))
+    return DeleteRangeOp(*range_of_prefix(arguments.text("prefix", prefix).encode()))
 
 
 def _key(key: str) -> bytes:

@@ -14,7 +14,7 @@ from txvbcast.errors import SubmissionError
 EVENTS_WAITING_MAX: Final = 10_000
 
 
-class Waiting:
+class EventBuffer:
     """Events that were told and not asked for yet.
 
     :ivar error: why no more will come, None while more may.

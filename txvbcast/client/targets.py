@@ -21,7 +21,7 @@ TARGETS_MAX: Final = 1024
 
 
 @attrs.define(eq=False)
-class Target:
+class DialTarget:
     """One address.
 
     :ivar given: by the user; otherwise told by a node.
@@ -69,7 +69,7 @@ class Target:
         self.problem = problem
 
 
-class Targets:
+class DialTargets:
     """All addresses that are known.
 
     :param addresses: the user's, the best one first.
@@ -79,7 +79,7 @@ class Targets:
 
     def __init__(self, addresses: Iterable[str], session: str) -> None:
         self._session = session
-        self._all = {address: Target(address, True, rank) for rank, address in enumerate(addresses)}
+        self._all = {address: DialTarget(address, True, rank) for rank, address in enumerate(addresses)}
         if not self._all:
             raise ValueError("connect to which nodes? At least one address is needed, such as tcp:192.0.2.1:8411")
 
@@ -95,7 +95,7 @@ class Targets:
             if target is not None:
                 target.node_id = node_id
             elif node_id not in known and len(self._all) < TARGETS_MAX:
-                self._all[address] = Target(address, False, self._spread(address), node_id)
+                self._all[address] = DialTarget(address, False, self._spread(address), node_id)
         for address, target in tuple(self._all.items()):
             if not target.given and (address not in told or target.node_id in known):
                 del self._all[address]
@@ -103,7 +103,7 @@ class Targets:
     def _spread(self, address: str) -> int:
         return TARGETS_MAX + crc32(f"{self._session} {address}".encode())
 
-    def best(self, now_s: float, taken: set[Target], node_ids: set[int]) -> Target | None:
+    def best(self, now_s: float, taken: set[DialTarget], node_ids: set[int]) -> DialTarget | None:
         """The address to try next, if any: none that is ``taken``, and no other one of the nodes ``node_ids``."""
         free = [
             target
@@ -112,7 +112,7 @@ class Targets:
         ]
         return min(free, key=lambda target: (target.failures, target.rank), default=None)
 
-    def next_s(self, taken: set[Target], node_ids: set[int]) -> float | None:
+    def next_s(self, taken: set[DialTarget], node_ids: set[int]) -> float | None:
         """When the first of the addresses that :meth:`best` could give may be tried."""
         times = [
             target.not_before_s
@@ -121,7 +121,7 @@ class Targets:
         ]
         return min(times, default=None)
 
-    def all_failed(self, but: set[Target]) -> bool:
+    def all_failed(self, but: set[DialTarget]) -> bool:
         """Whether none of the addresses but these has answered when it was tried last."""
         return all(target.problem for target in self._all.values() if target not in but)
 

@@ -6,7 +6,7 @@ import ssl
 from contextlib import suppress
 from typing import Final
 
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.security.client_credentials import ClientCredentials
 
 _READ_BYTES: Final = 256 * 1024
 
@@ -17,7 +17,7 @@ class TlsChannel:
     :ivar is_open: the handshake is done, and a node is at the other end.
     """
 
-    def __init__(self, credentials: ProgramCredentials) -> None:
+    def __init__(self, credentials: ClientCredentials) -> None:
         self.is_open = False
         self._credentials = credentials
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()

@@ -20,9 +20,9 @@ from itertools import accumulate
 from typing import Final
 
 from txvbcast.client.batch import HELD, SENT, TOLD, WAITS, Attempt, Batch
-from txvbcast.client.effects import Effect, Send, TellCommitted, TellFailed
-from txvbcast.client.failures import Failure
-from txvbcast.client.link import Link
+from txvbcast.client.effects import DeliverCommitted, DeliverFailed, Effect, Send
+from txvbcast.client.failures import CallFailure
+from txvbcast.client.link import NodeLink
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Submit
 from txvbcast.wire.messages import Mode
@@ -59,7 +59,7 @@ class Transactions:
         self._waiting_max = waiting_max
         self._waiting_bytes_max = waiting_bytes_max
         self._out = out
-        self._in_use: Link | None = None
+        self._in_use: NodeLink | None = None
         self._batches: OrderedDict[int, Batch] = OrderedDict()
         self._numbered: deque[Batch] = deque()  # in order of their numbers; those that are told go when they are first
         self._askable: deque[int] = deque()  # the numbers that were told as unknown
@@ -102,8 +102,8 @@ class Transactions:
             if fitting < count:
                 full = f"{self._unanswered_bytes} bytes of payloads, of at most {self._waiting_bytes_max},"
             reason = f"{full} of this client are not answered yet: wait for answers before you submit more"
-            failure = Failure(FailureKind.OVERLOADED, reason)
-            self._out.append(TellFailed(ticket, tuple(range(fitting, len(payloads))), failure))
+            failure = CallFailure(FailureKind.OVERLOADED, reason)
+            self._out.append(DeliverFailed(ticket, tuple(range(fitting, len(payloads))), failure))
 
     def _take(self, batch: Batch) -> None:
         count = batch.untold
@@ -163,7 +163,7 @@ class Transactions:
                 return place
         return end
 
-    def _send(self, now_s: float, link: Link, batch: Batch, start: int, end: int, done: int) -> None:
+    def _send(self, now_s: float, link: NodeLink, batch: Batch, start: int, end: int, done: int) -> None:
         count = end - start
         self._attempts += 1
         attempt = Attempt(self._attempts, batch, start, bytearray(b"\1") * count)
@@ -203,7 +203,7 @@ class Transactions:
 
     # --- what nodes answer -------------------------------------------------------------------------
 
-    def on_committed(self, link: Link, message: Committed) -> None:
+    def on_committed(self, link: NodeLink, message: Committed) -> None:
         """Some are committed.
 
         :raises RemoteProtocolError: the batch has no such places.
@@ -225,10 +225,10 @@ class Transactions:
                 self._tell_committed(batch, place, message.seq, message.index + offset, result)
 
     def _tell_committed(self, batch: Batch, place: int, seq: int, index: int, results: tuple[bytes, ...]) -> None:
-        self._out.append(TellCommitted(batch.ticket, place, seq, index, results))
+        self._out.append(DeliverCommitted(batch.ticket, place, seq, index, results))
         self._told(batch, place, len(results))
 
-    def on_failed(self, now_s: float, link: Link, message: Failed) -> None:
+    def on_failed(self, now_s: float, link: NodeLink, message: Failed) -> None:
         """Some failed, or the node does not know.
 
         :raises RemoteProtocolError: the batch has no such places.
@@ -237,7 +237,7 @@ class Transactions:
         if attempt is None:
             return
         batch = attempt.batch
-        failure = Failure(message.kind, message.reason, message.who)
+        failure = CallFailure(message.kind, message.reason, message.who)
         failed: list[int] = []
         for first, behind in _runs(message.places):
             self._settle(link, attempt, first, behind - first)
@@ -252,7 +252,9 @@ class Transactions:
         if batch.states.find(HELD) >= 0:
             self._hold(now_s, link, batch)
 
-    def _failed_for_good(self, link: Link, batch: Batch, start: int, end: int, failure: Failure) -> Iterator[int]:
+    def _failed_for_good(
+        self, link: NodeLink, batch: Batch, start: int, end: int, failure: CallFailure
+    ) -> Iterator[int]:
         """Those of a run that no attempt may commit any more; the others that this link was to answer are held back."""
         for place in range(start, end):
             if batch.states[place] == TOLD:
@@ -263,7 +265,7 @@ class Transactions:
                 batch.states[place] = HELD
                 batch.failures[place] = failure
 
-    def _hold(self, now_s: float, link: Link, batch: Batch) -> None:
+    def _hold(self, now_s: float, link: NodeLink, batch: Batch) -> None:
         """Send again after a pause what failed in doubt; tell it now if that would be too late."""
         if now_s + self._pause_s >= batch.deadline_s and not batch.attempts:
             self._doubt(batch, _LATE)
@@ -273,7 +275,7 @@ class Transactions:
             self._again_at_s = now_s + self._pause_s
             self._pause_s = min(2 * self._pause_s, link.silence_timeout_s)
 
-    def _settle(self, link: Link, attempt: Attempt, place: int, count: int) -> None:
+    def _settle(self, link: NodeLink, attempt: Attempt, place: int, count: int) -> None:
         """The node has answered these places of an attempt."""
         end = place + count
         if not 0 <= place < end <= len(attempt.waiting):
@@ -287,7 +289,7 @@ class Transactions:
             del link.attempts[attempt.number]
             attempt.batch.attempts.remove(attempt)
 
-    def _tell_failed(self, batch: Batch, places: list[int], failure: Failure) -> None:
+    def _tell_failed(self, batch: Batch, places: list[int], failure: CallFailure) -> None:
         if not places:
             return
         names: tuple[str, ...] = ()
@@ -295,7 +297,7 @@ class Transactions:
             names = tuple(self._name(batch, place) for place in places)
             if batch.request_ids is None:
                 self._askable.extend(batch.first + place for place in places[-ASKABLE_NUMBERS:])
-        self._out.append(TellFailed(batch.ticket, tuple(places), failure, names))
+        self._out.append(DeliverFailed(batch.ticket, tuple(places), failure, names))
         for start, end in _runs(places):
             if batch.failures:
                 for place in range(start, end):
@@ -318,7 +320,7 @@ class Transactions:
 
     # --- links come and go ---------------------------------------------------------------------------
 
-    def use(self, link: Link | None) -> None:
+    def use(self, link: NodeLink | None) -> None:
         """This link is in use from now on: what was sent over another one has to be sent again."""
         self._in_use = link
         runs = [
@@ -330,7 +332,7 @@ class Transactions:
             batch.set_state(WAITS, start, end)
         self._queue.extendleft(reversed(runs))
 
-    def on_lost(self, link: Link) -> None:
+    def on_lost(self, link: NodeLink) -> None:
         """What was sent over this link and not answered may be committed, and nobody will say so."""
         for attempt in link.attempts.values():
             batch = attempt.batch
@@ -385,17 +387,21 @@ class Transactions:
     def _give_up(self, batch: Batch, reason: str, closed: bool = False) -> None:
         """Tell what was never sent that it has not happened."""
         places = [place for place in _places(batch, WAITS) if not batch.may_commit(place)]
-        self._tell_failed(batch, places, Failure(FailureKind.NO_QUORUM, f"{reason}: nothing was sent", closed=closed))
+        self._tell_failed(
+            batch, places, CallFailure(FailureKind.NO_QUORUM, f"{reason}: nothing was sent", closed=closed)
+        )
 
     def _doubt(self, batch: Batch, reason: str) -> None:
         """Tell the rest that its outcome is unknown."""
-        heard: dict[Failure | None, list[int]] = {}
+        heard: dict[CallFailure | None, list[int]] = {}
         for state in (WAITS, SENT, HELD):
             for place in _places(batch, state):
                 heard.setdefault(batch.failures.get(place), []).append(place)
         for failure, places in heard.items():
             text = reason if failure is None else f"{reason}; the last that was heard: {failure.reason}"
-            self._tell_failed(batch, places, Failure(FailureKind.OUTCOME_UNKNOWN, text, failure.who if failure else ()))
+            self._tell_failed(
+                batch, places, CallFailure(FailureKind.OUTCOME_UNKNOWN, text, failure.who if failure else ())
+            )
 
     def close(self, reason: str) -> None:
         """Tell everybody."""

@@ -52,9 +52,9 @@ from txvbcast.config.schema import (
     TEXT,
     TRUTH,
     WHOLE,
+    InvalidValue,
     Key,
     Kind,
-    Refused,
     compose,
     list_of,
     mapping_of,
@@ -65,7 +65,7 @@ from txvbcast.config.schema import (
     section,
 )
 from txvbcast.config.units import DURATION_WANTED, SIZE_WANTED, parse_duration, parse_size
-from txvbcast.config.validation import Problem, problems
+from txvbcast.config.validation import ConfigProblem, problems
 from txvbcast.errors import ConfigError
 
 #: A longer file is refused unread.
@@ -109,7 +109,7 @@ def parse(text: str, where: str) -> Config:
     root = compose(text, where, _FILE)
     try:
         values: Any = _FILE.read(root)
-    except Refused as refused:
+    except InvalidValue as refused:
         raise ConfigError(f"{where}:{root.line}: {refused}") from refused
     root.report.raise_if_any()
     folder = Path(where).parent.absolute()
@@ -275,7 +275,7 @@ _FILE: Final = section(
 _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\}|\([^)]*\))", re.ASCII)
 
 
-def _doubtful_paths(values: Mapping[str, Any], folder: Path) -> Iterator[Problem]:
+def _doubtful_paths(values: Mapping[str, Any], folder: Path) -> Iterator[ConfigProblem]:
     """Paths that are hardly meant as they are written; something that is there may be called so."""
     named = {"data_dir": values["data_dir"], "log.file": values.get("log", {}).get("file")}
     named["cluster.bootstrap_permit"] = values["cluster"].get("bootstrap_permit")
@@ -284,9 +284,9 @@ def _doubtful_paths(values: Mapping[str, Any], folder: Path) -> Iterator[Problem
         if path is None or os.path.exists(folder / path):  # False for a name that is too long
             continue
         if found := _VARIABLE.search(str(path)):
-            yield Problem(key, f"{found[0]} is not replaced by its value here: write the path out")
+            yield ConfigProblem(key, f"{found[0]} is not replaced by its value here: write the path out")
         if not str(path).isprintable():
-            yield Problem(key, f"expected a path of printable characters, got {str(path)!r}")
+            yield ConfigProblem(key, f"expected a path of printable characters, got {str(path)!r}")
 
 
 # --- values to the tree ----------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Reads YAML by a description of its keys, and names file, line and key of whatever is wrong.
 
 A :class:`Kind` says what a key may hold; :func:`section` puts kinds together into mappings.  Problems are
-gathered in a :class:`Report`, so that one reading tells of all of them.
+gathered in a :class:`ProblemReport`, so that one reading tells of all of them.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ QUOTED_CHARS_MAX: Final = 60
 DETAIL_CHARS_MAX: Final = 500
 
 
-class Refused(Exception):
+class InvalidValue(Exception):
     """A value is not what was wanted; the text says both."""
 
 
-class Report:
+class ProblemReport:
     """The problems so far, and the line of every key.
 
     :param where: the file's name.
@@ -82,13 +82,13 @@ class Report:
 
 
 @attrs.frozen
-class Spot:
+class Location:
     """A value in the file, the path and line of its key, and the report about both."""
 
     node: yaml.Node
     path: str
     line: int
-    report: Report
+    report: ProblemReport
 
     def __attrs_post_init__(self) -> None:
         self.report.note(self.path, self.line)
@@ -102,24 +102,24 @@ class Spot:
         shown = _shown(name)
         return f"{self.path}.{shown}" if self.path else shown
 
-    def key(self, key: yaml.ScalarNode, node: yaml.Node) -> Spot:
+    def key(self, key: yaml.ScalarNode, node: yaml.Node) -> Location:
         """A value of this mapping."""
-        return Spot(node, self.path_of(str(key.value)), _line(key), self.report)
+        return Location(node, self.path_of(str(key.value)), _line(key), self.report)
 
-    def item(self, place: int, node: yaml.Node) -> Spot:
+    def item(self, place: int, node: yaml.Node) -> Location:
         """An item of this list."""
-        return Spot(node, f"{self.path}[{place}]", _line(node), self.report)
+        return Location(node, f"{self.path}[{place}]", _line(node), self.report)
 
 
 @attrs.frozen
 class Kind:
-    """What a key may hold: ``wanted`` in words; ``read`` makes the value or raises :class:`Refused`.
+    """What a key may hold: ``wanted`` in words; ``read`` makes the value or raises :class:`InvalidValue`.
 
     :ivar keys: of a section, or of each section in a list.
     """
 
     wanted: str
-    read: Callable[[Spot], object]
+    read: Callable[[Location], object]
     keys: Mapping[str, Key] = attrs.field(factory=dict)
 
 
@@ -171,7 +171,7 @@ class _Loader(yaml.SafeLoader):
         return node
 
 
-def compose(text: str, where: str, kind: Kind) -> Spot:
+def compose(text: str, where: str, kind: Kind) -> Location:
     """The root of the YAML ``text``, with a new report for the file ``where``.
 
     :param kind: what it should hold.
@@ -188,7 +188,7 @@ def compose(text: str, where: str, kind: Kind) -> Spot:
         raise ConfigError(f"{where}:{line}: {character} is not allowed in YAML: {advice}") from error
     if node is None:
         raise ConfigError(f"{where}: is empty; 'vbcast init' writes a configuration to begin with")
-    return Spot(node, "", _line(node), Report(where, text, kind))
+    return Location(node, "", _line(node), ProblemReport(where, text, kind))
 
 
 _BARE_IPV6: Final = re.compile(r"[:-]\s+\[[0-9A-Fa-f:.]*:[0-9A-Za-z:.%]*\]")
@@ -264,17 +264,19 @@ def scalar(parse: Callable[[str], object], wanted: str, *types: str) -> Kind:
     :param parse: given the text as it stands in the file; its ValueError tells what is wrong.
     """
 
-    def read(spot: Spot) -> object:
+    def read(spot: Location) -> object:
         node = spot.node
         if not isinstance(node, yaml.ScalarNode) or _type(node) not in types:
-            raise Refused(f"expected {wanted}, got {_got(node)}{_quotes_hint(node, types)}")
+            raise InvalidValue(f"expected {wanted}, got {_got(node)}{_quotes_hint(node, types)}")
         if node.style is None and node.value.startswith(_CURLY) and node.value.endswith(_CURLY):
-            raise Refused(f"the curly quotes would be a part of {_quoted(node.value)}")
+            raise InvalidValue(f"the curly quotes would be a part of {_quoted(node.value)}")
         try:
             return parse(node.value)
         except ValueError as error:
             said = str(error)
-            raise Refused(said if len(said) <= DETAIL_CHARS_MAX else f"expected {wanted}, got {_got(node)}") from error
+            raise InvalidValue(
+                said if len(said) <= DETAIL_CHARS_MAX else f"expected {wanted}, got {_got(node)}"
+            ) from error
 
     return Kind(wanted, read)
 
@@ -300,10 +302,10 @@ def one_of(names: Iterable[str]) -> Kind:
     return scalar(parse, wanted, "str")
 
 
-def _read_text(spot: Spot) -> object:
+def _read_text(spot: Location) -> object:
     node = spot.node
     if isinstance(node, yaml.ScalarNode) and _type(node) in ("int", "float", "bool", "timestamp"):
-        raise Refused(f'expected a text, got {_got(node)}: put it into quotes, as in "{_shortened(node.value)}"')
+        raise InvalidValue(f'expected a text, got {_got(node)}: put it into quotes, as in "{_shortened(node.value)}"')
     return _BARE_TEXT.read(spot)
 
 
@@ -379,9 +381,9 @@ def list_of(kind: Kind) -> Kind:
     """A list of values of one kind, read as a tuple without the items that are wrong."""
     wanted = f"a list, each item {kind.wanted}"
 
-    def read(spot: Spot) -> tuple[object, ...]:
+    def read(spot: Location) -> tuple[object, ...]:
         if not isinstance(spot.node, yaml.SequenceNode):
-            raise Refused(f"expected {wanted}, got {_got(spot.node)}")
+            raise InvalidValue(f"expected {wanted}, got {_got(spot.node)}")
         items: list[object] = []
         for place, node in enumerate(spot.node.value):
             items.extend(_read_or_report(kind, spot.item(place, node)))
@@ -394,7 +396,7 @@ def one_or_more(kind: Kind) -> Kind:
     """A value of that kind, or a list of them; read as a tuple."""
     several = list_of(kind)
 
-    def read(spot: Spot) -> object:
+    def read(spot: Location) -> object:
         return several.read(spot) if isinstance(spot.node, yaml.SequenceNode) else (kind.read(spot),)
 
     return Kind(f"{kind.wanted}, or a list of them", read)
@@ -404,7 +406,7 @@ def section(keys: Mapping[str, Key]) -> Kind:
     """A mapping with these keys, read as a dict by their names in Python, without those that are wrong."""
     wanted = f"a mapping with the keys {', '.join(keys)}"
 
-    def read(spot: Spot) -> dict[str, Any]:
+    def read(spot: Location) -> dict[str, Any]:
         values: dict[str, Any] = {}
         missing = dict(keys)
         for name, inner in _pairs(spot, wanted):
@@ -427,7 +429,7 @@ def mapping_of(kind: Kind, names: Iterable[str], what: str) -> Kind:
     known = tuple(names)
     wanted = f"a mapping from each {what} to {kind.wanted}"
 
-    def read(spot: Spot) -> dict[str, object]:
+    def read(spot: Location) -> dict[str, object]:
         values: dict[str, object] = {}
         for name, inner in _pairs(spot, wanted):
             if name not in known:
@@ -440,11 +442,11 @@ def mapping_of(kind: Kind, names: Iterable[str], what: str) -> Kind:
     return Kind(wanted, read)
 
 
-def _read_options(spot: Spot) -> dict[str, object]:
+def _read_options(spot: Location) -> dict[str, object]:
     return {name: _read_free(inner) for name, inner in _pairs(spot, OPTIONS.wanted)}
 
 
-def _read_free(spot: Spot) -> object:
+def _read_free(spot: Location) -> object:
     """Any plain value; one that is not is reported, and None."""
     node = spot.node
     if isinstance(node, yaml.MappingNode):
@@ -484,22 +486,22 @@ _FREE: Final = {
 }
 
 
-def _read_or_report(kind: Kind, spot: Spot) -> tuple[object, ...]:
+def _read_or_report(kind: Kind, spot: Location) -> tuple[object, ...]:
     """The value, or nothing when it is wrong."""
     try:
         return (kind.read(spot),)
-    except Refused as refused:
+    except InvalidValue as refused:
         spot.wrong(str(refused))
         return ()
 
 
-def _pairs(spot: Spot, wanted: str) -> Iterator[tuple[str, Spot]]:
+def _pairs(spot: Location, wanted: str) -> Iterator[tuple[str, Location]]:
     """Each key of a mapping with its value; a key that is not text, or there for the second time, is reported.
 
-    :raises Refused: it is not a mapping.
+    :raises InvalidValue: it is not a mapping.
     """
     if not isinstance(spot.node, yaml.MappingNode):
-        raise Refused(f"expected {wanted}, got {_got(spot.node)}")
+        raise InvalidValue(f"expected {wanted}, got {_got(spot.node)}")
     lines: dict[str, int] = {}
     for key, value in spot.node.value:
         if not isinstance(key, yaml.ScalarNode) or _type(key) != "str":

@@ -44,7 +44,7 @@ Checked = TypeVar("Checked")
 
 
 @attrs.frozen
-class Problem:
+class ConfigProblem:
     """One thing that is wrong: ``path`` is the key as in YAML, like ``members[2].peer``."""
 
     path: str
@@ -71,16 +71,16 @@ def check_name(name: str) -> None:
         raise ValueError(f"{expected}, got {_shortened(name)}")
 
 
-def problems(config: Config) -> list[Problem]:
+def problems(config: Config) -> list[ConfigProblem]:
     """Everything that is wrong with the values of ``config`` and how they go together."""
-    checks: tuple[Callable[[Config], Iterator[Problem]], ...] = (
+    checks: tuple[Callable[[Config], Iterator[ConfigProblem]], ...] = (
         _names, _own_place, _members, _listening, _timing, _quorum, _bounds, _estimates, _plugins, _hooks, _security,
         _log,
     )  # fmt: skip
     return [problem for check in checks for problem in check(config)]
 
 
-def _names(config: Config) -> Iterator[Problem]:
+def _names(config: Config) -> Iterator[ConfigProblem]:
     named = [
         ("cluster.name", config.cluster_name),
         ("cluster.id", config.cluster_id),
@@ -94,32 +94,32 @@ def _names(config: Config) -> Iterator[Problem]:
     yield from _repeats("node.vms[{}]", config.vms)
 
 
-def _own_place(config: Config) -> Iterator[Problem]:
+def _own_place(config: Config) -> Iterator[ConfigProblem]:
     own = next((member for member in config.members if member.id == config.node_id), None)
     if own is None:
         ids = ", ".join(str(member.id) for member in config.members[:IDS_TOLD_MAX]) or "none"
         if len(config.members) > IDS_TOLD_MAX:
             ids += ", ..."
-        yield Problem("node.id", f"{config.node_id} is not among the ids of members ({ids})")
+        yield ConfigProblem("node.id", f"{config.node_id} is not among the ids of members ({ids})")
     elif own.name != config.node_name:
         text = f"{_shortened(config.node_name)}, but members calls node {own.id} {_shortened(own.name)}"
-        yield Problem("node.name", text)
+        yield ConfigProblem("node.name", text)
 
 
-def _members(config: Config) -> Iterator[Problem]:
+def _members(config: Config) -> Iterator[ConfigProblem]:
     for place, member in enumerate(config.members):
         if not 1 <= member.id <= 65535:
-            yield Problem(f"members[{place}].id", f"expected a number from 1 to 65535, got {member.id}")
+            yield ConfigProblem(f"members[{place}].id", f"expected a number from 1 to 65535, got {member.id}")
         yield from _said_by(check_address, member.peer, f"members[{place}].peer")
         if is_wildcard(member.peer.host):
             text = f"{member.peer.host} is not an address that peers can connect to; name the one of this member"
-            yield Problem(f"members[{place}].peer", text)
+            yield ConfigProblem(f"members[{place}].peer", text)
     yield from _repeats("members[{}].id", (member.id for member in config.members))
     yield from _repeats("members[{}].name", (member.name for member in config.members))
     yield from _repeats("members[{}].peer", (same_place(member.peer) for member in config.members), "address")
 
 
-def _listening(config: Config) -> Iterator[Problem]:
+def _listening(config: Config) -> Iterator[ConfigProblem]:
     listen = config.listen
     seen: dict[str, Address] = {}
     for name, address in attrs.asdict(listen, recurse=False).items():
@@ -128,11 +128,13 @@ def _listening(config: Config) -> Iterator[Problem]:
         yield from _said_by(check_address, address, f"listen.{name}")
         for other, taken in seen.items():
             if _clash(address, taken):
-                yield Problem(f"listen.{name}", f"{address} clashes with listen.{other} ({taken}); use another port")
+                yield ConfigProblem(
+                    f"listen.{name}", f"{address} clashes with listen.{other} ({taken}); use another port"
+                )
         seen[name] = address
 
 
-def _timing(config: Config) -> Iterator[Problem]:
+def _timing(config: Config) -> Iterator[ConfigProblem]:
     protocol = config.protocol
     heartbeat = protocol.heartbeat
     for path, duration_s, least_s in (
@@ -148,29 +150,31 @@ def _timing(config: Config) -> Iterator[Problem]:
         ("limits.wait", protocol.limits.wait_s, 0.001),
     ):
         if not least_s <= duration_s <= DURATION_S_MAX:
-            yield Problem(path, f"expected at least {format_duration(least_s)}, got {format_duration(duration_s)}")
+            yield ConfigProblem(
+                path, f"expected at least {format_duration(least_s)}, got {format_duration(duration_s)}"
+            )
     least_s = HEARTBEATS_MISSED_MIN * heartbeat.interval_s
     # Nearly equal is equal: 300ms is three times 100ms, whatever binary fractions make of it.
     if heartbeat.timeout_s < least_s and not math.isclose(heartbeat.timeout_s, least_s):
-        yield Problem(
+        yield ConfigProblem(
             "heartbeat.timeout",
             f"{format_duration(heartbeat.timeout_s)} is less than {HEARTBEATS_MISSED_MIN} x heartbeat.interval "
             f"({format_duration(heartbeat.interval_s)}): expected at least {format_duration(least_s)}",
         )
     margin = protocol.inactivity.margin
     if not 1 <= margin <= MARGIN_MAX:
-        yield Problem("inactivity.margin", f"expected a factor from 1 to {MARGIN_MAX}, got {margin:g}")
+        yield ConfigProblem("inactivity.margin", f"expected a factor from 1 to {MARGIN_MAX}, got {margin:g}")
     if protocol.inactivity.at_once < 1:
-        yield Problem("inactivity.at_once", f"expected at least 1, got {protocol.inactivity.at_once}")
+        yield ConfigProblem("inactivity.at_once", f"expected at least 1, got {protocol.inactivity.at_once}")
 
 
-def _quorum(config: Config) -> Iterator[Problem]:
+def _quorum(config: Config) -> Iterator[ConfigProblem]:
     floor, members = config.protocol.quorum.planned_floor, len(config.members)
     if not 1 <= floor <= max(members, 1):
-        yield Problem("quorum.planned_floor", f"expected from 1 to the number of members, {members}, got {floor}")
+        yield ConfigProblem("quorum.planned_floor", f"expected from 1 to the number of members, {members}, got {floor}")
 
 
-def _bounds(config: Config) -> Iterator[Problem]:
+def _bounds(config: Config) -> Iterator[ConfigProblem]:
     limits = config.protocol.limits
     for path, bound in (
         ("limits.pending", limits.pending),
@@ -183,73 +187,73 @@ def _bounds(config: Config) -> Iterator[Problem]:
         ("state_every", config.protocol.state_bytes),
     ):
         if bound < 1:
-            yield Problem(path, f"expected at least 1, got {bound}")
+            yield ConfigProblem(path, f"expected at least 1, got {bound}")
     if limits.flight_bytes > FLIGHT_BYTES_MAX:
         text = f"expected at most {format_size(FLIGHT_BYTES_MAX)}, got {format_size(limits.flight_bytes)}"
-        yield Problem("limits.flight_bytes", text)
+        yield ConfigProblem("limits.flight_bytes", text)
     if limits.flights > FLIGHTS_MAX:
-        yield Problem("limits.flights", f"expected at most {FLIGHTS_MAX}, got {limits.flights}")
+        yield ConfigProblem("limits.flights", f"expected at most {FLIGHTS_MAX}, got {limits.flights}")
     if limits.payload > limits.flight_bytes:
-        yield Problem(
+        yield ConfigProblem(
             "limits.payload",
             f"{format_size(limits.payload)} does not fit a flight: expected at most limits.flight_bytes "
             f"({format_size(limits.flight_bytes)})",
         )
 
 
-def _estimates(config: Config) -> Iterator[Problem]:
+def _estimates(config: Config) -> Iterator[ConfigProblem]:
     max_s = config.protocol.inactivity.max_s
     for kind, estimate_s in config.protocol.estimates_s.items():
         if kind not in CHANGE_KINDS:
-            yield Problem(f"estimates.{kind}", _unknown_kind(kind))
+            yield ConfigProblem(f"estimates.{kind}", _unknown_kind(kind))
         if not 0 < estimate_s <= max_s:
-            yield Problem(
+            yield ConfigProblem(
                 f"estimates.{kind}",
                 f"expected more than 0s and at most inactivity.max ({format_duration(max_s)}), "
                 f"got {format_duration(estimate_s)}",
             )
 
 
-def _plugins(config: Config) -> Iterator[Problem]:
+def _plugins(config: Config) -> Iterator[ConfigProblem]:
     yield from _repeats("resource_managers[{}].name", (plugin.name for plugin in config.resource_managers))
     for place, adapter in enumerate(config.adapters):
         for index, kind in enumerate(adapter.kinds):
             if kind not in CHANGE_KINDS:
-                yield Problem(f"adapters[{place}].kinds[{index}]", _unknown_kind(kind))
+                yield ConfigProblem(f"adapters[{place}].kinds[{index}]", _unknown_kind(kind))
 
 
-def _hooks(config: Config) -> Iterator[Problem]:
+def _hooks(config: Config) -> Iterator[ConfigProblem]:
     if len(config.hooks) > HOOKS_MAX:
         text = f"expected at most {HOOKS_MAX}, got {len(config.hooks)}: a command can be a script that runs several"
-        yield Problem("hooks", text)
+        yield ConfigProblem("hooks", text)
     for place, hook in enumerate(config.hooks):
         path = f"hooks[{place}]"
         unknown = [event for event in hook.events if event not in (*EVENT_KINDS, ANY_EVENT)]
         if unknown or not hook.events:
             got = _shortened(unknown[0]) if unknown else "none"
-            yield Problem(f"{path}.event", f"expected one of {', '.join((*EVENT_KINDS, ANY_EVENT))}, got {got}")
+            yield ConfigProblem(f"{path}.event", f"expected one of {', '.join((*EVENT_KINDS, ANY_EVENT))}, got {got}")
         if not hook.command or not hook.command[0]:
-            yield Problem(f"{path}.command", "expected a program and its arguments, got no program")
+            yield ConfigProblem(f"{path}.command", "expected a program and its arguments, got no program")
         if not HOOK_TIMEOUT_S_MIN <= hook.timeout_s <= DURATION_S_MAX:
             least, got = format_duration(HOOK_TIMEOUT_S_MIN), format_duration(hook.timeout_s)
-            yield Problem(f"{path}.timeout", f"expected at least {least}, got {got}")
+            yield ConfigProblem(f"{path}.timeout", f"expected at least {least}, got {got}")
 
 
-def _security(config: Config) -> Iterator[Problem]:
+def _security(config: Config) -> Iterator[ConfigProblem]:
     if not config.insecure and config.security is None:
-        yield Problem("security", PROTECTION_WANTED)
+        yield ConfigProblem("security", PROTECTION_WANTED)
 
 
-def _log(config: Config) -> Iterator[Problem]:
+def _log(config: Config) -> Iterator[ConfigProblem]:
     if config.log.file is not None and config.log.to is not None:
-        yield Problem("log.to", f"{config.log.to}, but log.file names a file: leave one of them out")
+        yield ConfigProblem("log.to", f"{config.log.to}, but log.file names a file: leave one of them out")
 
 
-def _said_by(check: Callable[[Checked], None], value: Checked, path: str) -> Iterator[Problem]:
+def _said_by(check: Callable[[Checked], None], value: Checked, path: str) -> Iterator[ConfigProblem]:
     try:
         check(value)
     except ValueError as error:
-        yield Problem(path, str(error))
+        yield ConfigProblem(path, str(error))
 
 
 def _clash(one: Address, other: Address) -> bool:
@@ -258,13 +262,13 @@ def _clash(one: Address, other: Address) -> bool:
     return is_wildcard(one.host) or is_wildcard(other.host) or same_place(one) == same_place(other)
 
 
-def _repeats(path: str, values: Iterable[object], what: str = "") -> Iterator[Problem]:
+def _repeats(path: str, values: Iterable[object], what: str = "") -> Iterator[ConfigProblem]:
     """A problem for each value that came before; ``path`` has a place for its index."""
     first: dict[object, int] = {}
     for place, value in enumerate(values):
         if value in first:
             named = f"the {what}" if what else _shortened(value)
-            yield Problem(path.format(place), f"{named} is taken already by {path.format(first[value])}")
+            yield ConfigProblem(path.format(place), f"{named} is taken already by {path.format(first[value])}")
         first.setdefault(value, place)
 
 

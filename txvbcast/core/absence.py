@@ -11,20 +11,20 @@ from collections.abc import Callable, Mapping
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coordinator import Submissions
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.election import Election
-from txvbcast.core.follower import Following
+from txvbcast.core.follower import Follower
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
-from txvbcast.core.member_monitor import Departure, Roster
+from txvbcast.core.member_monitor import Departure, MemberMonitor
 from txvbcast.core.membership_table import leave_step
-from txvbcast.core.participant import Proposals
+from txvbcast.core.participant import Participant
 from txvbcast.core.signals import OwnStandingChanged
-from txvbcast.core.standing import OwnLife, Peer
-from txvbcast.core.vm_changes import Changes
+from txvbcast.core.standing import OwnStanding, Peer
+from txvbcast.core.vm_changes import VmChanges
 from txvbcast.wire.messages import (
     AbsenceOver,
     Confirmed,
@@ -43,7 +43,7 @@ LEAVE_AFTER_TIMEOUTS = 1
 
 
 @attrs.define(eq=False)
-class Absence:
+class AbsenceProtocol:
     """What a node does about its own configuration changes.
 
     :ivar reconcile: lets a master order what the table lacks.
@@ -52,13 +52,13 @@ class Absence:
     context: ReplicaContext
     journal: Journal
     peers: Mapping[int, Peer]
-    own: OwnLife
-    disks: Disks
-    changes: Changes
-    submissions: Submissions
-    proposals: Proposals
-    following: Following
-    roster: Roster
+    own: OwnStanding
+    disks: DiskRegistry
+    changes: VmChanges
+    submissions: Coordinator
+    proposals: Participant
+    following: Follower
+    monitor: MemberMonitor
     election: Election
     reconcile: Callable[[], None]
     _leave_by_s: float = 0.0
@@ -83,7 +83,7 @@ class Absence:
         away = self.own.state in ("leaving", "inactive")
         self._leave_by_s = self.context.now_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if away:
-            self.context.reach(CoverageMark.CHANGES_OVERLAP)
+            self.context.reach(CoverageProbe.CHANGES_OVERLAP)
         self.own.machine.change_began()
         if not self.changes.holdable or (away and self.own.core.announced):
             self._announce()
@@ -92,7 +92,7 @@ class Absence:
     def on_change_updated(self, event: ChangeUpdated) -> None:
         """New facts, or a new estimate."""
         if self.changes.update(event) and self.own.core.announced:
-            self.context.reach(CoverageMark.ESTIMATE_ANNOUNCED_ANEW)
+            self.context.reach(CoverageProbe.ESTIMATE_ANNOUNCED_ANEW)
             self._announce()
 
     # --- what a third party says of this node -----------------------------------------------
@@ -106,13 +106,13 @@ class Absence:
         """
         incarnation, number = key
         if incarnation != self.context.incarnation or number <= self.changes.last_number:
-            self.context.reach(CoverageMark.THIRD_PARTY_TOO_LATE)
+            self.context.reach(CoverageProbe.THIRD_PARTY_TOO_LATE)
             return False
         if self.own.state in ("returning", "catching_up"):
-            self.context.reach(CoverageMark.THIRD_PARTY_WHILE_RETURNING)
+            self.context.reach(CoverageProbe.THIRD_PARTY_WHILE_RETURNING)
             self._skip_to(key)
             return False
-        self.context.reach(CoverageMark.THIRD_PARTY_TAKEN_UP)
+        self.context.reach(CoverageProbe.THIRD_PARTY_TAKEN_UP)
         began = ChangeBegan(0, kind, max(expected_ms, 1) / 1000, {}, holdable=False, source=source)
         self.on_change_began(began, number)
         return True
@@ -124,7 +124,7 @@ class Absence:
         if message.incarnation == self.context.incarnation and change is not None:
             self.end_change(change.change_id, "done")
         else:
-            self.context.reach(CoverageMark.THIRD_PARTY_OVER_BEFORE_HEARD)
+            self.context.reach(CoverageProbe.THIRD_PARTY_OVER_BEFORE_HEARD)
             self._skip_to(key)
 
     def _skip_to(self, key: tuple[int, int]) -> None:
@@ -138,22 +138,22 @@ class Absence:
         if not self.changes.end(change_id, outcome):
             return
         if self.changes:
-            self.context.reach(CoverageMark.ONE_OF_SEVERAL_CHANGES_OVER)
+            self.context.reach(CoverageProbe.ONE_OF_SEVERAL_CHANGES_OVER)
             if self.own.core.announced:
                 self._announce()
             return
-        if self.roster.departing is not None:
-            self.context.reach(CoverageMark.DEPARTURE_CALLED_OFF)
-            self.roster.departing = None
+        if self.monitor.departing is not None:
+            self.context.reach(CoverageProbe.DEPARTURE_CALLED_OFF)
+            self.monitor.departing = None
             if self.election.plan is not None and self.election.plan.why is HandoverWhy.ABSENCE:
-                self.context.reach(CoverageMark.HANDOVER_CALLED_OFF)
+                self.context.reach(CoverageProbe.HANDOVER_CALLED_OFF)
                 self.election.cancel_plan("the change is over")
         self.own.machine.changes_over()
 
     def on_tick(self) -> None:
         """Look at the time limits."""
         for change_id in self.changes.overdue():
-            self.context.reach(CoverageMark.CHANGE_OVERDUE)
+            self.context.reach(CoverageProbe.CHANGE_OVERDUE)
             self.end_change(change_id, "overdue")
         self.go_on_leaving()
 
@@ -198,7 +198,7 @@ class Absence:
         if self._term is not None and self._is_handing_over():
             return
         if not self.submissions.idle:
-            self.context.reach(CoverageMark.LEAVES_WITH_FLIGHTS_UNDECIDED)
+            self.context.reach(CoverageProbe.LEAVES_WITH_FLIGHTS_UNDECIDED)
         self.own.machine.cleared()
 
     def _is_handing_over(self) -> bool:
@@ -206,15 +206,15 @@ class Absence:
         successor = self.election.successor()
         give_up_s = self._leave_by_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if not successor or self.context.now_s >= give_up_s:
-            self.context.reach(CoverageMark.LEAVES_AS_MASTER if successor else CoverageMark.LEAVES_WITHOUT_SUCCESSOR)
+            self.context.reach(CoverageProbe.LEAVES_AS_MASTER if successor else CoverageProbe.LEAVES_WITHOUT_SUCCESSOR)
             return False
         if self.election.plan is not None:
             return True
-        if self.roster.departing is None:
+        if self.monitor.departing is None:
             self._mark_announced()
-            self.roster.departing = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
+            self.monitor.departing = Departure(self.changes.kind, self.changes.remaining_ms, self.changes.source)
             self.reconcile()
-        if self.roster.has_departed:
+        if self.monitor.has_departed:
             self.election.plan_handover(successor, HandoverWhy.ABSENCE)
         return True
 
@@ -316,5 +316,5 @@ class Absence:
         if not known or journal.table[self.context.me] != member:
             return  # what is still to be fetched or applied may speak of this node
         if member.standing is Standing.NORMAL and member.absence >= self._key:
-            self.context.reach(CoverageMark.NORMAL_AGAIN_WITHOUT_ENTRY)
+            self.context.reach(CoverageProbe.NORMAL_AGAIN_WITHOUT_ENTRY)
             self.own.machine.told_normal()

@@ -17,14 +17,14 @@ import math
 
 import attrs
 
-from txvbcast.core.compacted_prefix import State
+from txvbcast.core.compacted_prefix import SnapshotInfo
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import ReadLog, ReadState, Send, TakeState
-from txvbcast.core.inputs import StateRead, StateTaken
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.effects import ReadLog, ReadSnapshot, ReceiveSnapshotChunk, Send
+from txvbcast.core.inputs import SnapshotChunkStored, SnapshotRead
 from txvbcast.core.journal import Journal
 from txvbcast.core.signals import Advanced
-from txvbcast.wire.messages import STATES_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchState, StatePiece
+from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
 
 #: Payload bytes and entries of one Entries message, and of what a node that has much to make up writes at a time: few,
 #: because all that is in it costs a moment, in which its server answers no client.
@@ -58,7 +58,7 @@ class Transfer:
     got: list[Entry] = attrs.field(factory=list)
     name: str = ""
     offset: int = 0
-    state: State | None = None
+    state: SnapshotInfo | None = None
 
     @property
     def next_seq(self) -> int:
@@ -70,11 +70,11 @@ class Transfer:
         """Whether everything up to ``last`` is there."""
         return self.next_seq > self.last
 
-    def fetch(self, now_s: float) -> Fetch | FetchState:
+    def fetch(self, now_s: float) -> Fetch | FetchSnapshot:
         """The request for the next window, or the next piece."""
         self.asked_s = now_s
         if self.name:
-            return FetchState(self.epoch, self.log_epoch, self.name, self.offset)
+            return FetchSnapshot(self.epoch, self.log_epoch, self.name, self.offset)
         return Fetch(self.epoch, self.log_epoch, self.next_seq, self.last)
 
     def take(self, answer: Entries) -> bool:
@@ -87,19 +87,19 @@ class Transfer:
                 self.got.append(entry)
         return len(self.got) > before
 
-    def on_piece(self, context: ReplicaContext, journal: Journal, piece: StatePiece) -> bool:
+    def on_piece(self, context: ReplicaContext, journal: Journal, piece: SnapshotChunk) -> bool:
         """Handle a chunk of a snapshot.  Return True if the snapshot is not needed, and :meth:`go_on` is due."""
         if not self.take_piece(piece):
-            context.reach(CoverageMark.STATE_PIECE_IN_VAIN)
+            context.reach(CoverageProbe.STATE_PIECE_IN_VAIN)
             return False
         if journal.epoch_at(piece.seq) != piece.at_epoch:
-            context.out.append(TakeState(piece))
+            context.out.append(ReceiveSnapshotChunk(piece))
             return False
-        context.reach(CoverageMark.STATE_NOT_NEEDED)  # up to there the own log is the same
+        context.reach(CoverageProbe.STATE_NOT_NEEDED)  # up to there the own log is the same
         self.match, self.name, self.got = piece.seq, "", []
         return True
 
-    def on_taken(self, context: ReplicaContext, event: StateTaken) -> bool:
+    def on_taken(self, context: ReplicaContext, event: SnapshotChunkStored) -> bool:
         """Request the chunk after a stored one.  Return True if the snapshot is complete, and :meth:`go_on` is due."""
         if event.state is not None:
             self.take_state(event.state)
@@ -108,7 +108,7 @@ class Transfer:
         context.send(self.source, self.fetch(context.now_s))
         return False
 
-    def take_piece(self, piece: StatePiece) -> bool:
+    def take_piece(self, piece: SnapshotChunk) -> bool:
         """Take note of a piece of a state; False if it is not the next one, nor the first one of another state."""
         if (piece.epoch, piece.log_epoch) != (self.epoch, self.log_epoch):
             return False
@@ -119,7 +119,7 @@ class Transfer:
         self.asked_s = math.inf if self.offset >= piece.size else self.asked_s  # there is nothing to ask for
         return True
 
-    def take_state(self, state: State) -> None:
+    def take_state(self, state: SnapshotInfo) -> None:
         """What it stands for need not be fetched."""
         self.state, self.match, self.got = state, state.prefix.seq, []
         self.name, self.offset = "", 0
@@ -135,7 +135,7 @@ class Transfer:
             journal.check_hash(self.source, self.got[0].seq - 1, self.got[0].parent)
         if self.match < journal.tail and (self.got or self.complete):
             is_start = self.epoch == self.log_epoch
-            context.reach(CoverageMark.TAIL_DROPPED_FOR_START if is_start else CoverageMark.TAIL_DROPPED_FOR_BEST_LOG)
+            context.reach(CoverageProbe.TAIL_DROPPED_FOR_START if is_start else CoverageProbe.TAIL_DROPPED_FOR_BEST_LOG)
         if self.state is not None and self.next_seq > journal.tail:
             self._write(journal)
         if self.complete:
@@ -166,7 +166,7 @@ class Transfer:
 
 
 @attrs.define(eq=False)
-class Server:
+class FetchServer:
     """Answers Fetch from the log on disk; the latest request of each peer counts.
 
     :ivar window: how many entries it sends at a time; fewer where small logs are to be sent in several pieces.
@@ -177,7 +177,7 @@ class Server:
     journal: Journal
     window: int = WINDOW_ENTRIES
     sent: dict[int, tuple[int, float]] = attrs.field(factory=dict)
-    _reads: dict[int, tuple[int, Fetch | FetchState]] = attrs.field(factory=dict)
+    _reads: dict[int, tuple[int, Fetch | FetchSnapshot]] = attrs.field(factory=dict)
     _token: int = 0
 
     def has_sent(self, seq: int) -> bool:
@@ -185,22 +185,24 @@ class Server:
         since_s = self.context.now_s - self.context.config.heartbeat.timeout_s * SERVED_TIMEOUTS
         return any(behind < seq and asked_s >= since_s for behind, asked_s in self.sent.values())
 
-    def on_fetch(self, peer: int, fetch: Fetch | FetchState) -> None:
+    def on_fetch(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
         """Start to read what was asked for, or say that this log is another one."""
         if self._refuse(peer, fetch):
-            self.context.reach(CoverageMark.FETCH_REFUSED)
+            self.context.reach(CoverageProbe.FETCH_REFUSED)
             return
         self._token += 1
         self._reads = {token: read for token, read in self._reads.items() if read[0] != peer}
         self._reads[self._token] = (peer, fetch)
-        if isinstance(fetch, FetchState):
-            self.context.out.append(ReadState(self._token, fetch.name, fetch.offset))
+        if isinstance(fetch, FetchSnapshot):
+            self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset))
         elif fetch.first <= self.journal.begin:
-            self.context.reach(CoverageMark.STATE_SENT)
-            self.context.out.append(ReadState(self._token, "", 0))
+            self.context.reach(CoverageProbe.STATE_SENT)
+            self.context.out.append(ReadSnapshot(self._token, "", 0))
         else:
             last = min(fetch.last, self.journal.tail, fetch.first + self.window - 1)
-            is_covered = fetch.first <= self.journal.snapshot_seq and self.journal.committed_table.level >= STATES_LEVEL
+            is_covered = (
+                fetch.first <= self.journal.snapshot_seq and self.journal.committed_table.level >= SNAPSHOTS_LEVEL
+            )
             self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES, is_covered))
 
     def on_read(self, token: int, entries: tuple[Entry, ...]) -> None:
@@ -216,14 +218,14 @@ class Server:
         else:
             self.on_fetch(peer, fetch)  # they are not kept any more since it was asked
 
-    def on_state_read(self, event: StateRead) -> None:
+    def on_state_read(self, event: SnapshotRead) -> None:
         """A piece of a state is there."""
         asked = self._take(event.token)
         if asked is not None:
             peer, fetch = asked
             self.sent[peer] = event.seq, self.context.now_s
             place = (event.name, event.seq, event.epoch, event.size, event.offset)
-            self.context.send(peer, StatePiece(fetch.epoch, fetch.log_epoch, *place, event.data))
+            self.context.send(peer, SnapshotChunk(fetch.epoch, fetch.log_epoch, *place, event.data))
 
     def on_snapshot_unreadable(self, token: int) -> None:
         """Reject the request, so that the peer asks another member."""
@@ -233,17 +235,17 @@ class Server:
             reason = f"the snapshot of node {self.context.me} is corrupt"
             self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
-    def _take(self, token: int) -> tuple[int, Fetch | FetchState] | None:
+    def _take(self, token: int) -> tuple[int, Fetch | FetchSnapshot] | None:
         """Who wants what was read, and as the answer to what."""
         asked = self._reads.pop(token, None)
         if asked is not None and not self._refuse(*asked):
             return asked
-        self.context.reach(CoverageMark.LOG_READ_IN_VAIN)
+        self.context.reach(CoverageProbe.LOG_READ_IN_VAIN)
         return None
 
-    def _refuse(self, peer: int, fetch: Fetch | FetchState) -> bool:
+    def _refuse(self, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
         journal = self.journal
-        is_there = journal.begin > 0 if isinstance(fetch, FetchState) else fetch.first <= journal.tail
+        is_there = journal.begin > 0 if isinstance(fetch, FetchSnapshot) else fetch.first <= journal.tail
         if fetch.log_epoch == journal.log_epoch and fetch.epoch == journal.promised and is_there:
             return False
         reason = f"this node has promised {journal.promised} and holds the log of {journal.log_epoch} to {journal.tail}"

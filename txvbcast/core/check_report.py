@@ -10,7 +10,7 @@ from typing import Any
 import attrs
 from msgspec import UnsetType
 
-from txvbcast.wire.messages import StateSum
+from txvbcast.wire.messages import SnapshotChecksum
 
 
 class Verdict(enum.Enum):
@@ -51,7 +51,12 @@ class CheckReport:
 
     @classmethod
     def of(
-        cls, seq: int, members: Iterable[int], sums: Mapping[int, StateSum], agreed: StateSum | UnsetType, pending: bool
+        cls,
+        seq: int,
+        members: Iterable[int],
+        sums: Mapping[int, SnapshotChecksum],
+        agreed: SnapshotChecksum | UnsetType,
+        pending: bool,
     ) -> CheckReport:
         """Judge the checksums ``sums`` of ``members``, where ``agreed`` is the majority's."""
         results = (
@@ -100,7 +105,9 @@ class CheckReport:
         return {"seq": self.seq, "result": self.verdict.value, "reason": self.reason, "nodes": nodes}
 
 
-def _verdict(own: StateSum, sums: Collection[StateSum], agreed: StateSum | UnsetType) -> Verdict:
+def _verdict(
+    own: SnapshotChecksum, sums: Collection[SnapshotChecksum], agreed: SnapshotChecksum | UnsetType
+) -> Verdict:
     if agreed and own.place == agreed.place:
         return Verdict.OK if own == agreed else Verdict.OUTVOTED
     if any(other.place == own.place and other != own for other in sums):

@@ -1,7 +1,8 @@
 """Detect diverged replicas by comparing checksums, which travel with heartbeats and their replies.
 
-There are two kinds: of the rows that each snapshot adds (:class:`StateSums`), and of all data at a corruption check
-(:class:`CheckSums`). A node whose checksum differs from the majority's stops.
+There are two kinds: of the rows that each snapshot adds (:class:`SnapshotChecksums`), and of all data at a
+corruption check
+(:class:`CheckResults`). A node whose checksum differs from the majority's stops.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from txvbcast.core.check_report import CheckReport, Verdict
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
-from txvbcast.wire.messages import MEMBERS_LEVEL, Role, Standing, StateSum, SumGroup
+from txvbcast.wire.messages import MEMBERS_LEVEL, ChecksumGroup, Role, SnapshotChecksum, Standing
 
 #: So many are remembered: the others may be a little behind, or ahead.
 REMEMBERED = 8
@@ -24,13 +25,13 @@ REMEMBERED = 8
 GROUPS_MAX = 8
 
 
-def majority(sums: Collection[StateSum], members: int) -> StateSum | UnsetType:
+def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecksum | UnsetType:
     """Return the checksum that more than half of ``members`` nodes have, and at least two."""
     most, count = Counter(sums).most_common(1)[0] if sums else (UNSET, 0)
     return most if count > 1 and 2 * count > members else UNSET
 
 
-def _stop_if_outvoted(own: StateSum | None, agreed: StateSum | UnsetType) -> None:
+def _stop_if_outvoted(own: SnapshotChecksum | None, agreed: SnapshotChecksum | UnsetType) -> None:
     if own and agreed and own.place == agreed.place and own != agreed:
         raise StateDiffers(
             f"the state of this node as of seq {agreed.seq} is not that of the others: a resource manager does not "
@@ -39,7 +40,7 @@ def _stop_if_outvoted(own: StateSum | None, agreed: StateSum | UnsetType) -> Non
 
 
 @attrs.define(eq=False)
-class CheckSums:
+class CheckResults:
     """The members' checksums from the latest corruption check.
 
     The master collects them from heartbeat replies and publishes all of them, so every node can report the result.
@@ -53,22 +54,22 @@ class CheckSums:
 
     context: ReplicaContext
     journal: Journal
-    own: StateSum | None = None
-    collected: dict[int, StateSum] = attrs.field(factory=dict)
-    published: dict[int, StateSum] = attrs.field(factory=dict)
+    own: SnapshotChecksum | None = None
+    collected: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
+    published: dict[int, SnapshotChecksum] = attrs.field(factory=dict)
     last: CheckReport | None = None
     announced: tuple[int, Verdict] | None = None
 
-    def on_own(self, state_sum: StateSum) -> None:
+    def on_own(self, state_sum: SnapshotChecksum) -> None:
         """Record this node's checksum."""
         self.own = state_sum
 
-    def on_reply(self, peer: int, state_sum: StateSum | UnsetType) -> None:
+    def on_reply(self, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
         """Record the checksum that a member sent to this master."""
         if state_sum:
             self.collected[peer] = state_sum
 
-    def publish(self) -> tuple[SumGroup, ...] | UnsetType:
+    def publish(self) -> tuple[ChecksumGroup, ...] | UnsetType:
         """Return the checksums for the master's next heartbeat.
 
         :raises StateDiffers: the previous heartbeat showed that this node is outvoted. The master stops only now, so
@@ -79,12 +80,12 @@ class CheckSums:
         collected, self.collected = self.collected, {}
         self._merge(collected)
         groups = [
-            SumGroup(state_sum, tuple(sorted(node for node, each in self.published.items() if each == state_sum)))
+            ChecksumGroup(state_sum, tuple(sorted(node for node, each in self.published.items() if each == state_sum)))
             for state_sum, _ in Counter(self.published.values()).most_common(GROUPS_MAX)
         ]
         return tuple(groups) or UNSET
 
-    def on_published(self, groups: tuple[SumGroup, ...] | UnsetType) -> None:
+    def on_published(self, groups: tuple[ChecksumGroup, ...] | UnsetType) -> None:
         """Record the checksums in the master's heartbeat.
 
         :raises StateDiffers: this node is outvoted.
@@ -106,11 +107,11 @@ class CheckSums:
         rows = self.journal.committed_table.members
         return [row.node_id for row in rows if row.role is not Role.WITNESS and row.has_joined]
 
-    def _agreed(self) -> StateSum | UnsetType:
+    def _agreed(self) -> SnapshotChecksum | UnsetType:
         members = self._members()
         return majority([each for node, each in self.published.items() if node in members], len(members))
 
-    def _merge(self, sums: Mapping[int, StateSum]) -> None:
+    def _merge(self, sums: Mapping[int, SnapshotChecksum]) -> None:
         # Until this node has applied an entry, a recovery that loses writes could still give its seq to another.
         applied = [(node, each) for node, each in sums.items() if each.seq <= self.journal.applied]
         known = [*self.published.items(), *applied]
@@ -128,7 +129,7 @@ class CheckSums:
 
 
 @attrs.define(eq=False)
-class StateSums:
+class SnapshotChecksums:
     """What this node knows of the members' states, by the entries between which they have changed.
 
     :ivar own: those of this node, in their order; heard: those of others, as they have said to this master.
@@ -138,23 +139,23 @@ class StateSums:
 
     context: ReplicaContext
     journal: Journal
-    own: dict[tuple[int, int, int], StateSum] = attrs.field(factory=dict)
-    heard: dict[tuple[int, int, int], dict[int, StateSum]] = attrs.field(factory=dict)
+    own: dict[tuple[int, int, int], SnapshotChecksum] = attrs.field(factory=dict)
+    heard: dict[tuple[int, int, int], dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
     doubted: int = 0
-    checks: CheckSums = attrs.field(init=False)
+    checks: CheckResults = attrs.field(init=False)
 
     @checks.default
-    def _make_checks(self) -> CheckSums:
-        return CheckSums(self.context, self.journal)
+    def _make_checks(self) -> CheckResults:
+        return CheckResults(self.context, self.journal)
 
-    def on_kept(self, state_sum: StateSum | None) -> None:
+    def on_kept(self, state_sum: SnapshotChecksum | None) -> None:
         """There is another state on this node's disk."""
         if state_sum is not None:
             self.own[state_sum.place] = state_sum
             if len(self.own) > REMEMBERED:
                 del self.own[min(self.own)]
 
-    def on_reply(self, peer: int, state_sum: StateSum | UnsetType) -> None:
+    def on_reply(self, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
         """A member has told this master of its latest one."""
         if state_sum:
             self.heard.setdefault(state_sum.place, {})[peer] = state_sum
@@ -162,7 +163,7 @@ class StateSums:
                 del self.heard[min(self.heard)]
 
     @property
-    def told(self) -> StateSum | UnsetType:
+    def told(self) -> SnapshotChecksum | UnsetType:
         """What this node says of its own; programs of earlier levels are told nothing new."""
         return self.own[max(self.own)] if self.own and self._may_be_told else UNSET
 
@@ -170,7 +171,7 @@ class StateSums:
     def _may_be_told(self) -> bool:
         return self.journal.table.level >= MEMBERS_LEVEL
 
-    def agreed(self) -> StateSum | UnsetType:
+    def agreed(self) -> SnapshotChecksum | UnsetType:
         """What most members have, of those that are there and perform transactions.
 
         The latest, or the latest that somebody has to hear of since he has something else.
@@ -179,7 +180,7 @@ class StateSums:
             return UNSET
         rows = self.journal.committed_table.members
         present = sum(row.standing is Standing.NORMAL and row.role is not Role.WITNESS for row in rows)
-        latest: StateSum | UnsetType = UNSET
+        latest: SnapshotChecksum | UnsetType = UNSET
         for place in sorted(self.own, reverse=True):
             said = [self.own[place], *self.heard.get(place, {}).values()]
             if most := majority(said, present):
@@ -196,7 +197,7 @@ class StateSums:
             reason = f"the members' states as of seq {seq} differ, and there are too few to know whose is right"
             self.context.notify("state_differs", 0, reason, {"seq": seq})
 
-    def compare(self, agreed: StateSum | UnsetType) -> None:
+    def compare(self, agreed: SnapshotChecksum | UnsetType) -> None:
         """What most members have.
 
         :raises StateDiffers: this node has something else.

@@ -11,7 +11,7 @@ from txvbcast.core.membership_table import Member
 from txvbcast.wire.messages import Run
 
 
-class Seen(msgspec.Struct, frozen=True):
+class OriginFlights(msgspec.Struct, frozen=True):
     """The flights of one origin's latest life that the log holds: all below ``floor``, and those in ``above``."""
 
     origin: int
@@ -21,7 +21,7 @@ class Seen(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen
-class Mark:
+class CompactionPoint:
     """A place of the log up to which it may be dropped.
 
     :ivar payload_bytes: of all entries up to ``seq``.
@@ -33,7 +33,7 @@ class Mark:
     at_s: float
 
 
-class Prefix(msgspec.Struct, frozen=True):
+class CompactedPrefix(msgspec.Struct, frozen=True):
     """The log up to ``seq``, all of it committed.
 
     :ivar payload_bytes: of all its entries.
@@ -48,8 +48,8 @@ class Prefix(msgspec.Struct, frozen=True):
     payload_bytes: int
     runs: tuple[Run, ...]
     members: tuple[Member, ...]
-    seen: tuple[Seen, ...]
-    marks: tuple[Mark, ...] = ()
+    seen: tuple[OriginFlights, ...]
+    marks: tuple[CompactionPoint, ...] = ()
     removed: tuple[int, ...] = ()
     records: tuple[str, ...] = ()
     given_up: tuple[str, ...] | UnsetType = UNSET
@@ -61,12 +61,12 @@ class Prefix(msgspec.Struct, frozen=True):
         return self.runs[-1].epoch
 
 
-class State(msgspec.Struct, frozen=True):
+class SnapshotInfo(msgspec.Struct, frozen=True):
     """What a log has led to, on this node's disk.
 
     :ivar prefix: the part of the log that it stands for.
     :ivar files: the names of the files that hold it, in order, separated by blanks.
     """
 
-    prefix: Prefix
+    prefix: CompactedPrefix
     files: str

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 import attrs
 
-from txvbcast.core.catchup import Server
-from txvbcast.core.compacted_prefix import Mark
+from txvbcast.core.catchup import FetchServer
+from txvbcast.core.compacted_prefix import CompactionPoint
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import Cut
-from txvbcast.core.follower import Following
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.effects import TakeSnapshot
+from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal
 from txvbcast.core.mastership import Mastership
-from txvbcast.core.witness_snapshot import Copies
-from txvbcast.wire.messages import STATES_LEVEL, Standing
+from txvbcast.core.witness_snapshot import WitnessSnapshots
+from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Standing
 
 #: What an entry counts besides its payload until the next state: about as much as it costs to perform it again.
 ENTRY_BYTES = 2048
@@ -35,10 +35,10 @@ class Compaction:
 
     context: ReplicaContext
     journal: Journal
-    following: Following
+    following: Follower
     mastership: Mastership
-    server: Server
-    copies: Copies
+    server: FetchServer
+    copies: WitnessSnapshots
     passed: int = 0
 
     def on_loaded(self) -> None:
@@ -67,7 +67,7 @@ class Compaction:
         if self.context.config.witness:
             self.copies.want()
         else:
-            self.context.out.append(Cut(self.journal.prefix()))
+            self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_entries_corrupt(self, token: int) -> None:
         """Drop the entries that the snapshot covers, and answer the member that asked for some with the snapshot."""
@@ -85,21 +85,21 @@ class Compaction:
         self.journal.snapshot_seq = max(self.journal.snapshot_seq, seq)
         marks = self.journal.marks
         if marks and marks[-1].seq > self.journal.snapshot_seq:  # one was left out while this one was made
-            self.context.out.append(Cut(self.journal.prefix()))
+            self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_tick(self) -> None:
         """Drop what is neither needed here nor owed to a member, once every member can be sent a state.
 
         What came before the latest mark stays, so that a short crash costs no member a state.
         """
-        if self.journal.committed_table.level < STATES_LEVEL:
+        if self.journal.committed_table.level < SNAPSHOTS_LEVEL:
             return
         behind = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.journal.snapshot_seq]
         upto = max([mark.seq for mark in behind if self._may_go(mark)], default=0)
         if upto > self.journal.begin:
             self.journal.drop(upto)
 
-    def _may_go(self, mark: Mark) -> bool:
+    def _may_go(self, mark: CompactionPoint) -> bool:
         """Whether every member has the log up to there, or it is more than is kept for one."""
         table = self.journal.committed_table
         owed = [member for member in table.members if member.standing is not Standing.NORMAL and member.has_joined]
@@ -111,7 +111,7 @@ class Compaction:
             return False
         if size <= SERVED_TIMES * queue.max_bytes and self.server.has_sent(mark.seq):
             return False  # else a member would get one state after the other, and never what follows
-        self.context.reach(CoverageMark.QUEUE_DROPPED)
+        self.context.reach(CoverageProbe.QUEUE_DROPPED)
         return True
 
     @property

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import attrs
 
 from txvbcast.config import ProtocolConfig
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Effect, Notify, Send, SendDatagram, SetTimer
 from txvbcast.core.inputs import Identity, StoredState
 from txvbcast.core.signals import MembersChanged, Signal
@@ -67,7 +67,7 @@ class ReplicaContext:
     signals: deque[Signal] = attrs.field(factory=deque)
     loopback: deque[Message] = attrs.field(factory=deque)
     turn_armed: bool = False
-    reached: set[CoverageMark] = attrs.field(factory=set)
+    reached: set[CoverageProbe] = attrs.field(factory=set)
     past_s: dict[tuple[str, str], deque[float]] = attrs.field(init=False)
     me: int = attrs.field(init=False)
     members: tuple[MemberLine, ...] = attrs.field(init=False)
@@ -170,7 +170,7 @@ class ReplicaContext:
         """Tell the other parts, when this part is done."""
         self.signals.append(signal)
 
-    def reach(self, mark: CoverageMark) -> None:
+    def reach(self, mark: CoverageProbe) -> None:
         """Say that a rare branch was taken; it changes nothing."""
         self.reached.add(mark)
 

@@ -13,10 +13,10 @@ import msgspec
 from txvbcast.core import slices as shares
 from txvbcast.core.admission import Admission
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import ForgetResults, ReplyAborted, ReplyOverloaded, Share
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.effects import ForgetResults, ReplyAborted, ReplyOverloaded, SubmissionSlice
 from txvbcast.core.flight_machines import CoordinatedFlight, CoordinatorCore
-from txvbcast.core.forwarding import Batch, Forwarding
+from txvbcast.core.forwarding import Forwarding, PendingFlight
 from txvbcast.core.inputs import Submitted
 from txvbcast.core.journal import Journal
 from txvbcast.wire.labels import cut
@@ -30,25 +30,27 @@ LABEL_OVERHEAD_BYTES = 64
 _deadline_s = attrgetter("deadline_s")
 
 
-class Waiting(msgspec.Struct, frozen=True):
+class QueuedSubmission(msgspec.Struct, frozen=True):
     """Transactions that are in no flight yet.
 
     :ivar flight_bytes: what they take in a flight.
     """
 
-    share: Share
+    share: SubmissionSlice
     items: tuple[bytes, ...]
     labels: tuple[Label, ...]
     deadline_s: float
     flight_bytes: int
 
     @classmethod
-    def make(cls, share: Share, items: tuple[bytes, ...], labels: tuple[Label, ...], deadline_s: float) -> Waiting:
+    def make(
+        cls, share: SubmissionSlice, items: tuple[bytes, ...], labels: tuple[Label, ...], deadline_s: float
+    ) -> QueuedSubmission:
         """One for each of ``items``."""
         items_bytes = sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items)
         return cls(share, items, labels, deadline_s, items_bytes + sum(map(_label_bytes, labels)))
 
-    def split(self, room_bytes: int, least: int) -> tuple[Waiting | None, Waiting]:
+    def split(self, room_bytes: int, least: int) -> tuple[QueuedSubmission | None, QueuedSubmission]:
         """The first ones, as many as fit in ``room_bytes`` and at least ``least`` of them, and the others."""
         begins = accumulate((label.count for label in self.labels), initial=0)
         label_bytes = dict(zip(begins, map(_label_bytes, self.labels), strict=False))
@@ -60,10 +62,10 @@ class Waiting(msgspec.Struct, frozen=True):
             count += 1
         share = self.share
         head, rest = cut(self.labels, (range(count), range(count, share.count)))
-        others = Waiting.make(share.part(count, share.count), self.items[count:], rest, self.deadline_s)
+        others = QueuedSubmission.make(share.part(count, share.count), self.items[count:], rest, self.deadline_s)
         if not count:
             return None, others
-        return Waiting.make(share.part(0, count), self.items[:count], head, self.deadline_s), others
+        return QueuedSubmission.make(share.part(0, count), self.items[:count], head, self.deadline_s), others
 
 
 def _label_bytes(label: Label) -> int:
@@ -71,7 +73,7 @@ def _label_bytes(label: Label) -> int:
 
 
 @attrs.define(eq=False)
-class Submissions:
+class Coordinator:
     """Flights in the making and flights under way of this node.
 
     Transactions share a flight if they have the same mode and the same timeout, so that
@@ -89,10 +91,10 @@ class Submissions:
     refusing: str = ""
     master: int = 0
     absent_s: dict[int, float | None] = attrs.field(factory=dict)
-    making: dict[tuple[Mode, float], deque[Waiting]] = attrs.field(factory=dict)
+    making: dict[tuple[Mode, float], deque[QueuedSubmission]] = attrs.field(factory=dict)
     gathered: int = 0
     gathered_bytes: int = 0
-    under_way: dict[int, CoordinatedFlight] = attrs.field(factory=dict)
+    in_progress: dict[int, CoordinatedFlight] = attrs.field(factory=dict)
     next_number: int = 1
     forwarding: Forwarding = attrs.field(default=attrs.Factory(lambda self: Forwarding(self.context), takes_self=True))
     admission: Admission = attrs.field(
@@ -103,28 +105,28 @@ class Submissions:
     def pending(self) -> int:
         """Transactions that are not answered."""
         pending = self.gathered
-        for flight in self.under_way.values():
+        for flight in self.in_progress.values():
             pending += flight.core.waiting_clients
-        return pending + self.forwarding.waiting_clients if self.forwarding.under_way else pending
+        return pending + self.forwarding.waiting_clients if self.forwarding.in_progress else pending
 
     def submit(self, submitted: Submitted) -> None:
         """Take transactions, or refuse them at the door."""
-        share = Share(submitted.ticket, 0, len(submitted.items))
+        share = SubmissionSlice(submitted.ticket, 0, len(submitted.items))
         if self.refusing:
             self._abort((share,), self.refusing, no_quorum=True)
             return
         deadline_s = self.context.now_s + submitted.timeout_s
-        waiting = Waiting.make(share, submitted.items, submitted.labels, deadline_s)
+        waiting = QueuedSubmission.make(share, submitted.items, submitted.labels, deadline_s)
         full = self._full(waiting)
         if full:
             self.context.out.append(ReplyOverloaded((share,), full))
             return
-        if not self.under_way and not self.making:
+        if not self.in_progress and not self.making:
             self.admission.on_first(self.context.now_s)
         self._gather((submitted.mode, submitted.timeout_s), waiting)
         self.context.need_turn()
 
-    def _full(self, waiting: Waiting) -> str:
+    def _full(self, waiting: QueuedSubmission) -> str:
         """Why ``waiting`` cannot be taken, empty when it can."""
         limits = self.context.config.limits
         pending = self.pending
@@ -144,17 +146,17 @@ class Submissions:
 
     def _oldest_s(self) -> float:
         """When the first transaction that is not answered was handed in; now, if there is none."""
-        for flight in self.under_way.values():
+        for flight in self.in_progress.values():
             if flight.core.unanswered:
                 return flight.core.deadline_s - flight.core.timeout_s
         heads = (queue[0].deadline_s - timeout_s for (_, timeout_s), queue in self.making.items())
         return min(heads, default=self.context.now_s)
 
-    def _gather(self, key: tuple[Mode, float], waiting: Waiting) -> None:
+    def _gather(self, key: tuple[Mode, float], waiting: QueuedSubmission) -> None:
         self.making.setdefault(key, deque()).append(waiting)
         self._count(waiting, 1)
 
-    def _count(self, waiting: Waiting, sign: int) -> None:
+    def _count(self, waiting: QueuedSubmission, sign: int) -> None:
         self.gathered += sign * waiting.share.count
         self.gathered_bytes += sign * waiting.flight_bytes
 
@@ -171,20 +173,20 @@ class Submissions:
 
     @property
     def _may_send(self) -> bool:
-        under_way = len(self.under_way) + len(self.forwarding.under_way)
-        return bool(self.making) and under_way < self.context.config.limits.flights
+        in_progress = len(self.in_progress) + len(self.forwarding.in_progress)
+        return bool(self.making) and in_progress < self.context.config.limits.flights
 
     def _next_name(self) -> FlightId:
         number = self.next_number
         self.next_number += 1
         return FlightId(self.context.me, self.context.incarnation, number)
 
-    def _next_batch(self) -> Batch:
+    def _next_batch(self) -> PendingFlight:
         mode, timeout_s = key = next(iter(self.making))
         queue = self.making.pop(key)
         taken = self._take(queue)
         if queue:
-            self.context.reach(CoverageMark.FLIGHT_IS_FULL)
+            self.context.reach(CoverageProbe.FLIGHT_IS_FULL)
             self.making[key] = queue  # to the end: the other modes have their turn
         items: list[bytes] = []
         labels: list[Label] = []
@@ -192,10 +194,10 @@ class Submissions:
             items += waiting.items
             labels += waiting.labels
         unanswered = shares.placed([waiting.share for waiting in taken])
-        return Batch(mode, timeout_s, min(map(_deadline_s, taken)), tuple(items), tuple(labels), unanswered)
+        return PendingFlight(mode, timeout_s, min(map(_deadline_s, taken)), tuple(items), tuple(labels), unanswered)
 
-    def _take(self, queue: deque[Waiting]) -> list[Waiting]:
-        batch: list[Waiting] = []
+    def _take(self, queue: deque[QueuedSubmission]) -> list[QueuedSubmission]:
+        batch: list[QueuedSubmission] = []
         room_bytes = self.context.config.limits.flight_bytes
         while queue and room_bytes > 0:
             waiting = queue.popleft()
@@ -209,13 +211,13 @@ class Submissions:
             room_bytes -= waiting.flight_bytes
         return batch
 
-    def _propose(self, batch: Batch) -> None:
+    def _propose(self, batch: PendingFlight) -> None:
         name = self._next_name()
         flight = Flight(
             id=name,
             mode=batch.mode,
             born=self.journal.applied_table[self.context.me].since,
-            oldest=min(self.under_way, default=name.number),
+            oldest=min(self.in_progress, default=name.number),
             items=batch.items,
             seen=self.journal.applied,
             labels=batch.labels,
@@ -230,7 +232,7 @@ class Submissions:
             master=self.master,
         )
         waited = self._waited() if batch.mode.voted else frozenset()
-        self.under_way[name.number] = CoordinatedFlight.propose(core, waited)
+        self.in_progress[name.number] = CoordinatedFlight.propose(core, waited)
 
     def on_link_lost(self, peer: int) -> None:
         """What a member was to submit for this node and has not answered has its next turn, where it may have one."""
@@ -248,7 +250,7 @@ class Submissions:
     # --- what happens to flights under way -----------------------------------------
 
     def _find(self, flight: FlightId) -> CoordinatedFlight | None:
-        found = self.under_way.get(flight.number)
+        found = self.in_progress.get(flight.number)
         return found if found is not None and found.core.flight.id == flight else None
 
     def on_vote(self, peer: int, vote: Vote) -> None:
@@ -258,7 +260,7 @@ class Submissions:
             flight.machine.voted(peer, vote.refused)
             self._sweep()
         else:
-            self.context.reach(CoverageMark.VOTE_AFTER_THE_END)
+            self.context.reach(CoverageProbe.VOTE_AFTER_THE_END)
 
     def _waited(self) -> frozenset[int]:
         """Whose votes a new flight needs: never the failed ones', the inactive ones' only if a timeout is set."""
@@ -285,14 +287,14 @@ class Submissions:
         self.absent_s.pop(peer, None)
 
     def _excuse_absent(self) -> None:
-        for flight in tuple(self.under_way.values()):
+        for flight in tuple(self.in_progress.values()):
             for peer in sorted(flight.core.waiting & self.absent_s.keys()):
                 since_s = self.absent_s[peer]
                 timeout_s = self.context.config.response_timeout.inactive_s
                 if since_s is None or self.context.now_s >= max(since_s, flight.core.proposed_s) + timeout_s:
                     flight.machine.excused(peer)
                 else:
-                    self.context.reach(CoverageMark.ABSENT_STILL_WAITED_FOR)
+                    self.context.reach(CoverageProbe.ABSENT_STILL_WAITED_FOR)
 
     def on_master(self, master: int) -> None:
         """Somebody orders now (0: nobody does); flights that are not in the log are sent again."""
@@ -314,7 +316,7 @@ class Submissions:
     def _unordered(self) -> list[CoordinatedFlight]:
         return [
             flight
-            for flight in self.under_way.values()
+            for flight in self.in_progress.values()
             if flight.core.phase in ("voting", "decided") and self.journal.where(flight.core.flight.id) is None
         ]
 
@@ -333,15 +335,15 @@ class Submissions:
 
     def on_installed(self) -> None:
         """The log goes on from a state: nobody here knows what came of the flights that are in it."""
-        for flight in tuple(self.under_way.values()):
+        for flight in tuple(self.in_progress.values()):
             if flight.core.phase == "decided" and self.journal.finished(flight.core.flight.id):
-                self.context.reach(CoverageMark.FLIGHT_PASSED_OVER)
+                self.context.reach(CoverageProbe.FLIGHT_PASSED_OVER)
                 flight.machine.passed_over("this node was away, and got the state that it has led to from another one")
         self._sweep()
 
     def on_everywhere(self, seq: int) -> None:
         """Every normal member holds the log up to ``seq``."""
-        for flight in tuple(self.under_way.values()):
+        for flight in tuple(self.in_progress.values()):
             if flight.core.phase == "applied" and flight.core.seq <= seq:
                 flight.machine.everywhere()
         self._sweep()
@@ -351,7 +353,7 @@ class Submissions:
 
         Their transactions are proposed anew, under new numbers, while their clients wait.
         """
-        for flight in tuple(self.under_way.values()):
+        for flight in tuple(self.in_progress.values()):
             if flight.core.phase in ("voting", "decided") and flight.core.flight.born < seq:
                 flight.machine.died()
         self._sweep()
@@ -360,7 +362,7 @@ class Submissions:
         """A participant wonders what became of a flight: the log up to here says it, and no later part will."""
         known = self._find(flight) is not None or self.journal.where(flight) is not None
         if not known and self.context.is_own(flight):
-            self.context.reach(CoverageMark.ASKED_ABOUT_FLIGHT_GIVEN_UP)
+            self.context.reach(CoverageProbe.ASKED_ABOUT_FLIGHT_GIVEN_UP)
             self.context.send(peer, Withdraw(flight, self.journal.applied))
 
     def on_tick(self) -> None:
@@ -368,11 +370,11 @@ class Submissions:
         now_s = self.context.now_s
         self._excuse_absent()
         timeout_s = self.context.config.response_timeout.normal_s
-        for flight in tuple(self.under_way.values()):
+        for flight in tuple(self.in_progress.values()):
             core = flight.core
             if core.phase == "voting" and not core.reported and now_s >= core.proposed_s + timeout_s:
                 core.reported = True
-                self.context.reach(CoverageMark.MISSING_VOTE_REPORTED)
+                self.context.reach(CoverageProbe.MISSING_VOTE_REPORTED)
                 for peer in sorted(core.waiting):
                     self.context.send(self.master or self.context.me, Suspect(peer, core.flight.id))
             if now_s >= core.deadline_s and core.unanswered:
@@ -410,40 +412,42 @@ class Submissions:
             self._give_up(queue, reason, no_quorum=True)
         self.making.clear()
 
-    def _give_up(self, late: Collection[Waiting], reason: str, no_quorum: bool) -> None:
+    def _give_up(self, late: Collection[QueuedSubmission], reason: str, no_quorum: bool) -> None:
         for waiting in late:
             self._count(waiting, -1)
         self._abort(tuple(waiting.share for waiting in late), reason, no_quorum)
 
-    def _abort(self, shares: tuple[Share, ...], reason: str, no_quorum: bool) -> None:
+    def _abort(self, shares: tuple[SubmissionSlice, ...], reason: str, no_quorum: bool) -> None:
         if shares:
             self.context.out.append(ReplyAborted(shares, reason, no_quorum=no_quorum))
 
     @property
     def idle(self) -> bool:
         """Whether every flight of this node is decided and applied here."""
-        return not any(flight.core.phase in ("voting", "decided") for flight in self.under_way.values())
+        return not any(flight.core.phase in ("voting", "decided") for flight in self.in_progress.values())
 
     def _sweep(self) -> None:
         """Forget finished flights; put the transactions of dead ones back."""
-        for number, flight in tuple(self.under_way.items()):
+        for number, flight in tuple(self.in_progress.items()):
             if not flight.core.done:
                 continue
-            del self.under_way[number]
+            del self.in_progress[number]
             if flight.core.returned:
                 self.context.reach(
-                    CoverageMark.FLIGHT_PROPOSED_ANEW if flight.core.unanswered else CoverageMark.DEAD_FLIGHT_OF_NOBODY
+                    CoverageProbe.FLIGHT_PROPOSED_ANEW
+                    if flight.core.unanswered
+                    else CoverageProbe.DEAD_FLIGHT_OF_NOBODY
                 )
                 core = flight.core
                 items, labels = core.flight.items, core.flight.labels
-                batch = Batch(core.flight.mode, core.timeout_s, core.deadline_s, items, labels, core.unanswered)
+                batch = PendingFlight(core.flight.mode, core.timeout_s, core.deadline_s, items, labels, core.unanswered)
                 self._put_back(batch)
             else:
                 self.admission.on_answered(self.context.now_s)
         if self.making:
             self.context.need_turn()
 
-    def _put_back(self, batch: Batch) -> None:
+    def _put_back(self, batch: PendingFlight) -> None:
         if not batch.unanswered:
             return
         queue = self.making.setdefault((batch.mode, batch.timeout_s), deque())
@@ -451,5 +455,5 @@ class Submissions:
         found = zip(batch.unanswered, cut(batch.labels, pieces), strict=True)
         for (first, share), labels in reversed(tuple(found)):
             items = batch.items[first : first + share.count]
-            queue.appendleft(Waiting.make(share, items, labels, batch.deadline_s))
+            queue.appendleft(QueuedSubmission.make(share, items, labels, batch.deadline_s))
             self._count(queue[0], 1)

@@ -13,7 +13,7 @@ from enum import Enum, unique
 
 
 @unique
-class CoverageMark(Enum):
+class CoverageProbe(Enum):
     """A situation by its name, and one sentence that says what it is."""
 
     # The coordinator of a flight (sections 3 and 8).

@@ -15,9 +15,9 @@ from msgspec import UNSET
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ResetLinks
-from txvbcast.core.election_quorum import Electorate, Voice
+from txvbcast.core.election_quorum import ElectionQuorum, Grantor
 from txvbcast.core.inputs import Identity
 from txvbcast.core.journal import Journal
 from txvbcast.core.membership_table import NO_DISK, RESTORED, Member, is_same_disk, renamed
@@ -45,7 +45,7 @@ _MAY_NOT_BOOTSTRAP = (
 
 
 @attrs.frozen
-class Known:
+class KnownDisk:
     """What a disk has shown of itself: it can fall behind none of this.
 
     :ivar latest: the last Hello; what that knew may have been on its way to the disk, and lost with its process.
@@ -58,7 +58,7 @@ class Known:
 
 
 @attrs.define(eq=False)
-class Disks:
+class DiskRegistry:
     """The disks of all members in one node's eyes.
 
     :ivar heard: who was at the other end of the last link with each peer.
@@ -70,7 +70,7 @@ class Disks:
     context: ReplicaContext
     journal: Journal
     heard: dict[int, Identity] = attrs.field(factory=dict)
-    known: dict[str, Known] = attrs.field(factory=dict)
+    known: dict[str, KnownDisk] = attrs.field(factory=dict)
     doubted: dict[str, str] = attrs.field(factory=dict)
     lost: set[int] = attrs.field(factory=set)
     _names: int = 0
@@ -94,7 +94,7 @@ class Disks:
         """The same, of a word from which a majority may be counted."""
         counts = self.counts(node_id, disk_id)
         if not counts:
-            self.context.reach(CoverageMark.WORD_OF_ANOTHER_DISK)
+            self.context.reach(CoverageProbe.WORD_OF_ANOTHER_DISK)
         return counts
 
     @property
@@ -110,7 +110,7 @@ class Disks:
             return False
         if self.journal.table[self.context.me].voter and self.speaks(self.context.me):
             return True
-        return not Electorate.of_log(self.journal).has_quorum(self._present(self.context.links))
+        return not ElectionQuorum.of_log(self.journal).has_quorum(self._present(self.context.links))
 
     def start_of(self, peer: int) -> int:
         """Tells the peer's process from others of the same disk; 0 for one that does not say."""
@@ -126,16 +126,16 @@ class Disks:
 
     def elects(self, grants: Mapping[int, Grant], best: Grant) -> bool:
         """Whether those who have granted are a quorum by the best log among theirs."""
-        return Electorate.of_grant(best).has_quorum(self._voices(grants))
+        return ElectionQuorum.of_grant(best).has_quorum(self._voices(grants))
 
-    def founders(self, grants: Mapping[int, Grant], best: Grant) -> dict[int, Identity]:
+    def bootstrap_members(self, grants: Mapping[int, Grant], best: Grant) -> dict[int, Identity]:
         """Who goes on together where there is no quorum: every member that is not lost, or nobody."""
-        electorate = self._electorate(Electorate.of_grant(best))
+        election_quorum = self._election_quorum(ElectionQuorum.of_grant(best))
         logs = {(grant.log_epoch, grant.stored) for grant in grants.values() if grant.log_epoch}
-        if electorate.is_restored and len(logs) > 1:
+        if election_quorum.is_restored and len(logs) > 1:
             return {}  # of several backups: what is committed in one may differ in another
-        founders = electorate.founders(self._voices(grants), self._all(electorate))
-        return {peer: self._identity(peer) for peer in sorted(founders)}
+        bootstrap_members = election_quorum.bootstrap_members(self._voices(grants), self._all(election_quorum))
+        return {peer: self._identity(peer) for peer in sorted(bootstrap_members)}
 
     def hindrance(self, there: Iterable[int]) -> str:
         """Why these members, and this node, cannot have a master, by the log as it is here; empty if they can."""
@@ -143,21 +143,21 @@ class Disks:
             return "this node's disk is new, and no master is there that takes it in"
         if not self.journal.tail and not self.context.stored.may_bootstrap:
             return _MAY_NOT_BOOTSTRAP
-        electorate = self._electorate(Electorate.of_log(self.journal))
+        election_quorum = self._election_quorum(ElectionQuorum.of_log(self.journal))
         voices = self._present(there)
-        if electorate.is_restored:
+        if election_quorum.is_restored:
             log = (self.journal.log_epoch, self.journal.tail)
             for peer in sorted(voices.keys() - {self.context.me}):
                 theirs = self.heard[peer]
                 if theirs.log_epoch and (theirs.log_epoch, theirs.stored) != log:
                     return f"node {peer} {_RESTORED_APART}"
-        return electorate.hindrance(voices, self._all(electorate))
+        return election_quorum.hindrance(voices, self._all(election_quorum))
 
-    def _present(self, there: Iterable[int]) -> dict[int, Voice]:
+    def _present(self, there: Iterable[int]) -> dict[int, Grantor]:
         voices = {peer: _voice(self.heard[peer]) for peer in there if peer in self.heard}
         return {**voices, self.context.me: _voice(self.identity)}
 
-    def _electorate(self, found: Electorate) -> Electorate:
+    def _election_quorum(self, found: ElectionQuorum) -> ElectionQuorum:
         """Whoever is told to give up disks goes on with its own, whatever that was."""
         own = {self.context.me: self.context.disk_id} if self.lost else {}
         return attrs.evolve(found, disks={**found.disks, **own})
@@ -165,24 +165,24 @@ class Disks:
     @property
     def strangers(self) -> frozenset[int]:
         """Members who are there with disks that know nothing of what theirs held."""
-        electorate, voices = Electorate.of_log(self.journal), self._present(self.context.links)
-        strangers = (node_id for node_id, voice in voices.items() if not electorate.may_found(node_id, voice))
+        election_quorum, voices = ElectionQuorum.of_log(self.journal), self._present(self.context.links)
+        strangers = (node_id for node_id, voice in voices.items() if not election_quorum.may_bootstrap(node_id, voice))
         return frozenset(filter(self.context.is_member, strangers))
 
-    def _all(self, electorate: Electorate) -> frozenset[int]:
+    def _all(self, election_quorum: ElectionQuorum) -> frozenset[int]:
         """Every member by that log, but for those whose disk is given up, or who never had one."""
-        if self.journal.table.names_members and electorate.disks:
-            return electorate.owners - self.lost
+        if self.journal.table.names_members and election_quorum.disks:
+            return election_quorum.owners - self.lost
         return frozenset({self.context.me, *self.context.others} - self.lost)
 
-    def _voices(self, grants: Mapping[int, Grant]) -> dict[int, Voice]:
+    def _voices(self, grants: Mapping[int, Grant]) -> dict[int, Grantor]:
         found = {}
         for peer, grant in grants.items():
             if grant.disk_id in self.doubted:
                 continue
             is_known = peer == self.context.me or peer in self.heard
-            voice = _voice(self._identity(peer)) if is_known else Voice(grant.disk_id)
-            found[peer] = voice if voice.disk_id == grant.disk_id else Voice(grant.disk_id)
+            voice = _voice(self._identity(peer)) if is_known else Grantor(grant.disk_id)
+            found[peer] = voice if voice.disk_id == grant.disk_id else Grantor(grant.disk_id)
         return found
 
     def _identity(self, node_id: int) -> Identity:
@@ -219,14 +219,14 @@ class Disks:
         if peer in context.others or not table.names_members:
             return None
         if self._is_newer(identity):
-            context.reach(CoverageMark.NEWER_LOG_OF_STRANGER)
+            context.reach(CoverageProbe.NEWER_LOG_OF_STRANGER)
             return None
         return (
             f"node {peer} is not a member of this cluster: 'vbcast members add' makes it one, or 'vbcast init --join' "
             "on its own machine"
         )
 
-    def farewell(self, peer: int) -> str | None:
+    def removal_notice(self, peer: int) -> str | None:
         """Why the process of a peer is to end: it was removed from the cluster, and that is committed."""
         if peer not in self.journal.applied_table.removed:
             return None
@@ -246,11 +246,11 @@ class Disks:
         known = self.known.get(disk_id)
         forgotten = self.doubted.get(disk_id) or (self._forgotten(peer, identity, known) if known is not None else "")
         if forgotten:
-            self.context.reach(CoverageMark.DISK_HAS_FORGOTTEN)
+            self.context.reach(CoverageProbe.DISK_HAS_FORGOTTEN)
             self.doubted[disk_id] = forgotten
             self.context.send(peer, Doubt(disk_id, forgotten))
         else:
-            self.known[disk_id] = Known(identity) if known is None else attrs.evolve(known, latest=identity)
+            self.known[disk_id] = KnownDisk(identity) if known is None else attrs.evolve(known, latest=identity)
 
     def on_grant(self, grant: Grant) -> None:
         """A disk has promised something, and said what it holds."""
@@ -259,7 +259,7 @@ class Disks:
             promised, log = max(known.promised, grant.epoch), max(known.log, (grant.log_epoch, grant.stored))
             self.known[grant.disk_id] = attrs.evolve(known, promised=promised, log=log)
 
-    def _forgotten(self, peer: int, identity: Identity, known: Known) -> str:
+    def _forgotten(self, peer: int, identity: Identity, known: KnownDisk) -> str:
         """What a disk has shown and does not know any more; empty if nothing."""
         latest, promised, log = known.latest, known.promised, known.log
         if identity.start != latest.start and identity.incarnation <= latest.incarnation:
@@ -280,7 +280,7 @@ class Disks:
     def doubt(self, evidence: str) -> None:
         """This disk cannot vouch for what it has promised: it goes on under another name, with its log."""
         context = self.context
-        context.reach(CoverageMark.DISK_DOUBTED)
+        context.reach(CoverageProbe.DISK_DOUBTED)
         self._names += 1
         context.was = renamed(context.was, context.disk_id)
         context.disk_id = f"{NEW_DISK}{context.me}-{context.stored.start:x}-{self._names}"
@@ -306,7 +306,7 @@ class Disks:
         row = self.journal.applied_table[context.me]
         if not is_same_disk(row.disk_id, context.disk_id) or incarnation <= context.incarnation:
             return False
-        context.reach(CoverageMark.LIFE_BEGUN_ANEW)
+        context.reach(CoverageProbe.LIFE_BEGUN_ANEW)
         context.incarnation, context.was = incarnation, ""
         context.incarnations.add(incarnation)
         return True
@@ -320,7 +320,7 @@ class Disks:
             return None
         if identity.disk_id in self.doubted or self._is_taking_in:
             return None  # it comes back under another name, or has its turn when the one before has its vote
-        self.context.reach(CoverageMark.COPY_TAKEN_IN if identity.was else CoverageMark.NEW_DISK_TAKEN_IN)
+        self.context.reach(CoverageProbe.COPY_TAKEN_IN if identity.was else CoverageProbe.NEW_DISK_TAKEN_IN)
         kind = "a disk that is a copy or was set back" if identity.was else "another disk"
         row = self._another_life(member, identity, voter=False)
         return MembersEntry((row,), reason=f"node {member.node_id} has {kind}: it gets what it lacks, then its vote")
@@ -350,7 +350,7 @@ class Disks:
             disk_id=identity.disk_id,
             voter=voter,
             standing=Standing.CATCHING_UP,
-            incarnation=self.journal.next_life(member.node_id),
+            incarnation=self.journal.next_incarnation(member.node_id),
             change_id=0,
             level=identity.level,
         )
@@ -371,7 +371,7 @@ class Disks:
         level = min(levels.values())
         if level <= table.level:
             return None
-        self.context.reach(CoverageMark.LEVEL_RAISED)
+        self.context.reach(CoverageProbe.LEVEL_RAISED)
         rows = tuple(member.row(level=levels[member.node_id], disk_id=self._named(member)) for member in table.members)
         if level >= MEMBERS_LEVEL:
             rows = tuple(map(self._addressed, rows))
@@ -383,16 +383,18 @@ class Disks:
         disk_id = self._identity(member.node_id).disk_id
         return disk_id if self.counts(member.node_id, disk_id) else NO_DISK
 
-    def founding(self, founders: Mapping[int, Identity]) -> MembersEntry:
+    def founding(self, bootstrap_members: Mapping[int, Identity]) -> MembersEntry:
         """The entry that names the disks of all who go on together; each of them will have the whole log."""
-        rows = tuple(self._founder(member, founders.get(member.node_id)) for member in self.journal.table.members)
+        rows = tuple(
+            self._founder(member, bootstrap_members.get(member.node_id)) for member in self.journal.table.members
+        )
         level = min(row.level for row in rows)
         if level >= MEMBERS_LEVEL:
-            rows = tuple(self._with_part(self._addressed(row), founders.get(row.node_id)) for row in rows)
+            rows = tuple(self._with_part(self._addressed(row), bootstrap_members.get(row.node_id)) for row in rows)
         entry = MembersEntry(rows, founding=True, reason="every member is there")
         if level < INTEGRITY_LEVEL:
             return entry
-        absent = (member for member in self.journal.table.members if member.node_id not in founders)
+        absent = (member for member in self.journal.table.members if member.node_id not in bootstrap_members)
         given_up = tuple(member.disk_id for member in absent if member.disk_id not in ("", NO_DISK, RESTORED))
         may_have_lost_writes = given_up or self.journal.table.is_restored
         min_revision = self.context.unix_us if may_have_lost_writes else UNSET
@@ -421,5 +423,5 @@ def _role(identity: Identity, role: Role) -> Role:
     return Role.MEMBER if role is Role.WITNESS else role
 
 
-def _voice(identity: Identity) -> Voice:
-    return Voice(identity.disk_id, identity.was, identity.level)
+def _voice(identity: Identity) -> Grantor:
+    return Grantor(identity.disk_id, identity.was, identity.level)

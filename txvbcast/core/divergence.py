@@ -10,7 +10,7 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.inputs import Identity
 from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
@@ -41,7 +41,7 @@ class Divergence:
 
     context: ReplicaContext
     journal: Journal
-    disks: Disks
+    disks: DiskRegistry
     conflicts: dict[int, Conflict] = attrs.field(factory=dict)
 
     def summary(self, has_quorum: bool) -> LogSummary:

@@ -7,7 +7,7 @@ from typing import Union
 
 import msgspec
 
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.wire.messages import (
     Entry,
     Flight,
@@ -17,7 +17,7 @@ from txvbcast.wire.messages import (
     LeasesKept,
     MemberLine,
     Message,
-    StatePiece,
+    SnapshotChunk,
 )
 
 
@@ -97,16 +97,16 @@ class ReadLog(msgspec.Struct, frozen=True):
     is_covered: bool = False
 
 
-class Cut(msgspec.Struct, frozen=True):
+class TakeSnapshot(msgspec.Struct, frozen=True):
     """Put the state as it is now on disk, while the node goes on; answered by StateKept if that is done.
 
     It is not while another one is being made.
     """
 
-    prefix: Prefix
+    prefix: CompactedPrefix
 
 
-class ReadState(msgspec.Struct, frozen=True):
+class ReadSnapshot(msgspec.Struct, frozen=True):
     """Read a piece of a state for a member that lacks the beginning of the log; answered by StateRead.
 
     :ivar name: which one, empty for the latest; a piece of the latest comes where it is there no longer.
@@ -117,13 +117,13 @@ class ReadState(msgspec.Struct, frozen=True):
     offset: int
 
 
-class TakeState(msgspec.Struct, frozen=True):
+class ReceiveSnapshotChunk(msgspec.Struct, frozen=True):
     """Keep a piece of a state that this node is sent; answered by StateTaken once it is on disk."""
 
-    piece: StatePiece
+    piece: SnapshotChunk
 
 
-class KeepState(msgspec.Struct, frozen=True):
+class RetainSnapshot(msgspec.Struct, frozen=True):
     """Have the state that was taken last on disk, for this node's start and for others; answered by StateKept."""
 
 
@@ -163,14 +163,14 @@ class LevelReached(msgspec.Struct, frozen=True):
     seq: int
 
 
-class LeaseHeard(msgspec.Struct, frozen=True):
+class LeaseMessageReceived(msgspec.Struct, frozen=True):
     """A message about the time of leases, which is no matter of the log: the clock of leases is given it."""
 
     peer: int
     message: KeepLeases | LeasesKept
 
 
-class Share(msgspec.Struct, frozen=True):
+class SubmissionSlice(msgspec.Struct, frozen=True):
     """Transactions of one submission, side by side in it: ``count`` of them from ``place`` on.
 
     :ivar ticket: the driver's name for the submission.
@@ -182,9 +182,9 @@ class Share(msgspec.Struct, frozen=True):
     count: int
     in_doubt: bool = False
 
-    def part(self, begin: int, end: int) -> Share:
+    def part(self, begin: int, end: int) -> SubmissionSlice:
         """Those of them from ``begin`` up to ``end``, counted from their first."""
-        return Share(self.ticket, self.place + begin, end - begin, self.in_doubt)
+        return SubmissionSlice(self.ticket, self.place + begin, end - begin, self.in_doubt)
 
 
 class ReplyCommitted(msgspec.Struct, frozen=True):
@@ -193,7 +193,7 @@ class ReplyCommitted(msgspec.Struct, frozen=True):
     :ivar indices: where in the entry each of the shares begins.
     """
 
-    shares: tuple[Share, ...]
+    shares: tuple[SubmissionSlice, ...]
     indices: tuple[int, ...]
     flight: FlightId
     seq: int
@@ -205,7 +205,7 @@ class ReplyForwarded(msgspec.Struct, frozen=True):
     :ivar index: where in the entry ``seq`` the share begins; results: of its transactions.
     """
 
-    share: Share
+    share: SubmissionSlice
     seq: int
     index: int
     results: tuple[bytes, ...]
@@ -214,7 +214,7 @@ class ReplyForwarded(msgspec.Struct, frozen=True):
 class ReplyAborted(msgspec.Struct, frozen=True):
     """These clients hear Aborted, or NoQuorum when ``no_quorum``."""
 
-    shares: tuple[Share, ...]
+    shares: tuple[SubmissionSlice, ...]
     reason: str
     who: tuple[int, ...] = ()
     no_quorum: bool = False
@@ -223,7 +223,7 @@ class ReplyAborted(msgspec.Struct, frozen=True):
 class ReplyUnknown(msgspec.Struct, frozen=True):
     """These clients hear OutcomeUnknown."""
 
-    shares: tuple[Share, ...]
+    shares: tuple[SubmissionSlice, ...]
     reason: str
     who: tuple[int, ...] = ()
 
@@ -231,7 +231,7 @@ class ReplyUnknown(msgspec.Struct, frozen=True):
 class ReplyOverloaded(msgspec.Struct, frozen=True):
     """These clients hear Overloaded: a bound was reached before anything happened."""
 
-    shares: tuple[Share, ...]
+    shares: tuple[SubmissionSlice, ...]
     reason: str
 
 
@@ -331,8 +331,9 @@ class Notify(msgspec.Struct, frozen=True):
 
 
 Effect = Union[
-    Persist, Send, SendDatagram, SetTimer, DropDatagrams, ResetLinks, MembersKnown, ReadLog, Cut, ReadState, TakeState,
-    KeepState, Install, Prepare, Release, Apply, LevelReached, LeaseHeard,
+    Persist, Send, SendDatagram, SetTimer, DropDatagrams, ResetLinks, MembersKnown, ReadLog, TakeSnapshot,
+    ReadSnapshot, ReceiveSnapshotChunk,
+    RetainSnapshot, Install, Prepare, Release, Apply, LevelReached, LeaseMessageReceived,
     ReplyCommitted, ReplyForwarded, ReplyAborted, ReplyUnknown, ReplyOverloaded, SubmitForwarded, ForgetResults,
     ReadReady, ReadFailed, ChangeOpened, ChangeEstimated, ChangeAnswered, ChangeClosed, MoveAnswered, StopAllowed,
     Notify,

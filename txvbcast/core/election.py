@@ -10,16 +10,16 @@ from msgspec import UNSET
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import Send
-from txvbcast.core.follower import Following
+from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.membership_table import claim_rank, is_quorum
-from txvbcast.core.signals import TermGoesOn
-from txvbcast.core.standing import OwnLife, Peer
+from txvbcast.core.signals import TermContinues
+from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.wire.messages import (
     Claim,
     ClaimWhy,
@@ -40,7 +40,7 @@ HANDBACK_PAUSE_S_MAX = 600.0
 
 
 @attrs.define(eq=False)
-class Plan:
+class HandoverPlan:
     """A handover that waits until the successor holds the whole log."""
 
     to: int
@@ -63,13 +63,13 @@ class Election:
     journal: Journal
     liveness: Liveness
     peers: Mapping[int, Peer]
-    own: OwnLife
-    disks: Disks
-    following: Following
+    own: OwnStanding
+    disks: DiskRegistry
+    following: Follower
     mastership: Mastership
     master_heard_s: float = -inf
     refused_s: float = -inf
-    plan: Plan | None = None
+    plan: HandoverPlan | None = None
     all_back_since_s: float | None = None
     told: dict[int, str] = attrs.field(factory=dict)
     pauses_s: dict[int, float] = attrs.field(factory=dict)
@@ -94,7 +94,7 @@ class Election:
     def on_master_gone(self, node_id: int) -> None:
         """A node shows that it is not master: whoever follows it need not wait for its silence."""
         if node_id == self.following.master:
-            self.context.reach(CoverageMark.MASTER_SHOWS_IT_IS_NONE)
+            self.context.reach(CoverageProbe.MASTER_SHOWS_IT_IS_NONE)
             self.master_heard_s = -inf
             asked, self._asked = self._asked, {}
             for peer, nonce in asked.items():  # who has asked heard that there is a master
@@ -107,7 +107,7 @@ class Election:
         A firewall may have said so: then the others hear it, and nothing comes of that.
         """
         if peer == self.following.master and self.mastership.core.role == "follower":
-            self.context.reach(CoverageMark.MASTER_REFUSES_CONNECTIONS)
+            self.context.reach(CoverageProbe.MASTER_REFUSES_CONNECTIONS)
             self.on_master_gone(peer)
             self.refused_s = self.context.now_s
             if self.journal.promised <= self.following.epoch:
@@ -140,7 +140,7 @@ class Election:
             else:
                 self.context.send_others(Probe(self.journal.promised, core.probing.nonce))
         elif core.candidacy is not None and self.context.now_s >= core.candidacy.until_s:
-            self.context.reach(CoverageMark.CLAIM_NOT_GRANTED_IN_TIME)
+            self.context.reach(CoverageProbe.CLAIM_NOT_GRANTED_IN_TIME)
             self.mastership.give_up("no quorum has granted the claim in time")
         elif self.mastership.term is not None:
             self._on_term_tick()
@@ -163,7 +163,7 @@ class Election:
             # Its HANDOFF may still be on its way: wait for another heartbeat.
             quiet_s = now_s - max(self.peers[master].core.since_s, core.quiet_since_s)
             if quiet_s > stagger_s + self.context.config.heartbeat.interval_s:
-                self.context.reach(CoverageMark.PROBED_FOR_MASTERS_INACTIVE)
+                self.context.reach(CoverageProbe.PROBED_FOR_MASTERS_INACTIVE)
                 self._suspect(f"node {master}, the master, has announced its absence")
             return
         is_silent = now_s - max(self.master_heard_s, core.quiet_since_s) > self.liveness.timeout_of(master) + stagger_s
@@ -188,7 +188,7 @@ class Election:
         if self.following.epoch == 0:
             return "no master was ever heard"
         if self.following.master == self.context.me:
-            self.context.reach(CoverageMark.NO_MASTER_AFTER_OWN_TERM)
+            self.context.reach(CoverageProbe.NO_MASTER_AFTER_OWN_TERM)
             return "this node is no longer master and hears of no other one"
         return f"node {self.following.master} is silent"
 
@@ -242,34 +242,34 @@ class Election:
         if peer != epochs.master_of(claim.epoch):
             return
         if claim.epoch < journal.promised or journal.log_epoch >= claim.epoch:
-            self.context.reach(CoverageMark.CLAIM_BELOW_PROMISE)
+            self.context.reach(CoverageProbe.CLAIM_BELOW_PROMISE)
             self.context.send(peer, Refuse(claim.epoch, journal.promised, "a higher epoch is promised"))
             return
         claimant = (claim.epoch, self.disks.start_of(peer))
         if claim.epoch == journal.promised and self.mastership.core.granted not in (None, claimant):
-            self.context.reach(CoverageMark.CLAIMED_AGAIN_FROM_ANOTHER_START)
+            self.context.reach(CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START)
             self.context.send(peer, Refuse(claim.epoch, journal.promised, "it is promised to an earlier life of yours"))
             return
         handover = claim.why is ClaimWhy.HANDOVER and claim.of_epoch >= self.following.epoch
         if claim.epoch > journal.promised:
             if self.hears_master() and not handover:
-                self.context.reach(CoverageMark.CLAIM_REFUSED_FOR_LIVE_MASTER)
+                self.context.reach(CoverageProbe.CLAIM_REFUSED_FOR_LIVE_MASTER)
                 reason = f"the master, node {self.following.master or self.context.me}, is heard"
                 self.context.send(peer, Refuse(claim.epoch, journal.promised, reason))
                 return
             if handover:
-                self.context.reach(CoverageMark.GRANTED_FOR_HANDOVER)
+                self.context.reach(CoverageProbe.GRANTED_FOR_HANDOVER)
             elif self._is_leaving(self.following.master or peer):
-                self.context.reach(CoverageMark.GRANTED_FOR_MASTERS_INACTIVE)
+                self.context.reach(CoverageProbe.GRANTED_FOR_MASTERS_INACTIVE)
             if self.mastership.term is not None:
-                self.context.reach(CoverageMark.MASTER_GRANTS_CLAIM)
+                self.context.reach(CoverageProbe.MASTER_GRANTS_CLAIM)
             if self.mastership.core.role == "claiming":
-                self.context.reach(CoverageMark.CLAIM_LOST_TO_HIGHER)
+                self.context.reach(CoverageProbe.CLAIM_LOST_TO_HIGHER)
             journal.promise(claim.epoch)
             self.mastership.machine.stand_down(f"node {peer} claims epoch {epochs.text(claim.epoch)}")
             self.mastership.core.quiet_since_s = self.context.now_s
         else:
-            self.context.reach(CoverageMark.GRANT_REPEATED)
+            self.context.reach(CoverageProbe.GRANT_REPEATED)
         self.mastership.core.granted = claimant
         journal.when_durable((Send(peer, self.mastership.core.own_grant(claim.epoch)),))
 
@@ -279,7 +279,7 @@ class Election:
         core = self.mastership.core
         epoch = core.term.epoch if core.term else core.candidacy.epoch if core.candidacy else 0
         if refuse.epoch == epoch and refuse.promised > epoch:
-            self.context.reach(CoverageMark.TERM_BELOW_PROMISE if core.term else CoverageMark.OWN_CLAIM_BELOW_PROMISE)
+            self.context.reach(CoverageProbe.TERM_BELOW_PROMISE if core.term else CoverageProbe.OWN_CLAIM_BELOW_PROMISE)
             self.mastership.machine.stand_down(f"epoch {epochs.text(refuse.promised)} is promised: {refuse.reason}")
 
     def on_fetch_refused(self, refused: FetchRefused) -> None:
@@ -292,7 +292,7 @@ class Election:
         if refused.corrupt:  # an immediate new claim would meet the same answer
             self.mastership.give_up(refused.reason)
         else:
-            self.context.reach(CoverageMark.GRANTER_MOVED_ON)
+            self.context.reach(CoverageProbe.GRANTER_MOVED_ON)
             self.mastership.machine.claim(candidacy.why, candidacy.of_epoch, None)
 
     def on_handoff(self, peer: int, handoff: Handoff) -> None:
@@ -301,14 +301,14 @@ class Election:
         if epochs.master_of(handoff.epoch) != self.context.me or epochs.master_of(handoff.grant.log_epoch) != peer:
             return
         if handoff.epoch == self.journal.promised:
-            self.context.reach(CoverageMark.HANDOFF_MEETS_OWN_CLAIM)
+            self.context.reach(CoverageProbe.HANDOFF_MEETS_OWN_CLAIM)
             self.mastership.on_grant(peer, handoff.grant)  # this node claims the same epoch already
         elif handoff.epoch > self.journal.promised:
             if self.mastership.term is not None:
                 self.mastership.machine.stand_down(f"node {peer}, master since, hands over")
             self.mastership.machine.claim(ClaimWhy.HANDOVER, handoff.grant.log_epoch, handoff)
         else:
-            self.context.reach(CoverageMark.HANDOFF_BELOW_PROMISE)
+            self.context.reach(CoverageProbe.HANDOFF_BELOW_PROMISE)
 
     def saw(self, epoch: int) -> None:
         """An epoch was heard of: an own claim must be higher."""
@@ -338,7 +338,7 @@ class Election:
         """Stop ordering, wait until ``to`` holds the whole log, then hand over to it."""
         term = self.mastership.term
         assert term is not None
-        self.plan = Plan(to, why, self.context.now_s + self.context.config.heartbeat.timeout_s)
+        self.plan = HandoverPlan(to, why, self.context.now_s + self.context.config.heartbeat.timeout_s)
         term.paused = f"handing over to node {to}"
         self.go_on()
 
@@ -348,9 +348,9 @@ class Election:
         if self.plan is not None and term is not None and self.mastership.core.role != "handing_over":
             self.context.notify("mastership", self.context.me, f"no handover to node {self.plan.to}: {reason}", {})
             term.paused = ""
-            self.context.signal(TermGoesOn())
+            self.context.signal(TermContinues())
         elif self.mastership.core.role == "handing_over":
-            self.context.reach(CoverageMark.HANDOVER_CANCELLED_TOO_LATE)
+            self.context.reach(CoverageProbe.HANDOVER_CANCELLED_TOO_LATE)
         self.plan = None
 
     def go_on(self) -> None:
@@ -365,10 +365,10 @@ class Election:
         if self.context.now_s < plan.until_s and self.can_take_over(plan.to):
             return
         if plan.why is HandoverWhy.ABSENCE and plan.to in self.context.links:
-            self.context.reach(CoverageMark.HANDED_OVER_WITHOUT_WHOLE_LOG)
+            self.context.reach(CoverageProbe.HANDED_OVER_WITHOUT_WHOLE_LOG)
             self.mastership.machine.hand_over(plan.to, plan.why)  # it will fetch the rest, if it can
         else:
-            self.context.reach(CoverageMark.SUCCESSOR_LACKS_LOG_IN_TIME)
+            self.context.reach(CoverageProbe.SUCCESSOR_LACKS_LOG_IN_TIME)
             self.cancel_plan("it does not hold the whole log in time")
 
     def _on_term_tick(self) -> None:
@@ -382,7 +382,7 @@ class Election:
             if not self.liveness.is_silent(peer, self.context.now_s) and self.disks.speaks(peer)
         }
         if not is_quorum(self.journal.table.voters, heard):
-            self.context.reach(CoverageMark.MASTER_HEARS_NO_QUORUM)
+            self.context.reach(CoverageProbe.MASTER_HEARS_NO_QUORUM)
             self.mastership.machine.stand_down("it has not heard a quorum for a heartbeat timeout")
             return
         for peer in term.missing_founders & self.context.links.keys():
@@ -399,7 +399,7 @@ class Election:
         lower = self._returned_lower()
         if term is None or not term.opened or term.paused or self.plan is not None or not lower:
             if self.all_back_since_s is not None:
-                self.context.reach(CoverageMark.HANDBACK_CALLED_OFF)
+                self.context.reach(CoverageProbe.HANDBACK_CALLED_OFF)
             self.all_back_since_s = None
             return
         if self.all_back_since_s is None:
@@ -417,10 +417,10 @@ class Election:
             return 0
         if self.own.state != "normal" or table.ids_of(Standing.INACTIVE, Standing.CATCHING_UP):
             if 0 < self.successor() < self.context.me:
-                self.context.reach(CoverageMark.HANDBACK_WAITS_FOR_ABSENT)
+                self.context.reach(CoverageProbe.HANDBACK_WAITS_FOR_ABSENT)
             return 0  # while anybody is away or catching up mastership does not change hands for comfort
         if any(peer.core.standing in (Standing.INACTIVE, Standing.CATCHING_UP) for peer in self.peers.values()):
-            self.context.reach(CoverageMark.HANDBACK_WAITS_FOR_ANNOUNCED)
+            self.context.reach(CoverageProbe.HANDBACK_WAITS_FOR_ANNOUNCED)
             return 0
         lowest = self.successor()
         return lowest if 0 < lowest < self.context.me else 0

@@ -17,7 +17,7 @@ from txvbcast.wire.messages import NEW_DISK, DiskRow, Grant
 
 
 @attrs.frozen
-class Voice:
+class Grantor:
     """A disk that has a say, as its node's Hello tells it.
 
     :ivar was: the disks whose log it goes on with and for whose promises it cannot vouch, separated by blanks.
@@ -29,7 +29,7 @@ class Voice:
 
 
 @attrs.frozen
-class Electorate:
+class ElectionQuorum:
     """Who elects by one log.
 
     :ivar voters: none while the log is not founded; disks: those that it names, by member.
@@ -41,17 +41,17 @@ class Electorate:
     is_empty: bool
 
     @classmethod
-    def of_grant(cls, grant: Grant) -> Electorate:
+    def of_grant(cls, grant: Grant) -> ElectionQuorum:
         """By the granter's log."""
         return cls._of(grant.stored, grant.voters, grant.disks or ())
 
     @classmethod
-    def of_log(cls, journal: Journal) -> Electorate:
+    def of_log(cls, journal: Journal) -> ElectionQuorum:
         """By a node's own log."""
         return cls._of(journal.tail, journal.table.voters if journal.is_founded else (), journal.disks)
 
     @classmethod
-    def _of(cls, tail: int, voters: tuple[int, ...], rows: Iterable[DiskRow]) -> Electorate:
+    def _of(cls, tail: int, voters: tuple[int, ...], rows: Iterable[DiskRow]) -> ElectionQuorum:
         disks = {row.node_id: row.disk_id for row in rows}
         is_empty = tail == 0 or RESTORED in disks.values()
         return cls(() if is_empty else voters, disks, is_empty)
@@ -68,24 +68,24 @@ class Electorate:
             node_id for node_id, disk_id in self.disks.items() if disk_id != NO_DISK or node_id in self.voters
         )
 
-    def speaks(self, node_id: int, voice: Voice) -> bool:
+    def speaks(self, node_id: int, voice: Grantor) -> bool:
         """Whether the disk's word is the member's."""
         return is_same_disk(self.disks.get(node_id, ""), voice.disk_id)
 
-    def has_quorum(self, voices: Mapping[int, Voice]) -> bool:
+    def has_quorum(self, voices: Mapping[int, Grantor]) -> bool:
         """Whether these are enough by themselves."""
         return is_quorum(self.voters, [node_id for node_id, voice in voices.items() if self.speaks(node_id, voice)])
 
-    def may_found(self, node_id: int, voice: Voice) -> bool:
+    def may_bootstrap(self, node_id: int, voice: Grantor) -> bool:
         """Whether the disk holds what the member's disk held, as far as anybody can know."""
         named = self.disks.get(node_id, "")
         return self.is_empty or any(is_same_disk(named, each) for each in (voice.disk_id, *voice.was.split()))
 
-    def founders(self, voices: Mapping[int, Voice], members: frozenset[int]) -> frozenset[int]:
+    def bootstrap_members(self, voices: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
         """Those who can go on together without a quorum: all ``members``, or nobody."""
         if not members or not members <= voices.keys():
             return frozenset()
-        if not all(self.may_found(node_id, voices[node_id]) for node_id in members):
+        if not all(self.may_bootstrap(node_id, voices[node_id]) for node_id in members):
             return frozenset()
         founding = [voices[node_id] for node_id in members]
         is_old = self.is_empty and not any(voice.disk_id.startswith(NEW_DISK) for voice in founding)
@@ -93,9 +93,9 @@ class Electorate:
 
     # --- for people ------------------------------------------------------------------------
 
-    def hindrance(self, voices: Mapping[int, Voice], members: frozenset[int]) -> str:
+    def hindrance(self, voices: Mapping[int, Grantor], members: frozenset[int]) -> str:
         """Why those who are there cannot have a master; empty if they can."""
-        if self.has_quorum(voices) or self.founders(voices, members):
+        if self.has_quorum(voices) or self.bootstrap_members(voices, members):
             return ""
         missing = sorted(members - voices.keys())
         old = [node_id for node_id in sorted(members & voices.keys()) if voices[node_id].level < 2]
@@ -105,14 +105,14 @@ class Electorate:
             return f"{_nodes(old)} running an older version of the program: start the same one everywhere"
         return self._why_no_quorum(voices, self._who_matters(voices, members), old)
 
-    def _who_matters(self, voices: Mapping[int, Voice], members: frozenset[int]) -> frozenset[int]:
+    def _who_matters(self, voices: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
         """Voters alone, if all that they need is to be there; whoever goes on without a quorum needs every member."""
         unheard = {node_id for node_id, voice in voices.items() if not self.speaks(node_id, voice)}
         return members if not self.voters or unheard.intersection(self.voters) else members.intersection(self.voters)
 
-    def _why_no_quorum(self, voices: Mapping[int, Voice], members: frozenset[int], old: list[int]) -> str:
+    def _why_no_quorum(self, voices: Mapping[int, Grantor], members: frozenset[int], old: list[int]) -> str:
         there, missing = sorted(members & voices.keys()), sorted(members - voices.keys())
-        new = [each for each in there if not self.may_found(each, voices[each])]
+        new = [each for each in there if not self.may_bootstrap(each, voices[each])]
         copied = [each for each in there if each not in new and not self.speaks(each, voices[each])]
         facts = [f"{_nodes(missing)} not there"] if missing else []
         facts += [f"{_nodes(new, 'has', 'have')} another disk"] if new else []

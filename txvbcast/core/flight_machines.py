@@ -13,8 +13,16 @@ from automat import TypeMachine, TypeMachineBuilder
 
 from txvbcast.core import slices
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import ForgetResults, Prepare, Release, ReplyAborted, ReplyCommitted, ReplyUnknown, Share
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.effects import (
+    ForgetResults,
+    Prepare,
+    Release,
+    ReplyAborted,
+    ReplyCommitted,
+    ReplyUnknown,
+    SubmissionSlice,
+)
 from txvbcast.core.journal import flight_bytes
 from txvbcast.core.slices import Unanswered
 from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, Vote, Withdraw
@@ -117,7 +125,7 @@ class CoordinatorCore:
         """How many transactions are not answered yet."""
         return slices.count(self.unanswered)
 
-    def take_shares(self) -> tuple[Share, ...]:
+    def take_shares(self) -> tuple[SubmissionSlice, ...]:
         """All that is not answered; it counts as answered from now on."""
         taken = tuple([share for _, share in self.unanswered])
         self.unanswered = []
@@ -131,7 +139,7 @@ class CoordinatorCore:
             indices = tuple([first - bisect_left(refused, first) for first, _ in self.unanswered])
             self.context.out.append(ReplyCommitted(self.take_shares(), indices, self.flight.id, self.seq))
         else:
-            self.context.reach(CoverageMark.COMMITTED_FOR_NOBODY)
+            self.context.reach(CoverageProbe.COMMITTED_FOR_NOBODY)
             self.context.out.append(ForgetResults(self.flight.id))
 
 
@@ -154,7 +162,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     @voting.upon(CoordinatorInputs.voted).loop()
     def on_vote(inputs: CoordinatorInputs, core: CoordinatorCore, peer: int, refused: tuple[Refusal, ...]) -> None:
         if peer not in core.waiting:
-            core.context.reach(CoverageMark.VOTE_NOT_WAITED_FOR)  # but a refusal that is in time is heeded
+            core.context.reach(CoverageProbe.VOTE_NOT_WAITED_FOR)  # but a refusal that is in time is heeded
         core.waiting.discard(peer)
         for refusal in refused:
             if refusal.index < len(core.flight.items):
@@ -164,7 +172,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     @voting.upon(CoordinatorInputs.excused).loop()
     def on_excused(inputs: CoordinatorInputs, core: CoordinatorCore, peer: int) -> None:
         if peer in core.waiting:
-            core.context.reach(CoverageMark.VOTE_EXCUSED)
+            core.context.reach(CoverageProbe.VOTE_EXCUSED)
             core.waiting.discard(peer)
             _settle(inputs, core)
 
@@ -172,7 +180,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     def on_settled(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
         core.phase = "decided"
         if core.refusals:
-            core.context.reach(CoverageMark.FLIGHT_REFUSED_IN_PART)
+            core.context.reach(CoverageProbe.FLIGHT_REFUSED_IN_PART)
         _tell_refused(core)
         core.send_decision()
 
@@ -180,14 +188,14 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     def on_all_refused(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
         core.phase = "done"
         if core.waiting:
-            core.context.reach(CoverageMark.FLIGHT_REFUSED_BEFORE_LAST_VOTE)
+            core.context.reach(CoverageProbe.FLIGHT_REFUSED_BEFORE_LAST_VOTE)
         _tell_refused(core)
         core.context.send_all(Withdraw(core.flight.id, 0))
 
     @voting.upon(CoordinatorInputs.expired).to(done)
     def on_expired_while_voting(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
         core.phase = "done"
-        core.context.reach(CoverageMark.EXPIRED_WHILE_VOTING)
+        core.context.reach(CoverageProbe.EXPIRED_WHILE_VOTING)
         core.context.out.append(ReplyAborted(core.take_shares(), reason, tuple(sorted(core.waiting))))
         core.context.send_all(Withdraw(core.flight.id, 0))
 
@@ -196,7 +204,9 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     def on_expired(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
         if core.unanswered:
             decided = core.phase == "decided"
-            core.context.reach(CoverageMark.EXPIRED_AFTER_DECISION if decided else CoverageMark.EXPIRED_IN_THIRD_PHASE)
+            core.context.reach(
+                CoverageProbe.EXPIRED_AFTER_DECISION if decided else CoverageProbe.EXPIRED_IN_THIRD_PHASE
+            )
             core.context.out.append(ReplyUnknown(core.take_shares(), reason))
 
     @decided.upon(CoordinatorInputs.passed_over).to(done)
@@ -211,12 +221,12 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
             core.context.send(to, Propose(core.flight))
         else:
             if core.master != core.context.me:
-                core.context.reach(CoverageMark.PROPOSED_INSTEAD_OF_ORDERED)
+                core.context.reach(CoverageProbe.PROPOSED_INSTEAD_OF_ORDERED)
             core.propose()
         if core.phase == "voting":
-            core.context.reach(CoverageMark.PROPOSED_AGAIN_WHILE_VOTING)
+            core.context.reach(CoverageProbe.PROPOSED_AGAIN_WHILE_VOTING)
         if core.phase == "decided" and to == core.master:
-            core.context.reach(CoverageMark.DECIDED_FLIGHT_SENT_AGAIN)
+            core.context.reach(CoverageProbe.DECIDED_FLIGHT_SENT_AGAIN)
             core.send_decision()
 
     @decided.upon(CoordinatorInputs.applied).to(done)
@@ -237,7 +247,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     @decided.upon(CoordinatorInputs.died).to(done)
     def on_died(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
         core.context.reach(
-            CoverageMark.FLIGHT_DIES_UNDECIDED if core.phase == "voting" else CoverageMark.FLIGHT_DIES_DECIDED
+            CoverageProbe.FLIGHT_DIES_UNDECIDED if core.phase == "voting" else CoverageProbe.FLIGHT_DIES_DECIDED
         )
         core.phase, core.returned = "done", True
         _tell_refused(core)
@@ -338,9 +348,9 @@ def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
     @voted.upon(ParticipantInputs.applied).to(over)
     def on_applied(inputs: ParticipantInputs, core: ParticipantCore) -> None:
         if core.phase == "preparing":
-            core.context.reach(CoverageMark.APPLIED_WHILE_PREPARING)
+            core.context.reach(CoverageProbe.APPLIED_WHILE_PREPARING)
         elif core.refused:
-            core.context.reach(CoverageMark.APPLIED_AFTER_OWN_REFUSAL)
+            core.context.reach(CoverageProbe.APPLIED_AFTER_OWN_REFUSAL)
         core.phase = "over"
 
     @held.upon(ParticipantInputs.released).to(over)
@@ -351,7 +361,7 @@ def _participant_machine() -> TypeMachine[ParticipantInputs, ParticipantCore]:
     @voted.upon(ParticipantInputs.released).to(over)
     def on_released(inputs: ParticipantInputs, core: ParticipantCore, reason: str) -> None:
         if core.phase == "preparing":
-            core.context.reach(CoverageMark.RELEASED_WHILE_PREPARING)
+            core.context.reach(CoverageProbe.RELEASED_WHILE_PREPARING)
         core.phase = "over"
         core.context.out.append(Release(core.flight.id, reason))
 

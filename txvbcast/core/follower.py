@@ -11,11 +11,11 @@ import msgspec
 from txvbcast.core import epochs
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES, Transfer
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.inputs import StateTaken
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.core.journal import Journal, payload_bytes
 from txvbcast.core.master_term import accepted_part, fits
-from txvbcast.core.participant import Proposals
+from txvbcast.core.participant import Participant
 from txvbcast.core.signals import Advanced
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import (
@@ -24,8 +24,8 @@ from txvbcast.wire.messages import (
     FetchRefused,
     MembersEntry,
     Order,
+    SnapshotChunk,
     Start,
-    StatePiece,
     Stored,
     WantStart,
 )
@@ -39,7 +39,7 @@ RETRY_S = 10.0
 
 
 @attrs.define(eq=False)
-class Following:
+class Follower:
     """What a node does with the log of the master it follows.
 
     :ivar epoch: of the master heard last; its log may not be adopted yet. 0 for none.
@@ -55,7 +55,7 @@ class Following:
 
     context: ReplicaContext
     journal: Journal
-    proposals: Proposals
+    proposals: Participant
     epoch: int = 0
     master: int = 0
     ordered: int = 0
@@ -84,9 +84,9 @@ class Following:
         if epoch == self.epoch:
             return
         if self.ahead:
-            self.context.reach(CoverageMark.ORDERS_FORGOTTEN_WITH_EPOCH)
+            self.context.reach(CoverageProbe.ORDERS_FORGOTTEN_WITH_EPOCH)
         if self.transfer is not None:
-            self.context.reach(CoverageMark.TRANSFER_DROPPED_FOR_NEW_MASTER)
+            self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_NEW_MASTER)
         self.epoch, self.master = epoch, epochs.master_of(epoch)
         self.ordered = self.committed = self.everywhere = self.beat = 0
         self.risen = False
@@ -107,7 +107,7 @@ class Following:
             self.say_stored()
             return
         if self.transfer is not None and self.transfer.adopting == start.epoch:
-            self.context.reach(CoverageMark.START_REPEATED_DURING_ADOPTION)
+            self.context.reach(CoverageProbe.START_REPEATED_DURING_ADOPTION)
             return
         journal.promised = start.epoch  # durable with the first thing that is written of this log
         # What was ordered in this epoch comes after the adoption: this node's STORED counts for it piece by piece.
@@ -127,8 +127,8 @@ class Following:
         if not self.journal.table.is_restored:
             return
         context = self.context
-        founders = start.founding.rows if start.founding else ()
-        named = {row.disk_id for row in founders if row.node_id == context.me}
+        bootstrap_members = start.founding.rows if start.founding else ()
+        named = {row.disk_id for row in bootstrap_members if row.node_id == context.me}
         if named.isdisjoint({context.disk_id, *context.was.split()}):
             raise StateDiffers(
                 "this node was restored from a backup, and its cluster has begun without it; only a new cluster can "
@@ -140,16 +140,16 @@ class Following:
         transfer = self._transfer_wanted()
         if transfer is not None and transfer.take(entries):
             if not transfer.complete:
-                self.context.reach(CoverageMark.SEVERAL_WINDOWS_FETCHED)
+                self.context.reach(CoverageProbe.SEVERAL_WINDOWS_FETCHED)
             self._go_on()
 
-    def on_state_piece(self, piece: StatePiece) -> None:
+    def on_state_piece(self, piece: SnapshotChunk) -> None:
         """A part of a state, because entries that are missing here are kept no longer."""
         transfer = self._transfer_wanted()
         if transfer is not None and transfer.on_piece(self.context, self.journal, piece):
             self._go_on()
 
-    def on_state_taken(self, event: StateTaken) -> None:
+    def on_state_taken(self, event: SnapshotChunkStored) -> None:
         """A piece is on disk, or the whole state is loaded."""
         transfer = self._transfer_wanted()
         if transfer is None or event.name != transfer.name:
@@ -162,7 +162,7 @@ class Following:
     def _transfer_wanted(self) -> Transfer | None:
         """What is under way; a higher promise made meanwhile ends that."""
         if self.transfer is not None and self.transfer.epoch < self.journal.promised:
-            self.context.reach(CoverageMark.TRANSFER_DROPPED_FOR_PROMISE)
+            self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_PROMISE)
             self.transfer = None
         return self.transfer
 
@@ -175,7 +175,7 @@ class Following:
         if transfer.source != self.master:
             self._ask_master(transfer)
         else:
-            self.context.reach(CoverageMark.FETCH_REFUSED_BY_MASTER)
+            self.context.reach(CoverageProbe.FETCH_REFUSED_BY_MASTER)
             self.transfer = None
             self.want_start()
 
@@ -204,7 +204,7 @@ class Following:
     def _ask_master(self, transfer: Transfer) -> None:
         """Whoever was asked does not help, or not soon enough."""
         if transfer.source != self.master:
-            self.context.reach(CoverageMark.MASTER_ASKED_INSTEAD)
+            self.context.reach(CoverageProbe.MASTER_ASKED_INSTEAD)
             transfer.source, transfer.name, transfer.offset = self.master, "", 0
         self.context.send(self.master, transfer.fetch(self.context.now_s))
 
@@ -217,7 +217,7 @@ class Following:
         transfer = self.transfer
         assert transfer is not None
         if not transfer.adopting and transfer.got and transfer.got[0].seq <= self.journal.tail:
-            self.context.reach(CoverageMark.ORDERED_WHILE_FETCHED)
+            self.context.reach(CoverageProbe.ORDERED_WHILE_FETCHED)
         if not transfer.go_on(self.context, self.journal, self.committed):
             return
         self.transfer = None
@@ -236,7 +236,7 @@ class Following:
         founding = self.founding
         if founding is None:
             return None
-        self.context.reach(CoverageMark.FOUNDING_ADOPTED)
+        self.context.reach(CoverageProbe.FOUNDING_ADOPTED)
         return lambda: founding
 
     def _forget_appended(self) -> None:
@@ -245,7 +245,7 @@ class Following:
     def on_link(self, peer: int) -> None:
         """A request over an earlier link may be lost."""
         if self.transfer is not None and self.transfer.source == peer and self.transfer.asked_s < math.inf:
-            self.context.reach(CoverageMark.FETCHED_AGAIN_OVER_NEW_LINK)
+            self.context.reach(CoverageProbe.FETCHED_AGAIN_OVER_NEW_LINK)
             self.context.send(peer, self.transfer.fetch(self.context.now_s))
 
     # --- growing with it -----------------------------------------------------------
@@ -281,9 +281,9 @@ class Following:
         """
         if not self._has_log:
             if self.ahead:
-                self.context.reach(CoverageMark.ORDERED_BEFORE_ADOPTION)
+                self.context.reach(CoverageProbe.ORDERED_BEFORE_ADOPTION)
             if self.committed > self.journal.committed:
-                self.context.reach(CoverageMark.COMMITTED_NOT_BELIEVED)
+                self.context.reach(CoverageProbe.COMMITTED_NOT_BELIEVED)
             return
         self.journal.append(self._take_window())
         if is_awaited or not self.journal.writing:
@@ -291,7 +291,7 @@ class Following:
         if self.ahead and self.journal.tail + 1 not in self.ahead and self.transfer is None:
             # A master orders over one link, so what lies before these orders was sent before that link, or before
             # the fetch that is over now: none will bring it, and a voter that waits here holds up the commits.
-            self.context.reach(CoverageMark.GAP_BEFORE_ORDERS)
+            self.context.reach(CoverageProbe.GAP_BEFORE_ORDERS)
             self._fetch_missing()
 
     @property
@@ -333,7 +333,7 @@ class Following:
         fid = order.flight
         held = self.proposals.held.get(fid) if fid is not None else None
         if held is None or not fits(held.core.flight, order.accepted):
-            self.context.reach(CoverageMark.ORDERED_WITHOUT_PAYLOAD)
+            self.context.reach(CoverageProbe.ORDERED_WITHOUT_PAYLOAD)
             return None  # the payload is still on its way, or will be fetched
         return Entry(order.seq, order.epoch, flight=accepted_part(held.core.flight, order.accepted))
 
@@ -350,11 +350,11 @@ class Following:
         stuck, self.tail_at_tick = self.tail_at_tick == self.journal.tail, self.journal.tail
         if self.transfer is not None:
             if self.context.now_s - self.transfer.asked_s > timeout_s:
-                self.context.reach(CoverageMark.FETCHED_AGAIN_AFTER_TIMEOUT)
+                self.context.reach(CoverageProbe.FETCHED_AGAIN_AFTER_TIMEOUT)
                 self._ask_master(self.transfer)
             return
         if self.adopted and self.master != self.context.me and self.ordered > self.journal.tail and stuck:
-            self.context.reach(CoverageMark.STUCK_LOG_FETCHED)
+            self.context.reach(CoverageProbe.STUCK_LOG_FETCHED)
             self._forget_appended()
             self._fetch_missing()
 

@@ -8,21 +8,21 @@ import attrs
 import msgspec
 from msgspec import UNSET
 
-from txvbcast.core.absence import Absence
-from txvbcast.core.checksums import StateSums
+from txvbcast.core.absence import AbsenceProtocol
+from txvbcast.core.checksums import SnapshotChecksums
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import SendDatagram
 from txvbcast.core.election import Election
-from txvbcast.core.follower import Following
+from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.reads import QuorumChecks
-from txvbcast.core.standing import OwnLife, Peer
+from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, QuorumCheck, QuorumCheckReply, Read, Standing
 
 #: What a node says of itself in its replies, by the state of its own life; in any other it is catching up.
@@ -42,15 +42,15 @@ class Heartbeats:
     journal: Journal
     liveness: Liveness
     peers: Mapping[int, Peer]
-    own: OwnLife
-    disks: Disks
+    own: OwnStanding
+    disks: DiskRegistry
     mastership: Mastership
-    following: Following
+    following: Follower
     election: Election
-    absence: Absence
+    absence: AbsenceProtocol
     watch: MasterWatch
     checks: QuorumChecks
-    sums: StateSums
+    sums: SnapshotChecksums
     count_stored: Callable[[MasterTerm, int, int], None]
     go_on_ordering: Callable[[], None]
     beat: int = 0
@@ -106,7 +106,7 @@ class Heartbeats:
         if self.following.adopted:
             self.journal.check_hash(peer, message.committed, message.chain)
         if message.beat < self.following.beat:
-            self.context.reach(CoverageMark.HEARTBEAT_OVERTAKEN)
+            self.context.reach(CoverageProbe.HEARTBEAT_OVERTAKEN)
             return  # overtaken on the way
         self.following.beat = message.beat
         self.following.want_start()
@@ -186,7 +186,7 @@ class Heartbeats:
             return
         if self.mastership.core.role not in ("starting", "master"):
             return
-        self.context.reach(CoverageMark.MASTERSHIP_PROVED)
+        self.context.reach(CoverageProbe.MASTERSHIP_PROVED)
         term.paused = ""
         self.go_on_ordering()
 
@@ -196,4 +196,4 @@ class Heartbeats:
         if term is not None:
             self.checks.on_read(term, peer, message.nonce)
         else:
-            self.context.reach(CoverageMark.READ_ASKED_OF_NO_MASTER)
+            self.context.reach(CoverageProbe.READ_ASKED_OF_NO_MASTER)

@@ -8,7 +8,7 @@ from typing import Union
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from txvbcast.core.compacted_prefix import Prefix, State
+from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
 from txvbcast.wire.messages import (
     LEVEL,
     ChangeMember,
@@ -19,7 +19,7 @@ from txvbcast.wire.messages import (
     Message,
     Mode,
     Refusal,
-    StateSum,
+    SnapshotChecksum,
 )
 
 
@@ -34,13 +34,13 @@ class Restored(msgspec.Struct, frozen=True):
     unix_s: float = 0.0
 
 
-class StateLoaded(msgspec.Struct, frozen=True):
+class SnapshotLoaded(msgspec.Struct, frozen=True):
     """Before anything else: the applications have the state that the disk holds, and the log goes on from there.
 
     :ivar age_s: how long ago it was made.
     """
 
-    prefix: Prefix
+    prefix: CompactedPrefix
     age_s: float = 0.0
 
 
@@ -119,23 +119,23 @@ class LogRead(msgspec.Struct, frozen=True):
     entries: tuple[Entry, ...]
 
 
-class StateKept(msgspec.Struct, frozen=True):
+class SnapshotRetained(msgspec.Struct, frozen=True):
     """The state as of ``seq`` is on this node's disk: from now on a start begins with it.
 
     :ivar state_sum: for the others to compare; None if it cannot be.
     """
 
     seq: int
-    state_sum: StateSum | None = None
+    state_sum: SnapshotChecksum | None = None
 
 
 class Checksummed(msgspec.Struct, frozen=True):
     """This node has computed the checksum of its data for a corruption check."""
 
-    state_sum: StateSum
+    state_sum: SnapshotChecksum
 
 
-class StateRead(msgspec.Struct, frozen=True):
+class SnapshotRead(msgspec.Struct, frozen=True):
     """The answer to a ReadState effect.
 
     :ivar name: of the state that it is from.
@@ -151,7 +151,7 @@ class StateRead(msgspec.Struct, frozen=True):
     data: bytes
 
 
-class StateTaken(msgspec.Struct, frozen=True):
+class SnapshotChunkStored(msgspec.Struct, frozen=True):
     """The answer to a TakeState effect: of the state ``name`` all up to ``offset`` is on disk.
 
     :ivar state: once it is complete, and loaded.
@@ -160,7 +160,7 @@ class StateTaken(msgspec.Struct, frozen=True):
 
     name: str
     offset: int
-    state: State | None = None
+    state: SnapshotInfo | None = None
     is_corrupt: bool = False
 
 
@@ -269,7 +269,7 @@ class PauseSeen(msgspec.Struct, frozen=True):
     loaded: bool = False
 
 
-class Doubted(msgspec.Struct, frozen=True):
+class DiskUntrusted(msgspec.Struct, frozen=True):
     """This node's disk may be a copy, or older than what it has promised: ``evidence`` says how that is known."""
 
     evidence: str
@@ -306,9 +306,9 @@ class StopRequested(msgspec.Struct, frozen=True):
 
 Input = Union[
     Restored, Received, PeerUp, PeerDown, PeerDiverged, PeerRefused, TimerFired, Persisted, LogRead,
-    StateLoaded, StateKept, Checksummed, StateRead, StateTaken, Submitted, Prepared,
+    SnapshotLoaded, SnapshotRetained, Checksummed, SnapshotRead, SnapshotChunkStored, Submitted, Prepared,
     SnapshotCorrupt, SnapshotUnreadable, CoveredEntriesCorrupt,
-    ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, Doubted, ReplaceRequested,
+    ReadRequested, ChangeBegan, MemberAbsent, ChangeUpdated, ChangeEnded, PauseSeen, DiskUntrusted, ReplaceRequested,
     MemberChangeRequested, MasterMoveRequested, StopRequested,
 ]  # fmt: skip
 

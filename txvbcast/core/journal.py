@@ -15,13 +15,13 @@ import attrs
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from txvbcast.core.compacted_prefix import Mark, Prefix, Seen, State
+from txvbcast.core.compacted_prefix import CompactedPrefix, CompactionPoint, OriginFlights, SnapshotInfo
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import Effect, Install, Persist, Send
 from txvbcast.core.hash_chain import Chain
-from txvbcast.core.membership_table import Member, Table, with_members, with_standing
-from txvbcast.core.signals import Installed, LifeKept, Signal
+from txvbcast.core.membership_table import Member, MembershipTable, with_members, with_standing
+from txvbcast.core.signals import IncarnationKept, Signal, SnapshotInstalled
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine, MembersEntry, Run
 
@@ -29,7 +29,7 @@ from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine,
 RUNS_MAX = 64
 #: An entry that gives a member another disk begins its incarnations anew above the next multiple of 2 to this power: so
 #: no restart of the disk before ever reaches one of them.
-LIFE_BITS = 32
+INCARNATION_BITS = 32
 
 
 class LogDiverged(Exception):
@@ -82,13 +82,13 @@ class SeenFlights:
         self.above = {number for number in self.above if number >= self.floor}
 
     @classmethod
-    def of(cls, seen: Seen) -> SeenFlights:
+    def of(cls, seen: OriginFlights) -> SeenFlights:
         """As a prefix has them."""
         return cls(seen.incarnation, seen.floor, set(seen.above))
 
-    def seen(self, origin: int) -> Seen:
+    def seen(self, origin: int) -> OriginFlights:
         """For a prefix."""
-        return Seen(origin, self.incarnation, self.floor, tuple(sorted(self.above)))
+        return OriginFlights(origin, self.incarnation, self.floor, tuple(sorted(self.above)))
 
 
 class _Write(msgspec.Struct, frozen=True):
@@ -112,7 +112,7 @@ class Journal:
     :ivar marks: places up to which the log may be dropped, rising.
     """
 
-    def __init__(self, context: ReplicaContext, table: Table) -> None:
+    def __init__(self, context: ReplicaContext, table: MembershipTable) -> None:
         stored = context.stored
         self._context = context
         self.promised = stored.promised_epoch
@@ -123,12 +123,12 @@ class Journal:
         self.applied = 0
         self.begin = stored.begin
         self.snapshot_seq = 0
-        self.marks: deque[Mark] = deque()
+        self.marks: deque[CompactionPoint] = deque()
         self.chain = Chain()
         self._first = 0  # the seq to which the first of ``_bytes`` belongs
         self._bytes = array("Q", [0])
         self.applied_table = table
-        self._tables: list[tuple[int, Table]] = []
+        self._tables: list[tuple[int, MembershipTable]] = []
         self._foundings: list[int] = []
         self._runs: list[Run] = []
         self._entries: dict[int, Entry] = {}
@@ -141,12 +141,12 @@ class Journal:
     # --- what the log says ---------------------------------------------------------
 
     @property
-    def table(self) -> Table:
+    def table(self) -> MembershipTable:
         """The table with everything that is in the log, committed or not."""
         return self._tables[-1][1] if self._tables else self.applied_table
 
     @property
-    def committed_table(self) -> Table:
+    def committed_table(self) -> MembershipTable:
         """The table as of ``committed``."""
         at = self.applied_table
         for seq, table in self._tables:
@@ -180,12 +180,12 @@ class Journal:
         """The disks that the log names."""
         return tuple(DiskRow(member.node_id, member.disk_id) for member in self.table.members if member.disk_id)
 
-    def next_life(self, node_id: int) -> int:
+    def next_incarnation(self, node_id: int) -> int:
         """The first incarnation of another disk of a member: above every one that its disks ever had."""
         flights = [flight.incarnation for flight in self._flights if flight.origin == node_id]
         seen = self._seen.get(node_id)
         highest = max(self.table[node_id].incarnation, seen.incarnation if seen else 0, *flights, 0)
-        return ((highest >> LIFE_BITS) + 1) << LIFE_BITS
+        return ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
 
     def epoch_at(self, seq: int) -> int:
         """The epoch in which the entry at ``seq`` was ordered; 0 where there is none."""
@@ -214,7 +214,7 @@ class Journal:
         master that orders each seq once.
         """
         if self.committed < base:
-            self._context.reach(CoverageMark.EARLIER_RUNS_LACKING)
+            self._context.reach(CoverageProbe.EARLIER_RUNS_LACKING)
             return self.committed
         match = self.committed
         for number, run in enumerate(runs):
@@ -252,7 +252,7 @@ class Journal:
         seen = self._seen.get(flight.origin)
         return seen is not None and seen.holds(flight)
 
-    def dead(self, flight: Flight, table: Table) -> bool:
+    def dead(self, flight: Flight, table: MembershipTable) -> bool:
         """Whether ``table`` says that the flight's origin was away since it proposed it."""
         member = table.origin(flight.id.origin)
         return member is None or flight.born < member.since or flight.id.incarnation < member.incarnation
@@ -272,17 +272,17 @@ class Journal:
         """Of all entries that are applied."""
         return self._bytes[self.applied - self._first]
 
-    def prefix(self) -> Prefix:
+    def prefix(self) -> CompactedPrefix:
         """The log up to the last entry that is applied, as of now."""
         runs = [run for run in self._runs if run.first <= self.applied]
         now_s = self._context.now_s
-        return Prefix(
+        return CompactedPrefix(
             seq=self.applied,
             payload_bytes=self.payload_bytes,
             runs=tuple(runs[-RUNS_MAX:]),
             members=self.applied_table.members,
             seen=tuple(seen.seen(origin) for origin, seen in sorted(self._seen.items())),
-            marks=tuple(Mark(mark.seq, mark.payload_bytes, mark.at_s - now_s) for mark in self.marks),
+            marks=tuple(CompactionPoint(mark.seq, mark.payload_bytes, mark.at_s - now_s) for mark in self.marks),
             removed=self.applied_table.removed,
             records=self.applied_table.records,
             given_up=self.applied_table.given_up or UNSET,
@@ -291,7 +291,7 @@ class Journal:
 
     # --- changing it ---------------------------------------------------------------
 
-    def begin_with(self, prefix: Prefix, as_of_s: float) -> None:
+    def begin_with(self, prefix: CompactedPrefix, as_of_s: float) -> None:
         """Go on from there: whatever was known of the log is forgotten.
 
         :param as_of_s: when the prefix was made.
@@ -304,11 +304,11 @@ class Journal:
         self._seen = {seen.origin: SeenFlights.of(seen) for seen in prefix.seen}
         self._tables, self._foundings, self._entries, self._flights = [], [], {}, {}
         marks = [mark for mark in prefix.marks if mark.seq >= self.begin]
-        self.marks = deque(Mark(mark.seq, mark.payload_bytes, as_of_s + mark.at_s) for mark in marks)
+        self.marks = deque(CompactionPoint(mark.seq, mark.payload_bytes, as_of_s + mark.at_s) for mark in marks)
         self._look_at_members()
 
-    def _table_of(self, prefix: Prefix) -> Table:
-        found = Table(prefix.members, prefix.removed, prefix.records, given_up=prefix.given_up or ())
+    def _table_of(self, prefix: CompactedPrefix) -> MembershipTable:
+        found = MembershipTable(prefix.members, prefix.removed, prefix.records, given_up=prefix.given_up or ())
         if found.names_members:
             return found
         configured = sorted(member.id for member in self._context.config.members)
@@ -342,7 +342,7 @@ class Journal:
             self._put(linked[-1])
         self._persist(entries=tuple(linked))
 
-    def replace(self, match: int, entries: Sequence[Entry], state: State | None = None) -> None:
+    def replace(self, match: int, entries: Sequence[Entry], state: SnapshotInfo | None = None) -> None:
         """Keep up to ``match``, then ``entries`` of the log of the epoch that is promised, adopted already or not.
 
         The promise is on disk no later than they are: they never count in a lower epoch.
@@ -359,7 +359,7 @@ class Journal:
         entries: Sequence[Entry],
         epoch: int,
         founding: Callable[[], MembersEntry] | None = None,
-        state: State | None = None,
+        state: SnapshotInfo | None = None,
     ) -> None:
         """Become the log of ``epoch`` in one durable step: keep up to ``match``, then ``entries``.
 
@@ -384,7 +384,7 @@ class Journal:
             state=state,
         )
 
-    def _overwrite(self, match: int, entries: Sequence[Entry], state: State | None) -> int | None:
+    def _overwrite(self, match: int, entries: Sequence[Entry], state: SnapshotInfo | None) -> int | None:
         """Put ``entries`` after ``match``; from where on the disk has to drop what it has, None for nowhere."""
         first = match + 1
         if first <= self.committed:
@@ -398,13 +398,13 @@ class Journal:
             self._put(entry)
         return first if dropping else None
 
-    def _install(self, prefix: Prefix) -> None:
+    def _install(self, prefix: CompactedPrefix) -> None:
         """Have a state in place of all entries that are here."""
         self._truncate(self.committed + 1)  # what is committed here, and on disk, is the same in that state
         self.begin = prefix.seq
         self.begin_with(prefix, self._context.now_s)
         self._context.out.append(Install(prefix.seq))
-        self._context.signal(Installed())
+        self._context.signal(SnapshotInstalled())
 
     def promise(self, epoch: int) -> None:
         """Refuse everything of lower epochs from now on, and after a restart."""
@@ -421,7 +421,7 @@ class Journal:
     def begin_life(self, incarnation: int) -> None:
         """Keep the incarnation that the log gives this node's disk, which it knows by its present name now."""
         self._persist(incarnation=incarnation, was="")
-        self.when_durable(signals=(LifeKept(incarnation),))
+        self.when_durable(signals=(IncarnationKept(incarnation),))
 
     def mark(self) -> None:
         """The log may be dropped up to the last entry that is applied, at a later time."""
@@ -430,7 +430,7 @@ class Journal:
             del self._bytes[: before - self._first]
             self.chain.forget_before(before)
             self._first = before
-        self.marks.append(Mark(self.applied, self.payload_bytes, self._context.now_s))
+        self.marks.append(CompactionPoint(self.applied, self.payload_bytes, self._context.now_s))
 
     def drop(self, upto: int) -> None:
         """Keep the entries up to this one no longer; a state on disk stands for them."""
@@ -488,7 +488,7 @@ class Journal:
 
     def _truncate(self, first: int) -> None:
         if self._tables and self._tables[-1][0] >= first:
-            self._context.reach(CoverageMark.STANDING_DROPPED_WITH_TAIL)
+            self._context.reach(CoverageProbe.STANDING_DROPPED_WITH_TAIL)
         for seq in range(first, self.tail + 1):
             entry = self._entries.pop(seq)
             if entry.flight is not None and self._flights.get(entry.flight.id) == seq:
@@ -515,7 +515,7 @@ class Journal:
         disk_id: str | None = None,
         was: str | None = None,
         begin: int | None = None,
-        state: State | None = None,
+        state: SnapshotInfo | None = None,
     ) -> None:
         self._token += 1
         self._writes.append(_Write(self._token, self.tail, self.log_epoch))
@@ -550,7 +550,7 @@ class Journal:
             self._release(effects, signals)
         if done is None or done.log_epoch != self.log_epoch:
             if done is not None:
-                self._context.reach(CoverageMark.WRITE_OF_EARLIER_LOG_DONE)
+                self._context.reach(CoverageProbe.WRITE_OF_EARLIER_LOG_DONE)
             return False
         before, self.stored = self.stored, done.tail
         return self.stored > before

@@ -34,7 +34,7 @@ class MasterTerm:
     """What the master of ``epoch`` knows and does.
 
     :ivar start_last: the last seq of the log that the epoch started with.
-    :ivar founders: where the log has no voters, the members all of whom must have it before anything follows.
+    :ivar bootstrap_members: where the log has no voters, the members all of whom must have it before anything follows.
     :ivar founding: the entry that names their disks; None where the epoch began without one.
     :ivar stored: per member the seq up to which it has the log of this epoch on disk.
     :ivar opened: a majority of the voters (all founders) has the log that the epoch started with.
@@ -50,7 +50,7 @@ class MasterTerm:
     journal: Journal
     epoch: int
     start_last: int
-    founders: set[int] = attrs.field(factory=set)
+    bootstrap_members: set[int] = attrs.field(factory=set)
     founding: MembersEntry | None = None
     sticky: bool = False
     opened: bool = False
@@ -73,8 +73,8 @@ class MasterTerm:
         """A majority has the log that the epoch started with: whoever waits for something in it hears of it."""
         self.opened = True
         self.at_everywhere.appendleft((self.start_last, EVERYBODY))
-        self.hasten(EVERYBODY)
-        if self.founders:
+        self.notify_now(EVERYBODY)
+        if self.bootstrap_members:
             self.count()
             if self.founding is not None:
                 self.order_members(MembersEntry((), reason="every member has stored the log"))
@@ -82,7 +82,7 @@ class MasterTerm:
     @property
     def waits(self) -> str:
         """Why nothing can be ordered now, empty when it can."""
-        if self.founders and not self.opened:
+        if self.bootstrap_members and not self.opened:
             return "every member has to store the log first"
         if self.journal.names_disk:
             return "an entry that names a disk is not committed yet"
@@ -145,7 +145,7 @@ class MasterTerm:
         reached = majority_watermark(self.journal.table.voters, self.stored)
         # Before a majority has all of the log that the epoch started with, a prefix of it
         # held by a majority may still be overtaken: nothing below start_last counts.
-        may_commit = reached >= self.start_last and (self.opened or not self.founders)
+        may_commit = reached >= self.start_last and (self.opened or not self.bootstrap_members)
         rose = may_commit and self.journal.commit(reached)
         everywhere = self._held_everywhere()
         if everywhere > self.everywhere:
@@ -156,7 +156,7 @@ class MasterTerm:
             if self.news_at is None:
                 self._hold_news()
                 if self.journal.bytes_above(self.told_committed) <= NEWS_BYTES_MAX:
-                    self.hasten(EVERYBODY)
+                    self.notify_now(EVERYBODY)
             if self._is_awaited():
                 self.context.need_turn()
 
@@ -169,12 +169,16 @@ class MasterTerm:
 
     def has_majority(self) -> bool:
         """Whether a majority of the voters, or all founders, have the log that the epoch started with."""
-        return not self.missing_founders if self.founders else is_quorum(self.journal.table.voters, self._holders())
+        return (
+            not self.missing_founders
+            if self.bootstrap_members
+            else is_quorum(self.journal.table.voters, self._holders())
+        )
 
     @property
     def missing_founders(self) -> set[int]:
         """The founders who have not stored that log yet."""
-        return self.founders - self._holders() if self.founders else self.founders
+        return self.bootstrap_members - self._holders() if self.bootstrap_members else self.bootstrap_members
 
     def _holders(self) -> set[int]:
         return {node_id for node_id, seq in self.stored.items() if seq >= self.start_last}
@@ -189,7 +193,7 @@ class MasterTerm:
 
     # --- telling -------------------------------------------------------------------
 
-    def hasten(self, node_id: int) -> None:
+    def notify_now(self, node_id: int) -> None:
         """Let a member, or EVERYBODY, hear at the end of the turn what is committed by then."""
         self.hastened.add(node_id)
         self.context.need_turn()
@@ -207,7 +211,7 @@ class MasterTerm:
             self._hold_news()
         elif self.journal.committed > self.told_committed:
             self._hold_news()
-            self.hasten(EVERYBODY)
+            self.notify_now(EVERYBODY)
 
     def tell_whom_it_concerns(self) -> None:
         """Send COMMITTED to those who wait for it."""

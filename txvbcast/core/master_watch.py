@@ -6,10 +6,10 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coordinator import Submissions
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.election import Election
-from txvbcast.core.follower import Following
+from txvbcast.core.follower import Follower
 from txvbcast.core.journal import Journal
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.operator_requests import OperatorRequests
@@ -33,10 +33,10 @@ class MasterWatch:
 
     context: ReplicaContext
     journal: Journal
-    following: Following
+    following: Follower
     mastership: Mastership
     election: Election
-    submissions: Submissions
+    submissions: Coordinator
     reads: Reads
     operator_requests: OperatorRequests
     told: tuple[int, int] = (0, 0)
@@ -73,7 +73,7 @@ class MasterWatch:
             return
         self.masterless_since_s = None
         if self.submissions.refusing and not self.operator_requests.stopping:
-            self.context.reach(CoverageMark.QUORUM_REGAINED)
+            self.context.reach(CoverageProbe.QUORUM_REGAINED)
             self.submissions.refusing = ""
             self.context.notify("quorum_regained", 0, f"node {master} is master", {})
         if master != self.told_master:
@@ -110,6 +110,6 @@ class MasterWatch:
         self.election.on_master_heard()
         if self.mastership.core.role != "follower":
             if self.mastership.core.term is not None:
-                self.context.reach(CoverageMark.MASTER_HEARS_HIGHER_MASTER)
+                self.context.reach(CoverageProbe.MASTER_HEARS_HIGHER_MASTER)
             self.mastership.machine.stand_down(f"node {peer} is master of epoch {epochs.text(epoch)}")
         return True

@@ -17,15 +17,15 @@ from msgspec import UNSET
 from txvbcast.core import epochs
 from txvbcast.core.catchup import Transfer
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import Send
-from txvbcast.core.inputs import Identity, StateTaken
+from txvbcast.core.inputs import Identity, SnapshotChunkStored
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import is_same_disk
 from txvbcast.core.signals import ClaimWon, HandedOver, TermBegun, TermEnded, TermOpened
-from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy, MembersEntry, Probe, StatePiece
+from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy, MembersEntry, Probe, SnapshotChunk
 
 
 class MastershipInputs(Protocol):
@@ -71,7 +71,7 @@ class Candidacy:
     """A claim under way.
 
     :ivar transfer: the adoption of the best log, once a quorum has granted.
-    :ivar founders: every member, where there is no quorum and they go on together; else nobody.
+    :ivar bootstrap_members: every member, where there is no quorum and they go on together; else nobody.
     """
 
     epoch: int
@@ -81,7 +81,7 @@ class Candidacy:
     sticky: bool
     asked_others: bool = False
     grants: dict[int, Grant] = attrs.field(factory=dict)
-    founders: dict[int, Identity] = attrs.field(factory=dict)
+    bootstrap_members: dict[int, Identity] = attrs.field(factory=dict)
     transfer: Transfer | None = None
 
 
@@ -98,7 +98,7 @@ class MastershipCore:
 
     context: ReplicaContext
     journal: Journal
-    disks: Disks
+    disks: DiskRegistry
     role: str = "follower"
     quiet_since_s: float = 0.0
     highest_seen: int = 0
@@ -163,7 +163,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
 
     @probing.upon(MastershipInputs.found).to(follower)
     def on_found(inputs: MastershipInputs, core: MastershipCore) -> None:
-        core.context.reach(CoverageMark.PROBE_COMES_TO_NOTHING)
+        core.context.reach(CoverageProbe.PROBE_COMES_TO_NOTHING)
         core.enter("follower", "no quorum has lost the master")
 
     @probing.upon(MastershipInputs.stand_down).to(follower)
@@ -191,9 +191,9 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         if handoff is not None:
             core.candidacy.grants[epochs.master_of(of_epoch)] = handoff.grant
             if core.disks.elects(core.candidacy.grants | {core.context.me: own}, handoff.grant):
-                core.context.reach(CoverageMark.HANDOFF_IS_QUORUM)
+                core.context.reach(CoverageProbe.HANDOFF_IS_QUORUM)
                 return  # the leaving master's grant is enough: nobody else has to be asked
-            core.context.reach(CoverageMark.HANDOFF_IS_NO_QUORUM)
+            core.context.reach(CoverageProbe.HANDOFF_IS_NO_QUORUM)
         core.candidacy.asked_others = True
         core.context.send_others(Claim(epoch, why, of_epoch))
 
@@ -202,14 +202,14 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         candidacy = core.candidacy
         assert candidacy is not None
         if candidacy.sticky:
-            core.context.reach(CoverageMark.STICKY_TERM_BEGUN)
+            core.context.reach(CoverageProbe.STICKY_TERM_BEGUN)
         core.enter("starting", f"a quorum granted epoch {epochs.text(candidacy.epoch)}")
         core.term = MasterTerm(
             core.context,
             core.journal,
             candidacy.epoch,
             core.journal.tail,
-            set(candidacy.founders),
+            set(candidacy.bootstrap_members),
             core.journal.founding,
             candidacy.sticky,
         )
@@ -250,9 +250,9 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
     @handing_over.upon(MastershipInputs.stand_down).to(follower)
     def on_stand_down(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
         if core.role == "starting":
-            core.context.reach(CoverageMark.START_COMES_TO_NOTHING)
+            core.context.reach(CoverageProbe.START_COMES_TO_NOTHING)
         elif core.role == "handing_over":
-            core.context.reach(CoverageMark.DEPOSED_WHILE_HANDING_OVER)
+            core.context.reach(CoverageProbe.DEPOSED_WHILE_HANDING_OVER)
         core.enter("follower", reason)
         core.end_term(reason)
 
@@ -270,7 +270,7 @@ class Mastership:
     machine: MastershipInputs
 
     @classmethod
-    def make(cls, context: ReplicaContext, journal: Journal, disks: Disks) -> Mastership:
+    def make(cls, context: ReplicaContext, journal: Journal, disks: DiskRegistry) -> Mastership:
         """A follower of nobody yet."""
         core = MastershipCore(context, journal, disks)
         return cls(core, MastershipMachine(core))
@@ -290,29 +290,29 @@ class Mastership:
         candidacy.grants[peer] = grant
         self.core.disks.on_grant(grant)
         if self.core.context.me not in candidacy.grants:
-            self.core.context.reach(CoverageMark.GRANTED_BEFORE_OWN_PROMISE)
+            self.core.context.reach(CoverageProbe.GRANTED_BEFORE_OWN_PROMISE)
             return  # this node's own promise is not durable yet
         holder, best = self._best(candidacy.grants)
         is_quorum = self.core.disks.elects(candidacy.grants, best)
-        founders = {} if is_quorum else self.core.disks.founders(candidacy.grants, best)
-        if not self._may_lead(best, is_quorum, founders):
-            self.core.context.reach(CoverageMark.CANDIDATE_IS_NO_VOTER)
+        bootstrap_members = {} if is_quorum else self.core.disks.bootstrap_members(candidacy.grants, best)
+        if not self._may_lead(best, is_quorum, bootstrap_members):
+            self.core.context.reach(CoverageProbe.CANDIDATE_IS_NO_VOTER)
             self.core.lost_by = (best.log_epoch, best.stored)
             self.machine.stand_down("this node is not a voter in the best log")
             return
-        candidacy.founders = founders
-        if is_quorum or founders:
+        candidacy.bootstrap_members = bootstrap_members
+        if is_quorum or bootstrap_members:
             self._adopt(candidacy, holder, best)
         elif not candidacy.asked_others:
             candidacy.asked_others = True
             self.core.context.send_others(Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
 
-    def _may_lead(self, best: Grant, is_quorum: bool, founders: Collection[int]) -> bool:
+    def _may_lead(self, best: Grant, is_quorum: bool, bootstrap_members: Collection[int]) -> bool:
         """Whether this node may be master by the best log: as a voter, or as one of those who found it anew."""
         me = self.core.context.me
         named = {row.node_id: row.disk_id for row in best.disks or ()}
         is_voter = me in best.voters and is_same_disk(named.get(me, ""), self.core.context.disk_id)
-        return is_voter or (not is_quorum and (not founders or me in founders))
+        return is_voter or (not is_quorum and (not bootstrap_members or me in bootstrap_members))
 
     def give_up(self, reason: str) -> None:
         """The claim under way leads to nothing: whoever has a better log is to claim first."""
@@ -331,23 +331,23 @@ class Mastership:
         if holder == self.core.context.me:
             match = journal.tail
         else:
-            self.core.context.reach(CoverageMark.BEST_LOG_IS_ANOTHERS)
+            self.core.context.reach(CoverageProbe.BEST_LOG_IS_ANOTHERS)
             journal.check_includes_committed(holder, best.runs, best.stored)
             base = best.runs[0].first - 1 if best.runs else best.stored
             match = journal.matching(base, best.runs, best.stored)
         candidacy.transfer = Transfer(holder, candidacy.epoch, best.log_epoch, match, best.stored, candidacy.epoch)
         self.go_on()
 
-    def on_state_piece(self, transfer: Transfer, piece: StatePiece) -> None:
+    def on_state_piece(self, transfer: Transfer, piece: SnapshotChunk) -> None:
         """Take a snapshot in place of entries that the best log has dropped.
 
         The candidate cannot leave the election to the holder of that log, because a witness never claims.
         """
-        self.core.context.reach(CoverageMark.CANDIDATE_LACKS_BEGINNING)
+        self.core.context.reach(CoverageProbe.CANDIDATE_LACKS_BEGINNING)
         if transfer.on_piece(self.core.context, self.core.journal, piece):
             self.go_on()
 
-    def on_state_taken(self, candidacy: Candidacy, event: StateTaken) -> None:
+    def on_state_taken(self, candidacy: Candidacy, event: SnapshotChunkStored) -> None:
         """Continue after a chunk of that snapshot was stored; the claim lasts as long as it makes progress."""
         assert candidacy.transfer is not None
         if event.name != candidacy.transfer.name:
@@ -365,7 +365,7 @@ class Mastership:
             return
         journal, transfer = self.core.journal, candidacy.transfer
         if not transfer.go_on(self.core.context, journal, candidacy.grants[transfer.source].committed):
-            self.core.context.reach(CoverageMark.BEST_LOG_FETCHED)
+            self.core.context.reach(CoverageProbe.BEST_LOG_FETCHED)
             candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
             return
         if journal.log_epoch != candidacy.epoch:
@@ -373,8 +373,8 @@ class Mastership:
             journal.when_durable(signals=(ClaimWon(candidacy.epoch),))
 
     def _founding(self, candidacy: Candidacy) -> Callable[[], MembersEntry] | None:
-        founders = candidacy.founders
-        if not founders or min(identity.level for identity in founders.values()) < 2:
+        bootstrap_members = candidacy.bootstrap_members
+        if not bootstrap_members or min(identity.level for identity in bootstrap_members.values()) < 2:
             return None
-        self.core.context.reach(CoverageMark.LOG_FOUNDED)
-        return partial(self.core.disks.founding, founders)
+        self.core.context.reach(CoverageProbe.LOG_FOUNDED)
+        return partial(self.core.disks.founding, bootstrap_members)

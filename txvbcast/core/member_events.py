@@ -7,21 +7,21 @@ from collections.abc import Callable
 import attrs
 
 from txvbcast.core import signals
-from txvbcast.core.absence import Absence
+from txvbcast.core.absence import AbsenceProtocol
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coordinator import Submissions
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import MembersKnown
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.journal import Journal
 from txvbcast.core.mastership import Mastership
-from txvbcast.core.member_monitor import Roster
+from txvbcast.core.member_monitor import MemberMonitor
 from txvbcast.core.membership_table import NO_DISK, Member
-from txvbcast.core.participant import Proposals
-from txvbcast.core.proxy_announcements import REVISION, ThirdParty
-from txvbcast.core.standing import OwnLife, PeerCore, Peers
-from txvbcast.core.vm_changes import Changes, silence_timeout_s
+from txvbcast.core.participant import Participant
+from txvbcast.core.proxy_announcements import REVISION, ProxyAnnouncements
+from txvbcast.core.standing import OwnStanding, PeerCore, Peers
+from txvbcast.core.vm_changes import VmChanges, silence_timeout_s
 from txvbcast.wire.messages import (
     SELF,
     AbsenceOver,
@@ -39,7 +39,7 @@ OPERATOR = "operator"
 
 
 @attrs.define(eq=False)
-class Members:
+class MemberEvents:
     """Hands what is said of a member to the parts that it concerns.
 
     :ivar reconcile: the log is to say of every member what the master knows.
@@ -48,15 +48,15 @@ class Members:
     context: ReplicaContext
     journal: Journal
     peers: Peers
-    own: OwnLife
-    disks: Disks
-    changes: Changes
-    proposals: Proposals
-    submissions: Submissions
+    own: OwnStanding
+    disks: DiskRegistry
+    changes: VmChanges
+    proposals: Participant
+    submissions: Coordinator
     mastership: Mastership
-    roster: Roster
-    absence: Absence
-    third_party: ThirdParty
+    monitor: MemberMonitor
+    absence: AbsenceProtocol
+    third_party: ProxyAnnouncements
     heartbeats: Heartbeats
     reconcile: Callable[[], None]
 
@@ -104,7 +104,7 @@ class Members:
         if member.since:
             self._on_standing_applied(member.since, member.entry)
 
-    def on_life_kept(self, signal: signals.LifeKept) -> None:
+    def on_life_kept(self, signal: signals.IncarnationKept) -> None:
         """This disk has its name from the log, and the life with it."""
         if self.disks.on_life_kept(signal.incarnation):
             self.own.core.announced_number = self.changes.last_number if self.own.core.announced else 0
@@ -123,7 +123,7 @@ class Members:
         # A leaving master is not told to go by itself: the next master answers it.
         leaves = standing.standing is Standing.INACTIVE and standing.node_id != self.context.me
         if leaves and self.mastership.core.term is not None:
-            self.roster.answer(standing.node_id, (standing.incarnation, standing.change_id))
+            self.monitor.answer(standing.node_id, (standing.incarnation, standing.change_id))
 
     def on_inactive(self, peer: int, message: Inactive) -> None:
         """A member, or a third party, announces an absence."""
@@ -139,7 +139,7 @@ class Members:
         if self.mastership.core.term is not None:
             self.reconcile()
             if not third_party:
-                self.roster.answer(peer, key)
+                self.monitor.answer(peer, key)
 
     def on_absence_over(self, message: AbsenceOver) -> None:
         """A third party's announcement has come to nothing, or is over."""
@@ -175,7 +175,7 @@ class Members:
                 self.context.send(master, message)
             return
         if message.member in self.context.others:
-            self.roster.on_resumed(message)
+            self.monitor.on_resumed(message)
             self.reconcile()
             self.heartbeats.send_to(term, message.member)
 
@@ -185,7 +185,7 @@ class Members:
         if message.member == peer and (message.incarnation, message.change_id) >= core.absence:
             self.peers[peer].machine.returned()
         else:
-            self.context.reach(CoverageMark.THIRD_MESSAGE_OF_EARLIER_ABSENCE)
+            self.context.reach(CoverageProbe.THIRD_MESSAGE_OF_EARLIER_ABSENCE)
 
 
 def _standing(row: MemberRow, reason: str) -> StandingEntry:

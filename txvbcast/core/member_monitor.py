@@ -14,13 +14,13 @@ import attrs
 import msgspec
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.journal import Journal, members_of
 from txvbcast.core.liveness import Liveness
 from txvbcast.core.master_term import MasterTerm
 from txvbcast.core.membership_table import Member, leave_step, unsafe_now
-from txvbcast.core.standing import OwnLife, Peer
+from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingEntry, Unsafe
 
 
@@ -34,7 +34,7 @@ class Departure:
 
 
 @attrs.define(eq=False)
-class Roster:
+class MemberMonitor:
     """What a master knows beside the log; empty at the beginning of each term.
 
     :ivar resumed: the latest RESUMED of each member, until it led to an entry.
@@ -46,8 +46,8 @@ class Roster:
     journal: Journal
     liveness: Liveness
     peers: Mapping[int, Peer]
-    own: OwnLife
-    disks: Disks
+    own: OwnStanding
+    disks: DiskRegistry
     resumed: dict[int, Resumed] = attrs.field(factory=dict)
     departing: Departure | None = None
     tail_before: int = 0
@@ -69,7 +69,7 @@ class Roster:
         if known is None or (known.incarnation, known.change_id) <= (message.incarnation, message.change_id):
             self.resumed[message.member] = message
         else:
-            self.context.reach(CoverageMark.RESUMED_OF_EARLIER_ABSENCE)
+            self.context.reach(CoverageProbe.RESUMED_OF_EARLIER_ABSENCE)
 
     def reconcile(self, term: MasterTerm) -> None:
         """Order what the table lacks, as far as the rules allow it now."""
@@ -86,10 +86,10 @@ class Roster:
             wanted = self._wanted(member, term)
             if wanted is None or about - {wanted.node_id}:
                 if wanted is not None:
-                    self.context.reach(CoverageMark.STANDING_HELD_BACK)
+                    self.context.reach(CoverageProbe.STANDING_HELD_BACK)
                 continue
             if about:
-                self.context.reach(CoverageMark.MORE_STANDINGS_OF_ONE_MEMBER)
+                self.context.reach(CoverageProbe.MORE_STANDINGS_OF_ONE_MEMBER)
             term.order_standing(wanted)
             if wanted.standing is not Standing.INACTIVE:
                 self.resumed.pop(wanted.node_id, None)
@@ -107,7 +107,7 @@ class Roster:
         caught_up = term.stored.get(member.node_id, -1) >= self.tail_before
         if member.standing is Standing.CATCHING_UP and caught_up and not self._is_silent(member):
             if not member.voter and member.role is not Role.LEARNER:
-                self.context.reach(CoverageMark.VOTE_RESTORED)
+                self.context.reach(CoverageProbe.VOTE_RESTORED)
             return self._entry(member, Standing.NORMAL, "it has caught up", voter=member.role is not Role.LEARNER)
         return self._wanted_failed(member)
 
@@ -136,7 +136,7 @@ class Roster:
             return None
         back = self.resumed.get(member.node_id)
         if back is not None and (back.incarnation, back.change_id) >= peer.absence:
-            self.context.reach(CoverageMark.BACK_WHILE_STILL_ANNOUNCED)
+            self.context.reach(CoverageProbe.BACK_WHILE_STILL_ANNOUNCED)
             return None
         if member.absence >= peer.absence:
             return None  # the log has spoken of this absence already
@@ -145,15 +145,15 @@ class Roster:
     def _leave(self, member: Member, key: tuple[int, int], departure: Departure) -> StandingEntry:
         step = leave_step(self.journal.table, member.node_id, self.context.config.quorum.planned_floor)
         if step.node_id != member.node_id:
-            self.context.reach(CoverageMark.VOTE_TAKEN_FROM_LONGER_ABSENT)
+            self.context.reach(CoverageProbe.VOTE_TAKEN_FROM_LONGER_ABSENT)
             other = self.journal.table[step.node_id]
             reason = f"its vote is not needed while it is away, and node {member.node_id} leaves too"
             return self._entry(other, other.standing, reason, voter=step.voter)
         if step.unsafe:
             at_floor = len(self.journal.table.voters) <= self.context.config.quorum.planned_floor
-            self.context.reach(CoverageMark.UNSAFE_AT_PLANNED_FLOOR if at_floor else CoverageMark.UNSAFE_FOR_QUORUM)
+            self.context.reach(CoverageProbe.UNSAFE_AT_PLANNED_FLOOR if at_floor else CoverageProbe.UNSAFE_FOR_QUORUM)
         elif member.voter and not step.voter:
-            self.context.reach(CoverageMark.VOTE_TAKEN)
+            self.context.reach(CoverageProbe.VOTE_TAKEN)
         reason = step.unsafe or f"it announced its absence ({departure.kind})"
         entry = self._entry(member, Standing.INACTIVE, reason, key, voter=step.voter)
         return msgspec.structs.replace(
@@ -182,10 +182,10 @@ class Roster:
         overdue = member.standing is Standing.INACTIVE and self.peers[member.node_id].core.deadline_s is not None
         reason = "its announced absence is overdue" if overdue else "it is silent"
         if overdue:
-            self.context.reach(CoverageMark.ABSENCE_OVERDUE)
+            self.context.reach(CoverageProbe.ABSENCE_OVERDUE)
         last_man = self.context.config.quorum.last_man_standing and member.voter
         if last_man:
-            self.context.reach(CoverageMark.VOTE_TAKEN_FOR_LAST_MAN)
+            self.context.reach(CoverageProbe.VOTE_TAKEN_FOR_LAST_MAN)
         return self._entry(member, Standing.FAILED, reason, voter=member.voter and not last_man)
 
     def _is_silent(self, member: Member) -> bool:
@@ -227,5 +227,5 @@ class Roster:
         if not unsafe:
             self.context.send(node_id, Confirmed(*member.absence))
             return
-        self.context.reach(CoverageMark.ANSWERED_UNSAFE)
+        self.context.reach(CoverageProbe.ANSWERED_UNSAFE)
         self.context.send(node_id, Unsafe(*member.absence, unsafe))

@@ -122,7 +122,7 @@ class Member:
 
 
 @attrs.frozen
-class Table:
+class MembershipTable:
     """The replicated membership table: every member, by rising node id.
 
     :ivar removed: who was a member once, and will never be one again.
@@ -207,12 +207,12 @@ class Table:
         return tuple(member.node_id for member in self.members if member.standing in standings)
 
 
-def initial(node_ids: Iterable[int]) -> Table:
+def initial(node_ids: Iterable[int]) -> MembershipTable:
     """The table before the first entry: everyone is a normal voter."""
-    return Table(tuple(Member(node_id) for node_id in sorted(node_ids)))
+    return MembershipTable(tuple(Member(node_id) for node_id in sorted(node_ids)))
 
 
-def with_standing(table: Table, seq: int, entry: StandingEntry) -> Table:
+def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> MembershipTable:
     """The table after ``entry`` at ``seq``."""
     before = table.origin(entry.node_id)
     if before is None:
@@ -233,7 +233,7 @@ def with_standing(table: Table, seq: int, entry: StandingEntry) -> Table:
     return attrs.evolve(table, members=_with(table.members, after))
 
 
-def with_members(table: Table, seq: int, entry: MembersEntry) -> Table:
+def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> MembershipTable:
     """The table after ``entry`` at ``seq``."""
     rows = {row.node_id: row for row in entry.rows}
     gone = set(entry.removed or ())
@@ -253,7 +253,7 @@ def with_members(table: Table, seq: int, entry: MembersEntry) -> Table:
         members = tuple(attrs.evolve(member, level=entry.level) for member in members)
     records = (*table.records, entry.record) if entry.record else table.records
     given_up = (*table.given_up, *(entry.given_up or ()))
-    return Table(members, tuple(sorted({*table.removed, *gone})), records, strangers, given_up)
+    return MembershipTable(members, tuple(sorted({*table.removed, *gone})), records, strangers, given_up)
 
 
 def _with(members: tuple[Member, ...], changed: Member) -> tuple[Member, ...]:
@@ -272,7 +272,7 @@ def is_quorum(voters: Collection[int], nodes: Iterable[int]) -> bool:
     return len(set(voters).intersection(nodes)) >= needed(voters)
 
 
-def unsafe_now(table: Table) -> str:
+def unsafe_now(table: MembershipTable) -> str:
     """Why those who are away now cost the quorum; empty when they do not."""
     staying = table.voters_of(Standing.NORMAL)
     if is_quorum(table.voters, staying) and table.can_lead(staying):
@@ -286,7 +286,7 @@ def majority_watermark(voters: Collection[int], watermarks: dict[int, int]) -> i
     return reached[needed(voters) - 1] if reached else 0
 
 
-def claim_rank(table: Table, node_id: int, without: int = 0) -> int:
+def claim_rank(table: MembershipTable, node_id: int, without: int = 0) -> int:
     """How many voters should claim before ``node_id``: normal ones first, then by id.
 
     :param without: a node that is known to be leaving and is not counted.
@@ -314,7 +314,7 @@ class LeaveStep:
     unsafe: str = ""
 
 
-def leave_step(table: Table, node_id: int, planned_floor: int) -> LeaveStep:
+def leave_step(table: MembershipTable, node_id: int, planned_floor: int) -> LeaveStep:
     """What to order next so that ``node_id`` may be absent and the rest still has a quorum.
 
     Voters shrink only as far as needed: members that are absent by announcement lose the
@@ -349,7 +349,7 @@ def leave_step(table: Table, node_id: int, planned_floor: int) -> LeaveStep:
     return LeaveStep(node_id, member.voter and node_id not in losing)
 
 
-def _short_of(table: Table, node_id: int, staying: set[int]) -> str:
+def _short_of(table: MembershipTable, node_id: int, staying: set[int]) -> str:
     missing = [
         f"node {m.node_id} is {m.standing.value}"
         for m in table.members

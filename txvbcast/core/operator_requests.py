@@ -5,8 +5,8 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coordinator import Submissions
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import MoveAnswered, StopAllowed
 from txvbcast.core.election import Election
 from txvbcast.core.inputs import MasterMoveRequested, ReplaceRequested
@@ -27,7 +27,7 @@ class OperatorRequests:
     """
 
     context: ReplicaContext
-    submissions: Submissions
+    submissions: Coordinator
     election: Election
     moves: dict[int, tuple[int, float]] = attrs.field(factory=dict)
     replaces: dict[int, float] = attrs.field(factory=dict)
@@ -58,15 +58,15 @@ class OperatorRequests:
     def _why_not(self, to: int) -> str:
         term = self.election.mastership.term
         if term is None or not term.opened:
-            self.context.reach(CoverageMark.MOVE_ASKED_OF_NO_MASTER)
+            self.context.reach(CoverageProbe.MOVE_ASKED_OF_NO_MASTER)
             return "the node that was asked is not master"
         if term.paused:
-            self.context.reach(CoverageMark.MOVE_MEETS_BUSY_MASTER)
+            self.context.reach(CoverageProbe.MOVE_MEETS_BUSY_MASTER)
             return f"the master is busy: {term.paused}"
         if to == self.context.me:
             return "it is master already"
         if not self.election.can_take_over(to):
-            self.context.reach(CoverageMark.MOVE_TO_UNFIT_MEMBER)
+            self.context.reach(CoverageProbe.MOVE_TO_UNFIT_MEMBER)
             peer = self.election.peers.get(to)
             standing = peer.core.standing.value if peer is not None else "unknown"
             return f"node {to} cannot be master now: it is {standing}, or not linked to the master"
@@ -98,7 +98,7 @@ class OperatorRequests:
         if refused:
             self.context.out.append(MoveAnswered(event.ticket, refused))
             return
-        self.context.reach(CoverageMark.DISK_GIVEN_UP)
+        self.context.reach(CoverageProbe.DISK_GIVEN_UP)
         self.election.mastership.machine.stand_down("an operator gives up a disk that it waits for")
         self.context.set_wall_clock(event.unix_s)
         self.election.disks.lost.add(event.member)
@@ -125,14 +125,14 @@ class OperatorRequests:
         self.submissions.refuse_all("this node is stopping")
         term, successor = self.election.mastership.term, self.election.successor()
         if term is not None and term.opened and not term.paused and successor:
-            self.context.reach(CoverageMark.HANDED_OVER_FOR_STOP)
+            self.context.reach(CoverageProbe.HANDED_OVER_FOR_STOP)
             self.election.plan_handover(successor, HandoverWhy.STOPPING)
         self._go_on_stopping()
 
     def _go_on_stopping(self) -> None:
         """Stop once mastership is in other hands, or nobody takes it, and own flights have their answers."""
         handing_over = self.election.plan is not None or self.election.mastership.core.role == "handing_over"
-        unanswered = self.submissions.under_way or self.submissions.forwarding.under_way
+        unanswered = self.submissions.in_progress or self.submissions.forwarding.in_progress
         if self.stopping and not handing_over and not unanswered:
             self.context.out.append(StopAllowed())
 
@@ -140,7 +140,7 @@ class OperatorRequests:
         """Give up on moves that take too long; stop when nothing keeps this node."""
         for ticket, (to, until_s) in tuple(self.moves.items()):
             if until_s <= self.context.now_s:
-                self.context.reach(CoverageMark.MOVE_NOT_DONE_IN_TIME)
+                self.context.reach(CoverageProbe.MOVE_NOT_DONE_IN_TIME)
                 del self.moves[ticket]
                 self.context.out.append(MoveAnswered(ticket, f"node {to} did not become master in time"))
         for ticket, until_s in tuple(self.replaces.items()):

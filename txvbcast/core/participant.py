@@ -6,7 +6,7 @@ import attrs
 
 from txvbcast.config import FLIGHTS_MAX
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.flight_machines import HeldFlight
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import fits
@@ -17,7 +17,7 @@ LAGGING_BYTES_MAX = 32 << 20
 
 
 @attrs.define(eq=False)
-class Proposals:
+class Participant:
     """Payloads that wait for their place in the log, and the votes on them.
 
     :ivar held_bytes: the payload of all that is held.
@@ -39,7 +39,7 @@ class Proposals:
         """
         if self._is_past(flight):
             if self.journal.dead(flight, self.journal.applied_table):
-                self.context.reach(CoverageMark.PROPOSAL_OF_DEAD_FLIGHT)
+                self.context.reach(CoverageProbe.PROPOSAL_OF_DEAD_FLIGHT)
             return False
         held = self.held.get(flight.id)
         if held is None:
@@ -63,11 +63,11 @@ class Proposals:
         if held.machine is None:
             return
         if held.core.phase == "preparing":
-            self.context.reach(CoverageMark.ASKED_WHILE_PREPARING)
+            self.context.reach(CoverageProbe.ASKED_WHILE_PREPARING)
         if self.journal.applied >= held.core.flight.seen:
             held.machine.asked()
         else:
-            self.context.reach(CoverageMark.VOTE_WAITS_FOR_LOG)
+            self.context.reach(CoverageProbe.VOTE_WAITS_FOR_LOG)
 
     def _is_past(self, flight: Flight) -> bool:
         journal = self.journal
@@ -83,13 +83,13 @@ class Proposals:
         # prepared here stays until the log, a Withdraw or a StandingEntry says how; and of
         # what the origin has applied this log may lack some, whose payload is wanted then.
         if self.journal.tail < flight.seen:
-            self.context.reach(CoverageMark.PAYLOADS_KEPT_WHILE_LOG_LAGS)
+            self.context.reach(CoverageProbe.PAYLOADS_KEPT_WHILE_LOG_LAGS)
             return
         origin = flight.id.origin
         oldest = (flight.id.incarnation, flight.oldest)
         for fid, held in tuple(self.held.items()):
             if fid.origin == origin and (fid.incarnation, fid.number) < oldest and held.core.phase == "held":
-                self.context.reach(CoverageMark.SETTLED_PROPOSAL_FORGOTTEN)
+                self.context.reach(CoverageProbe.SETTLED_PROPOSAL_FORGOTTEN)
                 self._drop(fid)
         if origin in self.withdrawn:
             kept = {fid for fid in self.withdrawn.pop(origin) if (fid.incarnation, fid.number) >= oldest}
@@ -120,16 +120,16 @@ class Proposals:
         if held is not None and fits(held.core.flight, decide.accepted) and not self._is_past(held.core.flight):
             self.decisions[decide.flight] = decide.accepted
         else:
-            self.context.reach(CoverageMark.DECISION_WITHOUT_USE)
+            self.context.reach(CoverageProbe.DECISION_WITHOUT_USE)
 
     def on_withdraw(self, withdraw: Withdraw) -> None:
         """Its coordinator has given a flight up, or has long seen what the log says of it."""
         fid = withdraw.flight
         if withdraw.seq > self.journal.applied:
-            self.context.reach(CoverageMark.WITHDRAWN_BEYOND_OWN_LOG)
+            self.context.reach(CoverageProbe.WITHDRAWN_BEYOND_OWN_LOG)
             return
         if fid not in self.held:
-            self.context.reach(CoverageMark.WITHDRAWN_UNSEEN)
+            self.context.reach(CoverageProbe.WITHDRAWN_UNSEEN)
         given_up = self.withdrawn.setdefault(fid.origin, set())
         if len(given_up) < FLIGHTS_MAX:
             given_up.add(fid)
@@ -156,7 +156,7 @@ class Proposals:
         """The log speaks of a coordinator at ``seq``: what it proposed before that is dead."""
         for fid, held in tuple(self.held.items()):
             if fid.origin == origin and held.core.flight.born < seq:
-                self.context.reach(CoverageMark.PROPOSAL_DIES_WITH_ORIGIN)
+                self.context.reach(CoverageProbe.PROPOSAL_DIES_WITH_ORIGIN)
                 self._release(fid, f"its coordinator, node {origin}, was away")
 
     def _release(self, fid: FlightId, reason: str) -> None:
@@ -178,10 +178,10 @@ class Proposals:
         """Whether a flight can take effect, and has no place in the log yet."""
         journal = self.journal
         if journal.dead(flight, journal.table):
-            self.context.reach(CoverageMark.DEAD_FLIGHT_NOT_ORDERED)
+            self.context.reach(CoverageProbe.DEAD_FLIGHT_NOT_ORDERED)
             return False
         if journal.where(flight.id) is not None or journal.finished(flight.id):
-            self.context.reach(CoverageMark.FLIGHT_NOT_ORDERED_TWICE)
+            self.context.reach(CoverageProbe.FLIGHT_NOT_ORDERED_TWICE)
             return False
         return True
 
@@ -194,5 +194,5 @@ class Proposals:
                 continue
             if self.context.now_s - core.since_s > timeout_s:
                 core.since_s = self.context.now_s
-                self.context.reach(CoverageMark.COORDINATOR_ASKED_FOR_FLIGHT)
+                self.context.reach(CoverageProbe.COORDINATOR_ASKED_FOR_FLIGHT)
                 self.context.send(core.flight.id.origin, AskFlight(core.flight.id))

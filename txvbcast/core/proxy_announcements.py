@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ChangeAnswered, ChangeClosed, ChangeOpened
 from txvbcast.core.inputs import MemberAbsent
 from txvbcast.core.journal import Journal
@@ -41,7 +41,7 @@ class ProxyAnnouncement:
 
 
 @attrs.define(eq=False)
-class ThirdParty:
+class ProxyAnnouncements:
     """The words that this node has given for others.
 
     :ivar words: those that still hold, by the number that the driver knows them by.
@@ -63,7 +63,7 @@ class ThirdParty:
         self.context.out.append(opened)
         core = self.peers[event.member].core
         if core.deadline_s is not None:
-            self.context.reach(CoverageMark.WORD_ABOUT_MEMBER_THAT_IS_AWAY)
+            self.context.reach(CoverageProbe.WORD_ABOUT_MEMBER_THAT_IS_AWAY)
             reason = f"node {event.member} is away already ({core.kind}, by {core.source}), and nothing was added"
             self.context.out.append(ChangeAnswered(change_id, False, reason))
             self.context.out.append(ChangeClosed(change_id, "failed"))
@@ -104,7 +104,7 @@ class ThirdParty:
         """Forget what is past; the others have the same time limit."""
         for announcement in tuple(self.announcements.values()):
             if announcement.overdue_s <= self.context.now_s:
-                self.context.reach(CoverageMark.WORD_OVERDUE)
+                self.context.reach(CoverageProbe.WORD_OVERDUE)
                 self._close(announcement, "overdue")
 
     def on_applied(self, entry: StandingEntry) -> None:
@@ -115,7 +115,7 @@ class ThirdParty:
             if entry.standing is Standing.INACTIVE:
                 self._answer(announcement)
             elif entry.standing is not Standing.FAILED:
-                self.context.reach(CoverageMark.WORD_ENDED_BY_MEMBER)
+                self.context.reach(CoverageProbe.WORD_ENDED_BY_MEMBER)
                 self._close(announcement, "done")
 
     def _answer(self, announcement: ProxyAnnouncement) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.effects import ReadFailed, ReadReady
 from txvbcast.core.inputs import ReadRequested
 from txvbcast.core.journal import Journal
@@ -42,7 +42,7 @@ class QuorumChecks:
     def reset(self) -> None:
         """A new term begins, or this one is over: nodes ask the next master."""
         if self.asked or self.round is not None:
-            self.context.reach(CoverageMark.READS_LOST_WITH_TERM)
+            self.context.reach(CoverageProbe.READS_LOST_WITH_TERM)
         self.asked.clear()
         self.round = None
         self.proving = False
@@ -50,16 +50,16 @@ class QuorumChecks:
     def on_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
         """A node asks for a seq; it joins the next round."""
         if self.round is not None:
-            self.context.reach(CoverageMark.READ_JOINS_NEXT_ROUND)
+            self.context.reach(CoverageProbe.READ_JOINS_NEXT_ROUND)
         if not term.opened:
-            self.context.reach(CoverageMark.READ_WAITS_FOR_OPENING)
+            self.context.reach(CoverageProbe.READ_WAITS_FOR_OPENING)
         self.asked.append((peer, nonce))
         self.begin(term)
 
     def prove(self, term: MasterTerm) -> None:
         """After an own pause: nothing is ordered before a quorum has answered."""
         if self.round is not None:
-            self.context.reach(CoverageMark.PROOF_REPLACES_ROUND)
+            self.context.reach(CoverageProbe.PROOF_REPLACES_ROUND)
             self.asked = self.round.reads + self.asked
         self.proving = True
         self.round = None
@@ -81,7 +81,7 @@ class QuorumChecks:
         """A member has promised nothing higher."""
         if self.round is None or reply.nonce != self.round.nonce or reply.epoch != term.epoch:
             if self.round is not None:
-                self.context.reach(CoverageMark.QUORUM_REPLY_OF_EARLIER_ROUND)
+                self.context.reach(CoverageProbe.QUORUM_REPLY_OF_EARLIER_ROUND)
             return
         self.round.agreed.add(peer)
         self._finish(term)
@@ -94,13 +94,13 @@ class QuorumChecks:
         self.proving = False
         for peer, nonce in done.reads:
             self.context.send(peer, ReadAt(nonce, done.seq))
-            term.hasten(peer)  # it answers when it has applied that much
+            term.notify_now(peer)  # it answers when it has applied that much
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
         """Ask again: an answer may be lost.  Those who have answered may be enough by now, with fewer voters."""
         if self.round is not None:
-            self.context.reach(CoverageMark.QUORUM_ASKED_AGAIN)
+            self.context.reach(CoverageProbe.QUORUM_ASKED_AGAIN)
             self.context.send_others(QuorumCheck(term.epoch, self.round.nonce))
             self._finish(term)
 
@@ -161,7 +161,7 @@ class Reads:
             return
         for nonce, batch in self.batches.items():
             if batch.seq is None:
-                self.context.reach(CoverageMark.READ_ASKED_AGAIN)
+                self.context.reach(CoverageProbe.READ_ASKED_AGAIN)
                 self.context.send(peer, Read(nonce))
 
     def on_read_at(self, answer: ReadAt) -> None:
@@ -170,10 +170,10 @@ class Reads:
         if batch is not None and batch.seq is None:
             batch.seq = answer.seq
             if answer.seq > self.journal.applied:
-                self.context.reach(CoverageMark.READ_WAITS_FOR_LOG)
+                self.context.reach(CoverageProbe.READ_WAITS_FOR_LOG)
             self.on_applied()
         else:
-            self.context.reach(CoverageMark.READ_ANSWERED_TWICE)
+            self.context.reach(CoverageProbe.READ_ANSWERED_TWICE)
 
     def on_applied(self) -> None:
         """Serve the reads whose seq this node has applied."""
@@ -193,7 +193,7 @@ class Reads:
 
     def _expire(self, tickets: dict[int, float], reason: str) -> None:
         for ticket in [ticket for ticket, until_s in tickets.items() if until_s <= self.context.now_s]:
-            self.context.reach(CoverageMark.READ_EXPIRED)
+            self.context.reach(CoverageProbe.READ_EXPIRED)
             del tickets[ticket]
             self.context.out.append(ReadFailed(ticket, reason))
 

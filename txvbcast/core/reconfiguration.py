@@ -9,14 +9,14 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.effects import MoveAnswered
 from txvbcast.core.election import Election
 from txvbcast.core.inputs import MemberChangeRequested
 from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import MasterTerm
-from txvbcast.core.membership_table import NO_DISK, Member, Table, is_quorum
+from txvbcast.core.membership_table import NO_DISK, Member, MembershipTable, is_quorum
 from txvbcast.wire.messages import (
     MEMBERS_LEVEL,
     ChangeMember,
@@ -33,7 +33,7 @@ from txvbcast.wire.messages import (
 CHANGE_AFTER_TIMEOUTS = 20
 
 
-def is_fulfilled(change: ChangeMember, table: Table) -> bool:
+def is_fulfilled(change: ChangeMember, table: MembershipTable) -> bool:
     """Whether the table is as somebody wants it."""
     member = table.get(change.member)
     if change.what is MemberChange.REMOVE:
@@ -48,7 +48,7 @@ def is_fulfilled(change: ChangeMember, table: Table) -> bool:
 
 
 @attrs.define(eq=False)
-class Membership:
+class Reconfiguration:
     """What operators want of the list of members, here and, on a master, everywhere.
 
     :ivar wishes: by ticket, and until when each is waited for.
@@ -56,7 +56,7 @@ class Membership:
 
     context: ReplicaContext
     journal: Journal
-    disks: Disks
+    disks: DiskRegistry
     election: Election
     wishes: dict[int, tuple[ChangeMember, float]] = attrs.field(factory=dict)
 
@@ -90,7 +90,7 @@ class Membership:
         """Repeat what may be lost, or came to a master who could not do it at once."""
         for ticket, (change, until_s) in tuple(self.wishes.items()):
             if until_s <= self.context.now_s:
-                self.context.reach(CoverageMark.MEMBER_CHANGE_NOT_DONE_IN_TIME)
+                self.context.reach(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME)
                 reason = "it was not done in time, and may still be: see 'vbcast members list'"
                 self._answer(ticket, reason, no_quorum=True)
             elif master:
@@ -106,7 +106,7 @@ class Membership:
         """Do it if it may be done now; a wish that has to wait comes again."""
         term, table = self.election.mastership.term, self.journal.table
         if term is None or not term.opened or term.waits or self.journal.open_standings:
-            self.context.reach(CoverageMark.MEMBER_CHANGE_HAS_TO_WAIT)
+            self.context.reach(CoverageProbe.MEMBER_CHANGE_HAS_TO_WAIT)
             return
         if is_fulfilled(change, table):
             return  # whoever asks will see it
@@ -114,7 +114,7 @@ class Membership:
         if refused:
             self.context.send(peer, ChangeRefused(change, refused))
         elif change.what is MemberChange.REMOVE and change.member == self.context.me:
-            self.context.reach(CoverageMark.MASTER_TO_BE_REMOVED)
+            self.context.reach(CoverageProbe.MASTER_TO_BE_REMOVED)
             self.election.plan_handover(self.election.successor(), HandoverWhy.STOPPING)
         else:
             self._order(term, change, table[change.member])
@@ -122,17 +122,17 @@ class Membership:
     def _order(self, term: MasterTerm, change: ChangeMember, member: Member) -> None:
         name = f"node {change.member}"
         if change.what is MemberChange.REMOVE:
-            self.context.reach(CoverageMark.MEMBER_REMOVED)
+            self.context.reach(CoverageProbe.MEMBER_REMOVED)
             entry = MembersEntry((), reason=f"an operator has removed {name}", removed=(change.member,))
         elif change.what is MemberChange.ADD:
-            self.context.reach(CoverageMark.MEMBER_ADDED)
+            self.context.reach(CoverageProbe.MEMBER_ADDED)
             entry = MembersEntry(
                 (self._newcomer(change),), reason=f"an operator has added {name}: it has not joined yet"
             )
         elif change.what is MemberChange.SET_ADDRESS:
             entry = MembersEntry((member.row(peer=change.peer),), reason=f"{name} moves to {change.peer}")
         else:
-            self.context.reach(CoverageMark.LEARNER_PROMOTED)
+            self.context.reach(CoverageProbe.LEARNER_PROMOTED)
             row = member.row(role=Role.MEMBER, standing=Standing.CATCHING_UP)
             entry = MembersEntry((row,), reason=f"an operator has promoted {name}: it gets its vote")
         term.order_members(entry)
@@ -154,7 +154,7 @@ class Membership:
 
     # --- what is refused -------------------------------------------------------------------
 
-    def _why_not(self, change: ChangeMember, table: Table) -> str:
+    def _why_not(self, change: ChangeMember, table: MembershipTable) -> str:
         """Why this cannot be done by that table; empty if it can, or is done."""
         if table.level < MEMBERS_LEVEL:
             return (
@@ -172,7 +172,7 @@ class Membership:
             return _taken(change, table)
         return ""
 
-    def _why_not_add(self, change: ChangeMember, table: Table) -> str:
+    def _why_not_add(self, change: ChangeMember, table: MembershipTable) -> str:
         if change.member in table.removed:
             return f"node {change.member} was removed, and its id never comes back: take another one"
         if is_fulfilled(change, table):
@@ -187,7 +187,7 @@ class Membership:
             )
         return _taken(change, table)
 
-    def _why_not_remove(self, node_id: int, table: Table) -> str:
+    def _why_not_remove(self, node_id: int, table: MembershipTable) -> str:
         voters = set(table.voters) - {node_id}
         if not voters:
             return f"node {node_id} is the only one with a vote: nobody would be left to decide anything"
@@ -210,7 +210,7 @@ def _is_joining(member: Member) -> bool:
     return not member.has_joined or (member.standing is Standing.CATCHING_UP and not member.voter)
 
 
-def _taken(change: ChangeMember, table: Table) -> str:
+def _taken(change: ChangeMember, table: MembershipTable) -> str:
     """Which other member has that name or address."""
     for member in table.members:
         if member.node_id == change.member:

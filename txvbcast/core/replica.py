@@ -13,27 +13,27 @@ import msgspec
 
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import inputs, signals
-from txvbcast.core.absence import Absence
-from txvbcast.core.catchup import Server
-from txvbcast.core.checksums import StateSums
+from txvbcast.core.absence import AbsenceProtocol
+from txvbcast.core.catchup import FetchServer
+from txvbcast.core.checksums import SnapshotChecksums
 from txvbcast.core.compaction import Compaction
 from txvbcast.core.context import NEWS, TICK, TURN, ReplicaContext
-from txvbcast.core.coordinator import Submissions
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.disk_identity import Disks
+from txvbcast.core.coordinator import Coordinator
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.disk_identity import DiskRegistry
 from txvbcast.core.divergence import Divergence
 from txvbcast.core.effects import (
     Apply,
     DropDatagrams,
     Effect,
-    LeaseHeard,
+    LeaseMessageReceived,
     LevelReached,
     ResetLinks,
     SetTimer,
     SubmitForwarded,
 )
 from txvbcast.core.election import Election
-from txvbcast.core.follower import Following
+from txvbcast.core.follower import Follower
 from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import Journal, LogDiverged
@@ -41,17 +41,17 @@ from txvbcast.core.liveness import TICKS_PER_HEARTBEAT, Liveness
 from txvbcast.core.master_term import EVERYBODY, MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
-from txvbcast.core.member_events import Members
-from txvbcast.core.member_monitor import Roster
+from txvbcast.core.member_events import MemberEvents
+from txvbcast.core.member_monitor import MemberMonitor
 from txvbcast.core.membership_table import initial, is_quorum
 from txvbcast.core.operator_requests import OperatorRequests
-from txvbcast.core.participant import Proposals
-from txvbcast.core.proxy_announcements import ThirdParty
+from txvbcast.core.participant import Participant
+from txvbcast.core.proxy_announcements import ProxyAnnouncements
 from txvbcast.core.reads import QuorumChecks, Reads
-from txvbcast.core.reconfiguration import Membership
-from txvbcast.core.standing import OwnLife, Peers
-from txvbcast.core.vm_changes import Changes
-from txvbcast.core.witness_snapshot import Copies
+from txvbcast.core.reconfiguration import Reconfiguration
+from txvbcast.core.standing import OwnStanding, Peers
+from txvbcast.core.vm_changes import VmChanges
+from txvbcast.core.witness_snapshot import WitnessSnapshots
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire import messages
 from txvbcast.wire.messages import Flight, FlightId, Standing
@@ -69,19 +69,19 @@ class Replica:
         journal = self.journal = Journal(context, initial(member.id for member in config.members))
         self.liveness = Liveness(config.heartbeat)
         self.peers = Peers(context)
-        self.own = OwnLife.make(context)
-        self.disks = Disks(context, journal)
+        self.own = OwnStanding.make(context)
+        self.disks = DiskRegistry(context, journal)
         self.divergence = Divergence(context, journal, self.disks)
-        self.changes = Changes(context)
-        self.proposals = Proposals(context, journal)
-        self.submissions = Submissions(context, journal)
-        self.following = Following(context, journal, self.proposals)
+        self.changes = VmChanges(context)
+        self.proposals = Participant(context, journal)
+        self.submissions = Coordinator(context, journal)
+        self.following = Follower(context, journal, self.proposals)
         self.mastership = Mastership.make(context, journal, self.disks)
-        self.roster = Roster(context, journal, self.liveness, self.peers, self.own, self.disks)
+        self.monitor = MemberMonitor(context, journal, self.liveness, self.peers, self.own, self.disks)
         self.election = Election(
             context, journal, self.liveness, self.peers, self.own, self.disks, self.following, self.mastership
         )
-        self.absence = Absence(
+        self.absence = AbsenceProtocol(
             context,
             journal,
             self.peers,
@@ -91,18 +91,18 @@ class Replica:
             self.submissions,
             self.proposals,
             self.following,
-            self.roster,
+            self.monitor,
             self.election,
             self._reconcile,
         )
-        self.server = Server(context, journal)
-        self.copies = Copies(context, journal, self.following)
+        self.server = FetchServer(context, journal)
+        self.copies = WitnessSnapshots(context, journal, self.following)
         self.compaction = Compaction(context, journal, self.following, self.mastership, self.server, self.copies)
-        self.third_party = ThirdParty(context, journal, self.peers)
+        self.third_party = ProxyAnnouncements(context, journal, self.peers)
         self.operator_requests = OperatorRequests(context, self.submissions, self.election)
-        self.membership = Membership(context, journal, self.disks, self.election)
+        self.membership = Reconfiguration(context, journal, self.disks, self.election)
         self.checks = QuorumChecks(context, journal)
-        self.sums = StateSums(context, journal)
+        self.sums = SnapshotChecksums(context, journal)
         self.reads = Reads(context, journal)
         self.watch = MasterWatch(
             context,
@@ -131,7 +131,7 @@ class Replica:
             self._count_stored,
             self._go_on_ordering,
         )
-        self.members = Members(
+        self.members = MemberEvents(
             context,
             journal,
             self.peers,
@@ -141,7 +141,7 @@ class Replica:
             self.proposals,
             self.submissions,
             self.mastership,
-            self.roster,
+            self.monitor,
             self.absence,
             self.third_party,
             self.heartbeats,
@@ -155,7 +155,7 @@ class Replica:
 
     def _input_handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
-            inputs.StateLoaded: self._on_state_loaded,
+            inputs.SnapshotLoaded: self._on_state_loaded,
             inputs.Restored: self._on_restored,
             inputs.Received: self._on_received,
             inputs.PeerUp: self._on_peer_up,
@@ -165,10 +165,10 @@ class Replica:
             inputs.TimerFired: self._on_timer,
             inputs.Persisted: self._on_persisted,
             inputs.LogRead: lambda event: self.server.on_read(event.token, event.entries),
-            inputs.StateKept: self._on_state_kept,
+            inputs.SnapshotRetained: self._on_state_kept,
             inputs.Checksummed: lambda event: self.sums.checks.on_own(event.state_sum),
-            inputs.StateRead: self.server.on_state_read,
-            inputs.StateTaken: self._on_state_taken,
+            inputs.SnapshotRead: self.server.on_state_read,
+            inputs.SnapshotChunkStored: self._on_state_taken,
             inputs.SnapshotCorrupt: lambda event: self.compaction.on_snapshot_corrupt(),
             inputs.SnapshotUnreadable: lambda event: self.server.on_snapshot_unreadable(event.token),
             inputs.CoveredEntriesCorrupt: lambda event: self.compaction.on_entries_corrupt(event.token),
@@ -180,7 +180,7 @@ class Replica:
             inputs.ChangeEnded: self._on_change_ended,
             inputs.MemberAbsent: lambda event: self.third_party.begin(event, self.changes.next_id()),
             inputs.PauseSeen: lambda event: self._on_woke(event.pause_s, event.evidence, event.loaded),
-            inputs.Doubted: lambda event: self._on_doubt(event.evidence),
+            inputs.DiskUntrusted: lambda event: self._on_doubt(event.evidence),
             inputs.ReplaceRequested: self.operator_requests.on_replace_requested,
             inputs.MemberChangeRequested: lambda event: self.membership.on_requested(event, self.master),
             inputs.MasterMoveRequested: lambda event: self.operator_requests.on_move_requested(event, self.master),
@@ -214,8 +214,8 @@ class Replica:
             messages.Fetch: self.server.on_fetch,
             messages.Entries: self._on_entries,
             messages.FetchRefused: self._on_fetch_refused,
-            messages.FetchState: self.server.on_fetch,
-            messages.StatePiece: self._on_state_piece,
+            messages.FetchSnapshot: self.server.on_fetch,
+            messages.SnapshotChunk: self._on_state_piece,
             messages.Handoff: self.election.on_handoff,
             messages.MoveMaster: self.operator_requests.on_move_master,
             messages.MoveRefused: self.operator_requests.on_move_refused,
@@ -241,13 +241,13 @@ class Replica:
             signals.ClaimWon: self._on_claim_won,
             signals.TermBegun: self._on_term_begun,
             signals.TermOpened: self._on_term_opened,
-            signals.TermGoesOn: lambda signal: self._go_on_ordering(),
+            signals.TermContinues: lambda signal: self._go_on_ordering(),
             signals.TermEnded: self._on_term_ended,
             signals.HandedOver: self._on_handed_over,
             signals.Advanced: lambda signal: self._apply(),
-            signals.Installed: lambda signal: self._on_installed(),
+            signals.SnapshotInstalled: lambda signal: self._on_installed(),
             signals.MembersChanged: lambda signal: self.members.on_members_changed(),
-            signals.LifeKept: self.members.on_life_kept,
+            signals.IncarnationKept: self.members.on_life_kept,
             signals.OwnStandingChanged: self.absence.on_own_standing,
             signals.PeerChanged: self.members.on_peer_changed,
         }
@@ -316,12 +316,12 @@ class Replica:
 
     # --- start ---------------------------------------------------------------------
 
-    def _on_state_loaded(self, event: inputs.StateLoaded) -> None:
+    def _on_state_loaded(self, event: inputs.SnapshotLoaded) -> None:
         self.journal.begin_with(event.prefix, self.context.now_s - event.age_s)
         self.compaction.on_loaded()
         self._follow_table()
 
-    def _on_state_kept(self, event: inputs.StateKept) -> None:
+    def _on_state_kept(self, event: inputs.SnapshotRetained) -> None:
         self.compaction.on_kept(event.seq)
         self.sums.on_kept(event.state_sum)
 
@@ -403,7 +403,7 @@ class Replica:
         self.following.on_link(event.peer)
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.asked_others:
-            self.context.reach(CoverageMark.CLAIM_OVER_NEW_LINK)
+            self.context.reach(CoverageProbe.CLAIM_OVER_NEW_LINK)
             self.context.send(event.peer, messages.Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
         if self.term is not None:
             self.context.send(event.peer, self.term.start_message())
@@ -449,7 +449,7 @@ class Replica:
         self.third_party.on_tick()
         for node_id, peer in self.peers.items():
             peer.on_tick(self.journal.table[node_id].standing)
-        self.roster.on_tick()
+        self.monitor.on_tick()
         self._reconcile()  # before the quorum is looked at: a last man standing lets the silent go first
         self.election.on_tick()
         self.proposals.on_tick()
@@ -504,15 +504,15 @@ class Replica:
     def _reach_woke(self) -> None:
         role = self.mastership.core.role
         if role in ("probing", "claiming"):
-            self.context.reach(CoverageMark.WOKE_AS_CANDIDATE)
+            self.context.reach(CoverageProbe.WOKE_AS_CANDIDATE)
         elif role in ("starting", "master"):
-            self.context.reach(CoverageMark.WOKE_AS_MASTER)
+            self.context.reach(CoverageProbe.WOKE_AS_MASTER)
         elif role == "handing_over":
-            self.context.reach(CoverageMark.WOKE_WHILE_HANDING_OVER)
+            self.context.reach(CoverageProbe.WOKE_WHILE_HANDING_OVER)
         if self.election.plan is not None:
-            self.context.reach(CoverageMark.WOKE_BEFORE_HANDOVER)
+            self.context.reach(CoverageProbe.WOKE_BEFORE_HANDOVER)
         if self.own.state == "leaving":
-            self.context.reach(CoverageMark.WOKE_WHILE_LEAVING)
+            self.context.reach(CoverageProbe.WOKE_WHILE_LEAVING)
 
     # --- who is master ---------------------------------------------------------------
 
@@ -521,7 +521,7 @@ class Replica:
         if candidacy is not None and candidacy.epoch == signal.epoch == self.journal.promised:
             self.mastership.machine.won()
         else:
-            self.context.reach(CoverageMark.BEST_LOG_ADOPTED_IN_VAIN)
+            self.context.reach(CoverageProbe.BEST_LOG_ADOPTED_IN_VAIN)
 
     def _on_term_begun(self, signal: signals.TermBegun) -> None:
         term = self.term
@@ -534,7 +534,7 @@ class Replica:
         self.liveness.begin(self.context.now_s, self.context.others)
         if deposed in self.context.others:
             self.liveness.on_heard(deposed, deposed_heard_s)
-        self.roster.reset()
+        self.monitor.reset()
         self.checks.reset()
         self.heartbeats.applied.clear()
         self.sums.heard.clear()
@@ -544,14 +544,14 @@ class Replica:
 
     def _on_term_opened(self, signal: signals.TermOpened) -> None:
         for peer in self.context.others:  # whose announcement came before this, such as the last master's
-            self.roster.answer(peer, self.journal.committed_table[peer].absence)
+            self.monitor.answer(peer, self.journal.committed_table[peer].absence)
         self._reconcile()
         if self.term is not None:
             self.checks.begin(self.term)  # reads that came before this
 
     def _on_term_ended(self, signal: signals.TermEnded) -> None:
         self.election.plan = None
-        self.roster.reset()
+        self.monitor.reset()
         self.checks.reset()
         self.proposals.decisions.clear()
         self.absence.go_on_leaving()
@@ -560,7 +560,7 @@ class Replica:
         if self.mastership.core.role == "handing_over":
             self.mastership.machine.handed()
         else:
-            self.context.reach(CoverageMark.HANDOFF_AFTER_DEPOSITION)
+            self.context.reach(CoverageProbe.HANDOFF_AFTER_DEPOSITION)
 
     # --- flights -----------------------------------------------------------------------
 
@@ -577,7 +577,7 @@ class Replica:
         if self.proposals.on_propose(flight, self._votes):
             self._order(flight.id)
         if self.term is not None and flight.mode.voted:
-            self.term.hasten(EVERYBODY)  # who lacks what its coordinator has applied does not vote on it
+            self.term.notify_now(EVERYBODY)  # who lacks what its coordinator has applied does not vote on it
         self.following.drain()
 
     def _order_at_once(self, flight: Flight) -> bool:
@@ -593,7 +593,7 @@ class Replica:
         if self.own.state == "normal" and not self.submissions.refusing:
             self.context.out.append(SubmitForwarded(peer, message))
         else:
-            self.context.reach(CoverageMark.FORWARDED_TO_ABSENT)
+            self.context.reach(CoverageProbe.FORWARDED_TO_ABSENT)
             self.context.send(peer, messages.ForwardRefused(message.id))
 
     def _on_ask_flight(self, peer: int, message: messages.AskFlight) -> None:
@@ -609,7 +609,7 @@ class Replica:
         term = self.term
         if term is None or term.waits:
             if term is not None:
-                self.context.reach(CoverageMark.FLIGHT_WAITS_FOR_PAUSED_MASTER)
+                self.context.reach(CoverageProbe.FLIGHT_WAITS_FOR_PAUSED_MASTER)
             return
         ready = self.proposals.ready(fid)
         if ready is not None:
@@ -634,7 +634,7 @@ class Replica:
         if self.watch.is_master(peer, message.epoch):
             self.following.on_start(message)
         else:
-            self.context.reach(CoverageMark.START_BELOW_PROMISE)
+            self.context.reach(CoverageProbe.START_BELOW_PROMISE)
 
     def _on_want_start(self, peer: int, message: messages.WantStart) -> None:
         if self.term is not None and self.term.epoch == message.epoch:
@@ -642,7 +642,7 @@ class Replica:
 
     def _on_order(self, peer: int, message: messages.Order) -> None:
         if not self.watch.is_master(peer, message.epoch):
-            self.context.reach(CoverageMark.ORDER_BELOW_PROMISE)
+            self.context.reach(CoverageProbe.ORDER_BELOW_PROMISE)
             return
         self.following.on_order(message, self._is_waiting)
 
@@ -650,7 +650,7 @@ class Replica:
     def _is_waiting(self) -> bool:
         """Whether a client, a vote or a standing here may wait for what is committed next."""
         has_standings = self.journal.table is not self.journal.applied_table
-        return bool(self.submissions.under_way or self.reads.batches or self.proposals.held or has_standings)
+        return bool(self.submissions.in_progress or self.reads.batches or self.proposals.held or has_standings)
 
     def _on_committed(self, peer: int, message: messages.Committed) -> None:
         if self.watch.is_master(peer, message.epoch):
@@ -669,14 +669,14 @@ class Replica:
         self.election.on_fetch_refused(message)
         self.following.on_fetch_refused(message)
 
-    def _on_state_piece(self, peer: int, message: messages.StatePiece) -> None:
+    def _on_state_piece(self, peer: int, message: messages.SnapshotChunk) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None and candidacy.transfer.source == peer:
             self.mastership.on_state_piece(candidacy.transfer, message)
         elif not self.copies.on_piece(peer, message):
             self.following.on_state_piece(message)
 
-    def _on_state_taken(self, event: inputs.StateTaken) -> None:
+    def _on_state_taken(self, event: inputs.SnapshotChunkStored) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None:
             self.mastership.on_state_taken(candidacy, event)
@@ -685,7 +685,7 @@ class Replica:
 
     def _on_installed(self) -> None:
         """The state of another node has taken the place of this node's log."""
-        self.context.reach(CoverageMark.STATE_INSTALLED)
+        self.context.reach(CoverageProbe.STATE_INSTALLED)
         self.compaction.on_loaded()
         self.submissions.on_installed()
         self.proposals.on_installed()
@@ -694,7 +694,7 @@ class Replica:
         self._apply()
 
     def _on_lease_message(self, peer: int, message: messages.KeepLeases | messages.LeasesKept) -> None:
-        self.context.out.append(LeaseHeard(peer, message))
+        self.context.out.append(LeaseMessageReceived(peer, message))
 
     def _on_stored(self, peer: int, message: messages.Stored) -> None:
         term = self.term
@@ -702,7 +702,7 @@ class Replica:
             if self.disks.heeds(peer, message.disk_id):
                 self._count_stored(term, peer, message.seq)
         elif term is not None:
-            self.context.reach(CoverageMark.STORED_OF_ANOTHER_EPOCH)
+            self.context.reach(CoverageProbe.STORED_OF_ANOTHER_EPOCH)
 
     def _count_stored(self, term: MasterTerm, node_id: int, seq: int) -> None:
         term.on_stored(node_id, seq)
@@ -734,7 +734,7 @@ class Replica:
                     self._reset_links("the disk of a linked node was given up")
                 self.membership.on_applied()
         term = self.term
-        if self.submissions.under_way:
+        if self.submissions.in_progress:
             everywhere = term.everywhere if term is not None else self.following.everywhere
             self.submissions.on_everywhere(min(everywhere, self.journal.applied))
         if self.reads.batches:
@@ -757,7 +757,7 @@ class Replica:
         term = self.term
         if term is None or not term.opened or term.waits:
             return
-        self.roster.reconcile(term)
+        self.monitor.reconcile(term)
         self.absence.check_told_normal(self.journal.tail)
 
 

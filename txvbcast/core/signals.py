@@ -27,7 +27,7 @@ class TermOpened(msgspec.Struct, frozen=True):
     epoch: int
 
 
-class TermGoesOn(msgspec.Struct, frozen=True):
+class TermContinues(msgspec.Struct, frozen=True):
     """Nothing keeps this master from ordering any longer."""
 
 
@@ -48,7 +48,7 @@ class Advanced(msgspec.Struct, frozen=True):
     """``committed`` or ``everywhere`` rose."""
 
 
-class Installed(msgspec.Struct, frozen=True):
+class SnapshotInstalled(msgspec.Struct, frozen=True):
     """The log goes on from a state: what is under way may be in it, or dead by it."""
 
 
@@ -56,7 +56,7 @@ class MembersChanged(msgspec.Struct, frozen=True):
     """Others belong to the cluster than before, or elsewhere."""
 
 
-class LifeKept(msgspec.Struct, frozen=True):
+class IncarnationKept(msgspec.Struct, frozen=True):
     """The disk has the incarnation that the log gives it."""
 
     incarnation: int
@@ -78,6 +78,7 @@ class PeerChanged(msgspec.Struct, frozen=True):
 
 
 Signal = Union[
-    ClaimWon, TermBegun, TermOpened, TermGoesOn, TermEnded, HandedOver, Advanced, Installed, MembersChanged, LifeKept,
+    ClaimWon, TermBegun, TermOpened, TermContinues, TermEnded, HandedOver, Advanced, SnapshotInstalled,
+    MembersChanged, IncarnationKept,
     OwnStandingChanged, PeerChanged,
 ]  # fmt: skip

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import accumulate
 
-from txvbcast.core.effects import Share
+from txvbcast.core.effects import SubmissionSlice
 
-Unanswered = list[tuple[int, Share]]
+Unanswered = list[tuple[int, SubmissionSlice]]
 
 
-def placed(shares: Sequence[Share]) -> Unanswered:
+def placed(shares: Sequence[SubmissionSlice]) -> Unanswered:
     """All of ``shares``, one behind the other."""
     return list(zip(accumulate([share.count for share in shares], initial=0), shares, strict=False))
 
@@ -42,9 +42,9 @@ def take(unanswered: Unanswered, begin: int, end: int) -> Unanswered:
     return taken
 
 
-def _end(first: int, share: Share) -> int:
+def _end(first: int, share: SubmissionSlice) -> int:
     return first + share.count
 
 
-def _part(first: int, share: Share, begin: int, end: int) -> Unanswered:
+def _part(first: int, share: SubmissionSlice, begin: int, end: int) -> Unanswered:
     return [(begin, share.part(begin - first, end - first))] if begin < end else []

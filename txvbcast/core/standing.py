@@ -13,7 +13,7 @@ import attrs
 from automat import TypeMachine, TypeMachineBuilder
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.signals import OwnStandingChanged, PeerChanged
 from txvbcast.wire.messages import SELF, AbsenceOver, Inactive, Standing, StandingEntry
 
@@ -117,11 +117,11 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     @failed.upon(PeerInputs.announced).to(inactive)
     def on_announced(inputs: PeerInputs, core: PeerCore, message: Inactive, deadline_s: float) -> None:
         if core.standing is Standing.CATCHING_UP:
-            core.context.reach(CoverageMark.ANNOUNCED_WHILE_CATCHING_UP)
+            core.context.reach(CoverageProbe.ANNOUNCED_WHILE_CATCHING_UP)
         elif core.standing is Standing.FAILED:
-            core.context.reach(CoverageMark.ANNOUNCED_WHILE_FAILED)
+            core.context.reach(CoverageProbe.ANNOUNCED_WHILE_FAILED)
         elif core.standing is Standing.INACTIVE:
-            core.context.reach(CoverageMark.ANNOUNCED_ANEW)
+            core.context.reach(CoverageProbe.ANNOUNCED_ANEW)
         core.absence = (message.incarnation, message.change_id)
         core.revision = message.revision
         core.kind, core.source, core.expected_ms = message.kind, message.source, message.expected_ms
@@ -137,7 +137,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
         before = core.absence
         core.kind, core.source = entry.kind, entry.source
         if core.remember(entry) > before or core.deadline_s is None:  # the announcement did not reach this node
-            core.context.reach(CoverageMark.ABSENCE_KNOWN_FROM_LOG_ALONE)
+            core.context.reach(CoverageProbe.ABSENCE_KNOWN_FROM_LOG_ALONE)
             core.expected_ms = entry.expected_ms
             core.announced_s = core.context.now_s
             core.deadline_s = deadline_s
@@ -149,7 +149,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     @failed.upon(PeerInputs.ordered_catching_up).to(catching_up)
     def on_ordered_catching_up(inputs: PeerInputs, core: PeerCore, entry: StandingEntry) -> None:
         if core.standing is Standing.CATCHING_UP:
-            core.context.reach(CoverageMark.CATCHES_UP_ANEW)
+            core.context.reach(CoverageProbe.CATCHES_UP_ANEW)
         core.remember_end(entry)
         core.enter(Standing.CATCHING_UP, entry)
 
@@ -159,7 +159,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     @failed.upon(PeerInputs.ordered_failed).loop()
     def on_ordered_failed(inputs: PeerInputs, core: PeerCore, entry: StandingEntry) -> None:
         if core.standing is Standing.CATCHING_UP:
-            core.context.reach(CoverageMark.FAILED_WHILE_CATCHING_UP)
+            core.context.reach(CoverageProbe.FAILED_WHILE_CATCHING_UP)
         core.remember(entry)
         core.end_announcement()
         core.enter(Standing.FAILED, entry)
@@ -169,12 +169,12 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
 
     @catching_up.upon(PeerInputs.returned).loop()
     def on_returned(inputs: PeerInputs, core: PeerCore) -> None:
-        core.context.reach(CoverageMark.THIRD_MESSAGE_BEFORE_LOG)
+        core.context.reach(CoverageProbe.THIRD_MESSAGE_BEFORE_LOG)
         core.end_announcement()  # its own word came before the log did
 
     @inactive.upon(PeerInputs.taken_back).to(normal)
     def on_taken_back(inputs: PeerInputs, core: PeerCore) -> None:
-        core.context.reach(CoverageMark.WORD_WITHOUT_EFFECT)
+        core.context.reach(CoverageProbe.WORD_WITHOUT_EFFECT)
         core.end_announcement()
         core.enter(Standing.NORMAL, None)
 
@@ -215,7 +215,7 @@ class Peer:
         core, key = self.core, (message.incarnation, message.change_id)
         if key <= core.over or (*key, message.revision) <= (*core.absence, core.revision):
             if key <= core.over:
-                core.context.reach(CoverageMark.ANNOUNCEMENT_AFTER_THE_END)
+                core.context.reach(CoverageProbe.ANNOUNCEMENT_AFTER_THE_END)
             return False
         self.machine.announced(message, deadline_s)
         return True
@@ -223,7 +223,7 @@ class Peer:
     def on_over(self, message: AbsenceOver) -> None:
         """A third party takes its word back; if the member itself has spoken since, that counts."""
         if self._by_third_party and self.core.absence == (message.incarnation, message.change_id):
-            self.core.context.reach(CoverageMark.THIRD_PARTY_OVER)
+            self.core.context.reach(CoverageProbe.THIRD_PARTY_OVER)
             self.core.end_announcement()
 
     def on_tick(self, logged: Standing) -> None:
@@ -242,7 +242,7 @@ class Peer:
         """Follow the log, except where it speaks of an absence that is older than the one announced."""
         self.core.seq = seq
         if (entry.incarnation, entry.change_id) < self.core.absence and self.core.deadline_s is not None:
-            self.core.context.reach(CoverageMark.LOG_BEHIND_ANNOUNCEMENT)
+            self.core.context.reach(CoverageProbe.LOG_BEHIND_ANNOUNCEMENT)
             return
         if entry.standing is Standing.INACTIVE:
             self.machine.ordered_inactive(entry, deadline_s)
@@ -362,7 +362,9 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     @catching_up.upon(OwnInputs.change_began).to(inactive)
     def on_change_while_away(inputs: OwnInputs, core: OwnCore) -> None:
         returning = core.state == "returning"
-        core.context.reach(CoverageMark.CHANGE_WHILE_RETURNING if returning else CoverageMark.CHANGE_WHILE_CATCHING_UP)
+        core.context.reach(
+            CoverageProbe.CHANGE_WHILE_RETURNING if returning else CoverageProbe.CHANGE_WHILE_CATCHING_UP
+        )
         core.enter("inactive", "a configuration change begins before the return from the last absence")
 
     @leaving.upon(OwnInputs.cleared).to(inactive)
@@ -372,10 +374,10 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     @leaving.upon(OwnInputs.changes_over).loop()
     def on_over_while_leaving(inputs: OwnInputs, core: OwnCore) -> None:
         if core.announced:
-            core.context.reach(CoverageMark.CHANGE_OVER_WHILE_LEAVING)
+            core.context.reach(CoverageProbe.CHANGE_OVER_WHILE_LEAVING)
             inputs._was_announced()
         else:
-            core.context.reach(CoverageMark.CHANGE_OVER_BEFORE_ANNOUNCED)
+            core.context.reach(CoverageProbe.CHANGE_OVER_BEFORE_ANNOUNCED)
             inputs._was_silent()
 
     @leaving.upon(OwnInputs._was_silent).to(normal)
@@ -392,7 +394,7 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     @catching_up.upon(OwnInputs.woke).to(returning)
     def on_woke(inputs: OwnInputs, core: OwnCore) -> None:
         normal = core.state == "normal"
-        core.context.reach(CoverageMark.WOKE_WHILE_NORMAL if normal else CoverageMark.WOKE_WHILE_CATCHING_UP)
+        core.context.reach(CoverageProbe.WOKE_WHILE_NORMAL if normal else CoverageProbe.WOKE_WHILE_CATCHING_UP)
         core.enter("returning", "this node was stopped for a while and asks the master before it acts")
 
     @normal.upon(OwnInputs.told_absent).to(returning)
@@ -400,7 +402,7 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     def on_told_absent(inputs: OwnInputs, core: OwnCore) -> None:
         normal = core.state == "normal"
         core.context.reach(
-            CoverageMark.TOLD_ABSENT_WHILE_NORMAL if normal else CoverageMark.TOLD_ABSENT_WHILE_CATCHING_UP
+            CoverageProbe.TOLD_ABSENT_WHILE_NORMAL if normal else CoverageProbe.TOLD_ABSENT_WHILE_CATCHING_UP
         )
         core.enter("returning", "the cluster has this node as absent")
 
@@ -421,14 +423,14 @@ OwnMachine = _own_machine()
 
 
 @attrs.define(eq=False)
-class OwnLife:
+class OwnStanding:
     """This node's own standing: the machine and what it keeps."""
 
     core: OwnCore
     machine: OwnInputs
 
     @classmethod
-    def make(cls, context: ReplicaContext) -> OwnLife:
+    def make(cls, context: ReplicaContext) -> OwnStanding:
         """A node that has just started takes itself for absent until told otherwise."""
         core = OwnCore(context)
         return cls(core, OwnMachine(core))

@@ -20,7 +20,7 @@ REFINE_RATIO = 0.2
 
 
 @attrs.define(eq=False)
-class Change:
+class VmChange:
     """A change under way.
 
     :ivar change_id: the driver's name for it; number: the others' (``change_id`` in messages and the log).
@@ -45,7 +45,7 @@ class Change:
 
 
 @attrs.define(eq=False)
-class Changes:
+class VmChanges:
     """All changes under way; the node stays inactive until the last of them ends.
 
     :ivar last_id: the latest that the driver knows of in this life of the node; 0 for none.
@@ -54,7 +54,7 @@ class Changes:
     """
 
     context: ReplicaContext
-    under_way: dict[int, Change] = attrs.field(factory=dict)
+    in_progress: dict[int, VmChange] = attrs.field(factory=dict)
     last_id: int = 0
     last_number: int = 0
     revision: int = 0
@@ -65,20 +65,20 @@ class Changes:
         return self.context.config
 
     def __bool__(self) -> bool:
-        return bool(self.under_way)
+        return bool(self.in_progress)
 
     def next_id(self) -> int:
         """A name for the driver."""
         self.last_id += 1
         return self.last_id
 
-    def begin(self, began: ChangeBegan, third_party_number: int | None = None) -> Change:
+    def begin(self, began: ChangeBegan, third_party_number: int | None = None) -> VmChange:
         """Take note of a change; the asker hears its name and how long it is expected to take.
 
         :param third_party_number: the number under which another node has spoken of it.
         """
         self.last_number = self.last_number + 1 if third_party_number is None else third_party_number
-        change = Change(
+        change = VmChange(
             self.next_id(),
             self.last_number,
             began.kind,
@@ -91,7 +91,7 @@ class Changes:
         )
         found = self._estimate(change, began.expected_s)
         self._expect(change, found.expected_s)
-        self.under_way[change.change_id] = change
+        self.in_progress[change.change_id] = change
         self.revision += 1
         self.context.out.append(
             ChangeOpened(
@@ -110,14 +110,14 @@ class Changes:
         """Others know of an absence of this node under that number: its next one has a higher."""
         self.last_number = max(self.last_number, number)
 
-    def by_third_party(self, number: int) -> Change | None:
+    def by_third_party(self, number: int) -> VmChange | None:
         """The change of which another node has spoken under that number."""
-        spoken = (change for change in self.under_way.values() if change.third_party and change.number == number)
+        spoken = (change for change in self.in_progress.values() if change.third_party and change.number == number)
         return next(spoken, None)
 
     def update(self, updated: ChangeUpdated) -> bool:
         """New facts, or a new estimate; whether the others should hear of it."""
-        change = self.under_way.get(updated.change_id)
+        change = self.in_progress.get(updated.change_id)
         if change is None:
             return False
         change.facts.update(updated.facts)
@@ -136,17 +136,17 @@ class Changes:
         self.context.out.append(ChangeEstimated(change.change_id, found.expected_s, found.basis))
         return True
 
-    def _estimate(self, change: Change, told_s: float | None) -> Estimate:
+    def _estimate(self, change: VmChange, told_s: float | None) -> Estimate:
         elapsed_s = self.context.now_s - change.began_s
         return estimate_of(self.context, change.kind, change.source, change.facts, told_s, elapsed_s)
 
-    def _expect(self, change: Change, length_s: float) -> None:
+    def _expect(self, change: VmChange, length_s: float) -> None:
         change.ends_s = self.context.now_s + length_s
         change.overdue_s = self._overdue_s(length_s)
 
     def end(self, change_id: int, outcome: str) -> bool:
         """A change is over; False if there is no such change."""
-        change = self.under_way.pop(change_id, None)
+        change = self.in_progress.pop(change_id, None)
         if change is None:
             return False
         self._answer(change, ChangeAnswered(change_id, confirmed=False))
@@ -157,15 +157,15 @@ class Changes:
 
     def overdue(self) -> tuple[int, ...]:
         """Changes whose source has not said that they ended, long after they should have."""
-        return tuple(change.change_id for change in self.under_way.values() if change.overdue_s <= self.context.now_s)
+        return tuple(change.change_id for change in self.in_progress.values() if change.overdue_s <= self.context.now_s)
 
     def answer(self, upto_number: int, unsafe: str) -> None:
         """The master's word on the absence that the change of that number began or prolonged."""
-        for change in self.under_way.values():
+        for change in self.in_progress.values():
             if change.number <= upto_number:
                 self._answer(change, ChangeAnswered(change.change_id, not unsafe, unsafe))
 
-    def _answer(self, change: Change, answer: ChangeAnswered) -> None:
+    def _answer(self, change: VmChange, answer: ChangeAnswered) -> None:
         if not change.answered:
             change.answered = True
             self.context.out.append(answer)
@@ -177,22 +177,22 @@ class Changes:
     @property
     def unanswered(self) -> bool:
         """Whether an asker still waits for the master's word."""
-        return any(not change.answered for change in self.under_way.values())
+        return any(not change.answered for change in self.in_progress.values())
 
     @property
     def holdable(self) -> bool:
         """Whether all changes under way can be held back."""
-        return all(change.holdable for change in self.under_way.values())
+        return all(change.holdable for change in self.in_progress.values())
 
     @property
     def remaining_ms(self) -> int:
         """Until the latest expected end, from now."""
-        ends_s = max((change.ends_s for change in self.under_way.values()), default=self.context.now_s)
+        ends_s = max((change.ends_s for change in self.in_progress.values()), default=self.context.now_s)
         return max(0, round((ends_s - self.context.now_s) * 1000))
 
     @property
-    def _latest(self) -> Change | None:
-        return max(self.under_way.values(), key=lambda change: change.ends_s, default=None)
+    def _latest(self) -> VmChange | None:
+        return max(self.in_progress.values(), key=lambda change: change.ends_s, default=None)
 
     @property
     def kind(self) -> str:

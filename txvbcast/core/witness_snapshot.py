@@ -11,19 +11,19 @@ from math import inf
 import attrs
 
 from txvbcast.core.context import ReplicaContext
-from txvbcast.core.coverage import CoverageMark
-from txvbcast.core.effects import KeepState, TakeState
-from txvbcast.core.follower import Following
-from txvbcast.core.inputs import StateTaken
+from txvbcast.core.coverage import CoverageProbe
+from txvbcast.core.effects import ReceiveSnapshotChunk, RetainSnapshot
+from txvbcast.core.follower import Follower
+from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.core.journal import Journal
-from txvbcast.wire.messages import FetchState, StatePiece
+from txvbcast.wire.messages import FetchSnapshot, SnapshotChunk
 
 #: After so many heartbeat timeouts without an answer another member is asked.
 PATIENCE_TIMEOUTS = 10
 
 
 @attrs.define(eq=False)
-class Copies:
+class WitnessSnapshots:
     """A copy of another member's state, on its way to this node's disk.
 
     :ivar is_wanted: the log has grown since the last one.
@@ -32,7 +32,7 @@ class Copies:
 
     context: ReplicaContext
     journal: Journal
-    following: Following
+    following: Follower
     is_wanted: bool = False
     source: int = 0
     name: str = ""
@@ -62,10 +62,10 @@ class Copies:
     def _ask(self) -> None:
         self.asked_s = self.context.now_s
         self.context.send(
-            self.source, FetchState(self.journal.promised, self.journal.log_epoch, self.name, self.offset)
+            self.source, FetchSnapshot(self.journal.promised, self.journal.log_epoch, self.name, self.offset)
         )
 
-    def on_piece(self, peer: int, piece: StatePiece) -> bool:
+    def on_piece(self, peer: int, piece: SnapshotChunk) -> bool:
         """A part of a state has come; False if it was not asked for here."""
         if not self.is_wanted or peer != self.source or self._is_busy:
             return False
@@ -75,10 +75,10 @@ class Copies:
         # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
         if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= piece.seq <= self.journal.applied:
             self.offset += len(piece.data)
-            self.context.out.append(TakeState(piece))
+            self.context.out.append(ReceiveSnapshotChunk(piece))
         return True
 
-    def on_taken(self, event: StateTaken) -> bool:
+    def on_taken(self, event: SnapshotChunkStored) -> bool:
         """A piece is on disk, or all of it; False if it is not from here."""
         if not self.is_wanted or event.name != self.name or self._is_busy:
             return False
@@ -87,7 +87,7 @@ class Copies:
         elif event.state is None:
             self._ask()
         else:
-            self.context.reach(CoverageMark.STATE_COPIED)
+            self.context.reach(CoverageProbe.STATE_COPIED)
             self.is_wanted, self.name, self.offset = False, "", 0
-            self.context.out.append(KeepState())
+            self.context.out.append(RetainSnapshot())
         return True

@@ -12,7 +12,7 @@ from typing import Any, Final
 import attrs
 
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_values import Change
+from txvbcast.wire.kv_values import KeyEvent
 
 #: So many changes are looked at in one go, and their values have about so many bytes at most.
 CHANGES_AT_ONCE: Final = 2000
@@ -28,7 +28,7 @@ class EntryPart:
     """
 
     seq: int
-    changes: Sequence[Change]
+    changes: Sequence[KeyEvent]
     place: int
     is_last: bool
 
@@ -36,7 +36,7 @@ class EntryPart:
 def parts(history: Any, place: int, prefix: bytes) -> Iterator[EntryPart]:
     """The changes since ``place`` of the keys that start with ``prefix``; parts without any come, too."""
     place = begin = max(place, history.begin)
-    own: list[Change] = []
+    own: list[KeyEvent] = []
     size_bytes = 0
     for change, following in pairwise(chain(history.since(place), (None,))):
         assert change is not None  # only the last one is

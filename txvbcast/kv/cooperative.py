@@ -11,12 +11,12 @@ from twisted.internet.task import cooperate
 from txvbcast.kv.manager import KeyValueManager
 
 
-def arranged(store: KeyValueManager) -> Deferred[Any]:
+def sort_cooperatively(store: KeyValueManager) -> Deferred[Any]:
     """Fires when the keys of a store are in order, so that they can be listed."""
-    return worked_off(store.arrange())
+    return run_cooperatively(store.sort_keys())
 
 
-def worked_off(steps: Iterator[None]) -> Deferred[Any]:
+def run_cooperatively(steps: Iterator[None]) -> Deferred[Any]:
     """Fires when all steps are done: at once if there is none behind which others may go on."""
     for _ in steps:
         return cooperate(steps).whenDone()

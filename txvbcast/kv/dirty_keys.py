@@ -10,20 +10,20 @@ from weakref import ref
 
 import attrs
 
-from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS, KeySet
-from txvbcast.wire.kv_values import Value
+from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS, ShardedSet
+from txvbcast.wire.kv_values import StoredValue
 
 #: So many keys are looked up at a time.
 STEP_KEYS: Final = 300
 
-_Rows = dict[str, Value | None]
+_Rows = dict[str, StoredValue | None]
 #: Rows, or one None: time for other work.
-_Step = Iterable[tuple[str, Value | None] | None]
+_Step = Iterable[tuple[str, StoredValue | None] | None]
 _PAUSE: Final = (None,)
 
 
 @attrs.define(eq=False)
-class Period:
+class DirtyPeriod:
     """What has changed behind one entry of the log.
 
     :ivar names: of the keys, each once.
@@ -46,13 +46,13 @@ class _Reading:
     A row is found by whoever comes first: who writes its key, or who looks it up.
     """
 
-    def __init__(self, values: Mapping[str, Value], period: Period, following: Period) -> None:
+    def __init__(self, values: Mapping[str, StoredValue], period: DirtyPeriod, following: DirtyPeriod) -> None:
         self._values = values
         self._period = period
         self._following = following
         self._missing = len(period.names)
         self._found: deque[_Rows] = deque()
-        self._looked_up: KeySet | None = None
+        self._looked_up: ShardedSet | None = None
 
     def on_written(self, rows: _Rows) -> None:
         """These are replaced, for the first time in the next period."""
@@ -85,7 +85,7 @@ class _Reading:
         rows = dict(zip(some, map(self._values.get, some), strict=True))
         for name in self._following.among(rows):
             del rows[name]
-        self._looked_up = self._looked_up or KeySet()
+        self._looked_up = self._looked_up or ShardedSet()
         self._looked_up.add(rows)
         self._add(rows)
         return bool(rows)
@@ -106,7 +106,7 @@ class _Reading:
         return bool(names or hidden or looked_up is not None and looked_up.sets)
 
 
-class Changes:
+class DirtyKeys:
     """Those of one store.
 
     Nearly all transactions write keys that have changed already, and of those nothing is noted: whoever writes a key
@@ -115,8 +115,8 @@ class Changes:
     :ivar period: since the state was last put on disk.
     """
 
-    def __init__(self, values: Mapping[str, Value], since: int = 0) -> None:
-        self.period = Period(since)
+    def __init__(self, values: Mapping[str, StoredValue], since: int = 0) -> None:
+        self.period = DirtyPeriod(since)
         self._values = values
         self._reading: ref[_Reading] | None = None
 
@@ -131,14 +131,14 @@ class Changes:
         """Whether it is known that no key is as it was."""
         return not self.period.hidden and len(self.period.names) == len(self._values)
 
-    def take(self, seq: int) -> Iterator[tuple[str, Value | None] | None]:
+    def take(self, seq: int) -> Iterator[tuple[str, StoredValue | None] | None]:
         """What has changed, as it is now, whatever is written while somebody reads; the row None: the key is gone.
 
         From here on only what comes behind ``seq`` counts.
         """
         if self._reading is not None and (earlier := self._reading()) is not None:
             earlier.find_all()
-        period, self.period = self.period, Period(seq)
+        period, self.period = self.period, DirtyPeriod(seq)
         reading = _Reading(self._values, period, self.period)
         self._reading = ref(reading)
         return chain.from_iterable(reading.steps())

@@ -8,28 +8,28 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.kv.store import Store
+from txvbcast.kv.store import KvStore
 from txvbcast.wire.key_names import key_of, name_of
 from txvbcast.wire.kv_operations import (
-    Choose,
     Command,
+    CommandFailure,
+    CommandResult,
     Compact,
     Compare,
-    Done,
-    Expire,
-    Failure,
-    Grant,
-    ReadKeys,
+    DeleteRangeOp,
+    ExpireLeases,
+    GrantLease,
+    OpResponse,
+    PutOp,
+    RangeOp,
     Relation,
-    RemoveKeys,
-    Result,
-    Revoke,
-    SetKey,
+    RevokeLease,
     Step,
     Target,
-    Transaction,
+    Txn,
+    TxnCommand,
 )
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_values import StoredValue
 
 _HOLDS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
     Relation.EQUAL: eq,
@@ -37,7 +37,7 @@ _HOLDS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
     Relation.LESS: lt,
     Relation.GREATER: gt,
 }
-_FACTS: Final[Mapping[Target, Callable[[Value], Any]]] = {
+_FACTS: Final[Mapping[Target, Callable[[StoredValue], Any]]] = {
     Target.SEQ: lambda value: value.version,
     Target.VERSION: lambda value: value.count,
     Target.CREATED: lambda value: value.created or value.version,
@@ -47,27 +47,27 @@ _FACTS: Final[Mapping[Target, Callable[[Value], Any]]] = {
 }
 
 
-class Refusal(Exception):
+class CommandRejected(Exception):
     """Nothing of a command is done, since one of its steps cannot be."""
 
-    def __init__(self, failure: Failure) -> None:
+    def __init__(self, failure: CommandFailure) -> None:
         super().__init__(failure.value)
         self.failure = failure
 
 
-def perform(store: Store, command: Command, seq: int, epoch: int) -> Result:
+def perform(store: KvStore, command: Command, seq: int, epoch: int) -> CommandResult:
     """Do what a command says.
 
     :param seq, epoch: of the entry of the log that it is in.
     """
     try:
-        done = _PERFORM[type(command)](Performer(store, seq, epoch), command)
-    except Refusal as refusal:
-        return Result(store.revision, refusal.failure)
-    return Result(store.revision, done=done)
+        done = _PERFORM[type(command)](CommandExecutor(store, seq, epoch), command)
+    except CommandRejected as refusal:
+        return CommandResult(store.revision, refusal.failure)
+    return CommandResult(store.revision, done=done)
 
 
-class Performer:
+class CommandExecutor:
     """One command at work.
 
     :ivar revision: that of what it changes.
@@ -75,7 +75,7 @@ class Performer:
 
     __slots__ = ("epoch", "revision", "seq", "store")
 
-    def __init__(self, store: Store, seq: int, epoch: int) -> None:
+    def __init__(self, store: KvStore, seq: int, epoch: int) -> None:
         self.store = store
         self.seq = seq
         self.epoch = epoch
@@ -83,14 +83,14 @@ class Performer:
 
     # --- keys -----------------------------------------------------------------------------------
 
-    def transact(self, transaction: Transaction) -> Done:
+    def transact(self, transaction: TxnCommand) -> OpResponse:
         """Choose, look whether all can be done that is chosen, and do it."""
         try:
             transaction.check()
         except ValueError as error:
-            raise Refusal(Failure.MALFORMED) from error
+            raise CommandRejected(CommandFailure.MALFORMED) from error
         steps = transaction.steps
-        held = [isinstance(step, Choose) and all(map(self.holds, step.compares)) for step in steps]
+        held = [isinstance(step, Txn) and all(map(self.holds, step.compares)) for step in steps]
         chosen = _Chosen(steps, held)
         planned = [steps[place] for place in chosen.places(0, len(steps))]
         for step in planned:
@@ -99,15 +99,15 @@ class Performer:
         for step in planned:
             self.check_read(step)
         place, done = self.store.history.end, self._do(chosen, 0, len(steps))
-        return Done(place, self.store.revision, steps=done)
+        return OpResponse(place, self.store.revision, steps=done)
 
-    def step(self, step: Step) -> Done:
+    def step(self, step: Step) -> OpResponse:
         """A single one; if both its lease and its key are missing, it is refused for the lease, as in etcd."""
         self.check_lease(step)
         self.check_kept(step)
         place = self.store.history.end
         count = self._change(step)
-        return Done(place, self.store.revision, count)
+        return OpResponse(place, self.store.revision, count)
 
     def holds(self, compare: Compare) -> bool:
         """Whether it does for every key of its span."""
@@ -120,54 +120,54 @@ class Performer:
     def check_kept(self, step: Step) -> None:
         """See that a key is there whose value or lease a step keeps.
 
-        :raises Refusal: it is not.
+        :raises CommandRejected: it is not.
         """
-        if isinstance(step, SetKey) and None in (step.value, step.lease) and name_of(step.key) not in self.store.values:
-            raise Refusal(Failure.NO_SUCH_KEY)
+        if isinstance(step, PutOp) and None in (step.value, step.lease) and name_of(step.key) not in self.store.values:
+            raise CommandRejected(CommandFailure.NO_SUCH_KEY)
 
     def check_lease(self, step: Step) -> None:
         """See that the lease of what a step writes is there.
 
-        :raises Refusal: it is not.
+        :raises CommandRejected: it is not.
         """
-        if isinstance(step, SetKey) and step.lease and step.lease not in self.store.held:
-            raise Refusal(Failure.NO_SUCH_LEASE)
+        if isinstance(step, PutOp) and step.lease and step.lease not in self.store.held:
+            raise CommandRejected(CommandFailure.NO_SUCH_LEASE)
 
     def check_read(self, step: Step) -> None:
         """See that what a step looks at is known.
 
-        :raises Refusal: it is not, or not yet.
+        :raises CommandRejected: it is not, or not yet.
         """
-        if isinstance(step, ReadKeys) and step.revision > self.store.revision:
-            raise Refusal(Failure.IN_FUTURE)
-        if isinstance(step, ReadKeys) and step.revision and step.revision < self.store.compacted:
-            raise Refusal(Failure.COMPACTED)
+        if isinstance(step, RangeOp) and step.revision > self.store.revision:
+            raise CommandRejected(CommandFailure.IN_FUTURE)
+        if isinstance(step, RangeOp) and step.revision and step.revision < self.store.compacted:
+            raise CommandRejected(CommandFailure.COMPACTED)
 
-    def _do(self, chosen: _Chosen, begin: int, end: int) -> tuple[Done, ...]:
+    def _do(self, chosen: _Chosen, begin: int, end: int) -> tuple[OpResponse, ...]:
         done, place = [], begin
         while place < end:
             step, before = chosen.steps[place], self.store.history.end
             place += 1
-            if isinstance(step, Choose):
+            if isinstance(step, Txn):
                 steps = self._do(chosen, *chosen.branch(place - 1))
                 count = self.store.history.end - before
-                done.append(Done(before, self.store.revision, count, chosen.held[place - 1], steps))
+                done.append(OpResponse(before, self.store.revision, count, chosen.held[place - 1], steps))
                 place += step.then + step.otherwise
             else:
                 count = self._change(step)
-                done.append(Done(before, self.store.revision, count))
+                done.append(OpResponse(before, self.store.revision, count))
         return tuple(done)
 
     def _change(self, step: Step) -> int:
         """Do a step that is no choice; how many keys it has changed."""
-        if isinstance(step, SetKey):
+        if isinstance(step, PutOp):
             self._set(step)
             return 1
-        if isinstance(step, RemoveKeys):
+        if isinstance(step, DeleteRangeOp):
             return self.remove([name for name, _ in self.store.between(step.key, step.end)])
         return 0
 
-    def _set(self, step: SetKey) -> None:
+    def _set(self, step: PutOp) -> None:
         name = name_of(step.key)
         row = self.store.values.get(name)
         content = row.value if step.value is None and row is not None else step.value or b""
@@ -186,27 +186,27 @@ class Performer:
     def compact(self, command: Compact) -> None:
         """Have nobody read what was before."""
         if command.revision > self.store.revision:
-            raise Refusal(Failure.IN_FUTURE)
+            raise CommandRejected(CommandFailure.IN_FUTURE)
         if command.revision <= self.store.compacted_at:
-            raise Refusal(Failure.COMPACTED)
+            raise CommandRejected(CommandFailure.COMPACTED)
         self.store.compact(command.revision)
 
     # --- leases -----------------------------------------------------------------------------------
 
-    def grant(self, command: Grant) -> None:
+    def grant(self, command: GrantLease) -> None:
         """Begin one."""
         if command.lease in self.store.held:
-            raise Refusal(Failure.LEASE_EXISTS)
+            raise CommandRejected(CommandFailure.LEASE_EXISTS)
         self.store.held[command.lease] = set()
         self.store.leases.put(str(command.lease), command.ttl_s)
 
-    def revoke(self, command: Revoke) -> None:
+    def revoke(self, command: RevokeLease) -> None:
         """End one, and delete its keys."""
         if command.lease not in self.store.held:
-            raise Refusal(Failure.NO_SUCH_LEASE)
+            raise CommandRejected(CommandFailure.NO_SUCH_LEASE)
         self._end(command.lease)
 
-    def expire(self, command: Expire) -> None:
+    def expire(self, command: ExpireLeases) -> None:
         """End those that are still there, if the master that says so has ordered it."""
         for lease in command.leases if command.epoch == self.epoch else ():
             if lease in self.store.held:
@@ -229,7 +229,7 @@ class _Chosen:
     def branch(self, place: int) -> tuple[int, int]:
         """Where the steps begin and end that a choice has led to."""
         step = self.steps[place]
-        assert isinstance(step, Choose)
+        assert isinstance(step, Txn)
         middle = place + 1 + step.then
         return (place + 1, middle) if self.held[place] else (middle, middle + step.otherwise)
 
@@ -240,17 +240,17 @@ class _Chosen:
             step = self.steps[place]
             yield place
             place += 1
-            if isinstance(step, Choose):
+            if isinstance(step, Txn):
                 yield from self.places(*self.branch(place - 1))
                 place += step.then + step.otherwise
 
 
-_PERFORM: Final[Mapping[type, Callable[[Performer, Any], Done | None]]] = {
-    SetKey: Performer.step,
-    RemoveKeys: Performer.step,
-    Transaction: Performer.transact,
-    Compact: Performer.compact,
-    Grant: Performer.grant,
-    Revoke: Performer.revoke,
-    Expire: Performer.expire,
+_PERFORM: Final[Mapping[type, Callable[[CommandExecutor, Any], OpResponse | None]]] = {
+    PutOp: CommandExecutor.step,
+    DeleteRangeOp: CommandExecutor.step,
+    TxnCommand: CommandExecutor.transact,
+    Compact: CommandExecutor.compact,
+    GrantLease: CommandExecutor.grant,
+    RevokeLease: CommandExecutor.revoke,
+    ExpireLeases: CommandExecutor.expire,
 }

@@ -18,7 +18,7 @@ from msgspec.structs import astuple
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
-from txvbcast.wire.kv_values import Change, Value
+from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
 #: Changes that are kept, at least; and bytes of keys and values, at most.
 CHANGES: Final = 100_000
@@ -30,7 +30,7 @@ PART_BYTES: Final = 80 << 10
 CHANGE_BYTES: Final = 64
 
 
-class Part(msgspec.Struct, array_like=True):
+class HistoryPart(msgspec.Struct, array_like=True):
     """Consecutive changes, in three columns.
 
     The columns of a finished part are tuples, because the garbage collector stops tracking a tuple that holds only
@@ -42,8 +42,8 @@ class Part(msgspec.Struct, array_like=True):
 
     first: int
     names: Sequence[str]
-    after: Sequence[Value]
-    before: Sequence[Value | None]
+    after: Sequence[StoredValue]
+    before: Sequence[StoredValue | None]
     size_bytes: int = 0
 
     @property
@@ -56,11 +56,11 @@ class Part(msgspec.Struct, array_like=True):
         """Whether the next entry's changes begin another part."""
         return len(self.names) >= PART_CHANGES or bool(self.names) and self.size_bytes >= PART_BYTES
 
-    def copy(self) -> Part:
+    def copy(self) -> HistoryPart:
         """Return a finished copy, which does not grow with this part."""
         return self._some(0, len(self.names), self.size_bytes)
 
-    def divided(self) -> list[Part]:
+    def divided(self) -> list[HistoryPart]:
         """The same in parts that are all full, but not much more, unless single changes are."""
         size = len(self.names)
         count = min(size, max(size // PART_CHANGES, self.size_bytes // PART_BYTES))
@@ -69,22 +69,22 @@ class Part(msgspec.Struct, array_like=True):
         places = [size * number // count for number in range(count + 1)]
         return [self._some(begin, end, self.size_bytes // count) for begin, end in pairwise(places)]
 
-    def _some(self, begin: int, end: int, size_bytes: int) -> Part:
+    def _some(self, begin: int, end: int, size_bytes: int) -> HistoryPart:
         names, after, before = self.names[begin:end], self.after[begin:end], self.before[begin:end]
-        return Part(self.first + begin, tuple(names), tuple(after), tuple(before), size_bytes)
+        return HistoryPart(self.first + begin, tuple(names), tuple(after), tuple(before), size_bytes)
 
-    def since(self, place: int) -> Iterator[Change]:
+    def since(self, place: int) -> Iterator[KeyEvent]:
         """Those from ``place`` on."""
         begin = max(0, place - self.first)
-        return map(Change, self.names[begin:], self.after[begin:], self.before[begin:])
+        return map(KeyEvent, self.names[begin:], self.after[begin:], self.before[begin:])
 
 
-class OpenPart(Part):
+class OpenPart(HistoryPart):
     """The latest part, to which the store appends changes."""
 
     names: list[str] = msgspec.field(default_factory=list)
-    after: list[Value] = msgspec.field(default_factory=list)
-    before: list[Value | None] = msgspec.field(default_factory=list)
+    after: list[StoredValue] = msgspec.field(default_factory=list)
+    before: list[StoredValue | None] = msgspec.field(default_factory=list)
 
 
 class _OnDisk(msgspec.Struct, array_like=True):
@@ -92,12 +92,14 @@ class _OnDisk(msgspec.Struct, array_like=True):
 
     first: int
     names: Sequence[str]
-    after: list[Value | None]
-    before: Sequence[Value | None]
+    after: list[StoredValue | None]
+    before: Sequence[StoredValue | None]
     size_bytes: int
 
 
-def _handed_over(parts: dict[str, Part | None], is_brief: bool) -> Iterator[tuple[str, Part | _OnDisk | None]]:
+def _handed_over(
+    parts: dict[str, HistoryPart | None], is_brief: bool
+) -> Iterator[tuple[str, HistoryPart | _OnDisk | None]]:
     """The oldest first: each is let go of about when the history drops it."""
     for name in list(parts):
         part = parts.pop(name)
@@ -116,7 +118,7 @@ _first = attrgetter("first")
 
 @implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
-class History:
+class KeyHistory:
     """All parts that are kept, the last of which grows.
 
     Changes are numbered, from 0: a **place** is how many there had been before.
@@ -126,10 +128,10 @@ class History:
     """
 
     row_type = msgspec.Raw  # most parts on disk were dropped in a later state, and are not read
-    parts: list[Part] = attrs.field(factory=lambda: [OpenPart(0)])
+    parts: list[HistoryPart] = attrs.field(factory=lambda: [OpenPart(0)])
     is_brief: bool = False
     origin: int = 0
-    _changed: dict[str, Part | None] = attrs.field(factory=dict)
+    _changed: dict[str, HistoryPart | None] = attrs.field(factory=dict)
     _size_bytes: int = 0  # of all but the latest part
 
     @property
@@ -169,7 +171,7 @@ class History:
         """Discard all changes and skip one position, so that even a reader who was up to date sees a gap."""
         self.origin = self.end + 1
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts]))
-        self._changed[str(self.origin)] = Part(self.origin, (), (), ())  # snapshots must keep the position
+        self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
         self.parts, self._size_bytes = [OpenPart(self.origin)], 0
 
     # --- looking back ---------------------------------------------------------------------
@@ -185,17 +187,17 @@ class History:
         oldest = self.parts[0]
         return oldest.after[0].modified - 1 if oldest.first > self.origin and oldest.names else 0
 
-    def since(self, place: int) -> Iterator[Change]:
+    def since(self, place: int) -> Iterator[KeyEvent]:
         """All changes that are kept, from ``place`` on, in their order; none that come later."""
         begin = max(0, bisect_right(self.parts, place, key=_first) - 1)
         for part in self.parts[begin:]:
             yield from part.since(place)
 
-    def place_behind(self, revision: int) -> int:
+    def position_after(self, revision: int) -> int:
         """How many changes there had been when the store had that revision."""
         return self._place_behind(revision, _modified)
 
-    def place_behind_entry(self, seq: int) -> int:
+    def position_after_entry(self, seq: int) -> int:
         """How many there had been with those of that entry of the log."""
         return self._place_behind(seq, _version)
 
@@ -204,22 +206,22 @@ class History:
         """The entry of the log with the latest change; 0: there was none."""
         return next((part.after[-1].version for part in reversed(self.parts) if part.after), 0)
 
-    def entries(self, seq: int) -> Iterator[tuple[int, list[Change]]]:
+    def entries(self, seq: int) -> Iterator[tuple[int, list[KeyEvent]]]:
         """The changes that are kept of each entry of the log behind ``seq``, with its seq."""
-        changes = self.since(self.place_behind_entry(seq))
+        changes = self.since(self.position_after_entry(seq))
         for found, group in groupby(changes, key=lambda change: change.after.version):
             yield found, list(group)
 
-    def _place_behind(self, number: int, number_of: Callable[[Value], int]) -> int:
+    def _place_behind(self, number: int, number_of: Callable[[StoredValue], int]) -> int:
         for part in reversed(self.parts):
             begin = bisect_right(part.after, number, key=number_of)
             if begin:
                 return part.first + begin
         return self.parts[0].first
 
-    def undone(self, place: int) -> dict[str, Value | None]:
+    def undone(self, place: int) -> dict[str, StoredValue | None]:
         """What every key that was changed since ``place`` held there."""
-        found: dict[str, Value | None] = {}
+        found: dict[str, StoredValue | None] = {}
         for part in reversed(self.parts):
             begin = max(0, place - part.first)
             found.update(zip(reversed(part.names[begin:]), reversed(part.before[begin:]), strict=True))
@@ -242,7 +244,7 @@ class History:
             changed[str(part.first)] = part.copy()
         return _handed_over(changed, self.is_brief)
 
-    def all_rows(self) -> Iterator[tuple[str, Part]]:
+    def all_rows(self) -> Iterator[tuple[str, HistoryPart]]:
         """Return all parts as they are now."""
         return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
 
@@ -254,12 +256,12 @@ class History:
             self.parts.append(OpenPart(self.end))
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])
 
-    def complete(self, values: Mapping[str, Value]) -> None:
+    def complete(self, values: Mapping[str, StoredValue]) -> None:
         """Fill in what a state has left out.
 
         :param values: what the keys hold behind the last change.
         """
-        later: dict[str, Value | None] = {}
+        later: dict[str, StoredValue | None] = {}
         for part in reversed(self.parts):
             assert isinstance(part, OpenPart)  # as restore_rows() left it
             after = part.after

@@ -22,13 +22,13 @@ from twisted.python.failure import Failure
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_operations import Expire, encode_command
+from txvbcast.wire.kv_operations import ExpireLeases, encode_command
 from txvbcast.wire.messages import KeepLeases, LeasesKept, LeaseTime, Mode, Standing
 
 log = Logger()
 
 #: How often it is looked whether one has run out.
-LOOK_S: Final = 0.25
+POLL_INTERVAL_S: Final = 0.25
 #: So long it is tried to be sure that this node is still master, and to end a lease.
 CONFIRM_S: Final = 2.0
 #: The most leases that one command expires.
@@ -41,7 +41,7 @@ KEYS_NAMED: Final = 10
 GIVEN_UP: Final = frozenset({"reboot", "redeploy"})
 
 
-class Store(Protocol):
+class LeaseStore(Protocol):
     """Where leases are kept, by the log."""
 
     @property
@@ -61,7 +61,7 @@ class Store(Protocol):
         """Have it called after every entry that was performed."""
 
 
-class Node(Protocol):
+class LeaseHost(Protocol):
     """The driver of this node."""
 
     replica: Any
@@ -77,7 +77,7 @@ class Node(Protocol):
 
 
 @attrs.define
-class Absence:
+class AnnouncedAbsence:
     """A member that is away by announcement.
 
     :ivar since_s: since when this master knows; held: leases that would have run out by now without it.
@@ -102,7 +102,7 @@ class Term:
     looked_s: float
     ends_s: dict[int, float] = attrs.field(factory=dict)
     renewed_s: dict[int, float] = attrs.field(factory=dict)
-    absences: dict[int, Absence] = attrs.field(factory=dict)
+    absences: dict[int, AnnouncedAbsence] = attrs.field(factory=dict)
     ending: frozenset[int] = frozenset()
     has_looked: bool = False
     is_asked: bool = False
@@ -133,7 +133,7 @@ class Term:
 
 
 @attrs.define(eq=False)
-class Asked:
+class LeaseRequest:
     """A lease that somebody on this node wants to keep, or to know of."""
 
     lease: int
@@ -141,7 +141,7 @@ class Asked:
     answer: Deferred[LeaseTime]
 
 
-class LeaseClock:
+class Lessor:
     """Counts the time of leases while this node is master, and asks the master for those of this node's clients.
 
     :param send: to a peer; hold_max_s: no lease stands still for longer because somebody is away.
@@ -149,8 +149,8 @@ class LeaseClock:
 
     def __init__(
         self,
-        node: Node,
-        store: Store,
+        node: LeaseHost,
+        store: LeaseStore,
         clock: Clock,
         send: Callable[[int, KeepLeases | LeasesKept], None],
         node_id: int,
@@ -163,7 +163,7 @@ class LeaseClock:
         self._node_id = node_id
         self._hold_max_s = hold_max_s
         self._term: Term | None = None
-        self._asked: dict[int, Asked] = {}
+        self._asked: dict[int, LeaseRequest] = {}
         self._number = 0
         self._questions: dict[tuple[int, bool], KeepLeases] = {}  # the latest of each node
         self._is_confirming = False
@@ -174,7 +174,7 @@ class LeaseClock:
     def start(self) -> None:
         """Look again and again."""
         self._unsubscribe = self._store.subscribe(self._on_performed)
-        self._timer = self._clock.callLater(LOOK_S, self._look)
+        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._look)
 
     def stop(self) -> None:
         """Look no more; whoever waits hears that the node stops."""
@@ -203,7 +203,7 @@ class LeaseClock:
         self._number += 1
         number = self._number
         answer: Deferred[LeaseTime] = Deferred(lambda _: self._forget(number))
-        self._asked[number] = Asked(lease, renews, answer)
+        self._asked[number] = LeaseRequest(lease, renews, answer)
         if not self._is_due:
             self._is_due = True
             self._clock.callLater(0.0, self._ask_master)
@@ -293,14 +293,14 @@ class LeaseClock:
             term.follow(self._store.lease_times(), self._clock.seconds(), 0.0)
 
     def _look(self) -> None:
-        self._timer = self._clock.callLater(LOOK_S, self._look)
+        self._timer = self._clock.callLater(POLL_INTERVAL_S, self._look)
         if self._asked:
             self._ask_master()
         term, now_s = self._term_now(), self._clock.seconds()
         if term is None:
             return
         times = self._store.lease_times()
-        if now_s - term.looked_s > self._node.replica.context.config.heartbeat.timeout_s + LOOK_S:
+        if now_s - term.looked_s > self._node.replica.context.config.heartbeat.timeout_s + POLL_INTERVAL_S:
             self._term = Term(term.epoch, now_s)  # this node stood still, and has heard nobody
             return
         term.follow(times, now_s, self._node.replica.context.config.heartbeat.timeout_s)
@@ -314,7 +314,7 @@ class LeaseClock:
         for member, core in standings.items():
             is_away = core.standing is Standing.INACTIVE and core.kind not in GIVEN_UP
             if is_away and member not in term.absences:
-                term.absences[member] = Absence(member, now_s, core.kind)
+                term.absences[member] = AnnouncedAbsence(member, now_s, core.kind)
         still: set[int] = set()
         for member, absence in tuple(term.absences.items()):
             standing = standings[member].standing if member in standings else Standing.FAILED
@@ -328,7 +328,7 @@ class LeaseClock:
         for lease in still:
             term.ends_s[lease] += now_s - term.looked_s
 
-    def _held(self, term: Term, absence: Absence, now_s: float) -> Sequence[int]:
+    def _held(self, term: Term, absence: AnnouncedAbsence, now_s: float) -> Sequence[int]:
         """Which leases stand still because of an absence; tells of those that would have run out by now without it."""
         if now_s >= absence.since_s + self._hold_max_s:
             absence.held.clear()
@@ -360,7 +360,7 @@ class LeaseClock:
         batch = tuple(sorted(islice(chain(undecided, overdue), self._batch_size(term))))
         if not batch:
             return
-        command = encode_command(Expire(term.epoch, batch))
+        command = encode_command(ExpireLeases(term.epoch, batch))
         term.ending, term.is_asked = undecided.union(batch), True
 
         def committed(_: Committed) -> None:
@@ -381,11 +381,13 @@ class LeaseClock:
 
     def _batch_size(self, term: Term) -> int:
         """Return how many leases fit into one command under the current ``limits.payload``."""
-        header_bytes = len(encode_command(Expire(term.epoch, ()))) + 2  # the length of a long array takes two more
+        header_bytes = (
+            len(encode_command(ExpireLeases(term.epoch, ()))) + 2
+        )  # the length of a long array takes two more
         fitting: int = (self._node.replica.context.config.limits.payload - header_bytes) // LEASE_ID_BYTES
         return max(1, min(fitting, EXPIRE_BATCH_MAX))
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """What ``status`` says: how many there are, and which stand still because of whom, if it is master."""
         absences = self._term.absences.values() if self._term is not None else ()
         return {

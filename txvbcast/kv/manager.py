@@ -37,12 +37,12 @@ from txvbcast.interfaces import (
 )
 from txvbcast.kv.executor import perform
 from txvbcast.kv.history import CHANGE_BYTES
-from txvbcast.kv.store import Store
+from txvbcast.kv.store import KvStore
 from txvbcast.wire import kv
 from txvbcast.wire.key_names import FIRST_TEXT
 from txvbcast.wire.kv import Delete, Operation, Put, decode_operation, decode_operations, encode_result, mismatch
-from txvbcast.wire.kv_operations import Command, Result, Transaction, encode_outcome
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_operations import Command, CommandResult, TxnCommand, encode_outcome
+from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, MEMBERS_LEVEL
 
 _MALFORMED = "the payload is not an operation of the key-value store"
@@ -57,7 +57,7 @@ class KeyValueManager:
     :ivar applied_seq: 0, or the seq of the state that it was restored from.
     """
 
-    row_type = Value
+    row_type = StoredValue
     #: For those that hold only the manager and not this module.
     put_payload = staticmethod(kv.put_payload)
     delete_payload = staticmethod(kv.delete_payload)
@@ -66,7 +66,7 @@ class KeyValueManager:
     def __init__(self, name: str = "kv") -> None:
         self.name = name
         self.applied_seq = 0
-        self.store = Store()
+        self.store = KvStore()
         self._reserved: dict[str, tuple[str, int]] = {}
         self._reservations: dict[tuple[str, int], str] = {}
         self._listeners: list[Callable[[], None]] = []
@@ -91,11 +91,11 @@ class KeyValueManager:
         found = self.store.texts(prefix, after)
         return islice(((text, value.value, value.version) for text, value in found), count_max)
 
-    def arrange(self) -> Iterator[None]:
+    def sort_keys(self) -> Iterator[None]:
         """Put the keys in order, a part at each step: what is left of that :meth:`items` does in one go."""
-        return self.store.order.arrange()
+        return self.store.order.sort_keys()
 
-    def look(self, transaction: Transaction) -> Result:
+    def look(self, transaction: TxnCommand) -> CommandResult:
         """What a transaction that changes nothing would lead to now."""
         return perform(self.store, transaction, 0, 0)
 
@@ -161,7 +161,7 @@ class KeyValueManager:
         values, part, revision = store.values, store.history.latest, store.revision
         unchanged_up_to, hidden = store.changes.period.since, store.changes.period.hidden
         names, after, before = part.names, part.after, part.before
-        unchanged: dict[str, Value | None] = {}  # until now
+        unchanged: dict[str, StoredValue | None] = {}  # until now
         listings = [listing.before for listing in store.listings] if store.listings else ()
         added = replaced_bytes = 0
         results: list[bytes] = []
@@ -190,14 +190,14 @@ class KeyValueManager:
             # As Store.write does it, which would take half as long again: most transactions are of this kind.
             if not revision:
                 added += row is None
-                value = Value(operation.value, seq)
+                value = StoredValue(operation.value, seq)
             elif row is None:
                 revision += 1
                 added += 1
-                value = Value(operation.value, seq, revision, revision)
+                value = StoredValue(operation.value, seq, revision, revision)
             else:
                 revision += 1
-                value = Value(operation.value, seq, row.created or row.version, revision, row.count + 1)
+                value = StoredValue(operation.value, seq, row.created or row.version, revision, row.count + 1)
                 replaced_bytes += len(row.value)
                 if row.lease:
                     store.let_go(name, row)
@@ -245,7 +245,7 @@ class KeyValueManager:
 
         :raises ValueError: ``state`` is not a snapshot of a key-value store; nothing is changed.
         """
-        self.restore_rows({key: Value(value, version) for key, value, version in kv.decode_snapshot(state)}, seq)
+        self.restore_rows({key: StoredValue(value, version) for key, value, version in kv.decode_snapshot(state)}, seq)
 
     # --- IIncrementalResourceManager, ILevelManager ---
 
@@ -259,15 +259,15 @@ class KeyValueManager:
         """Whether :meth:`changed_rows` would give every key."""
         return self.store.changes.are_all
 
-    def changed_rows(self) -> Iterator[tuple[str, Value | None] | None]:
+    def changed_rows(self) -> Iterator[tuple[str, StoredValue | None] | None]:
         """The keys that were written since the last call."""
         return self.store.changes.take(self.store.performed)
 
-    def all_rows(self) -> Iterator[tuple[str, Value] | None]:
+    def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return all keys as they are now."""
         return self.store.all_rows()
 
-    def restore_rows(self, rows: dict[str, Value], seq: int) -> None:
+    def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
         """Replace everything by ``rows``; reservations stay until they are decided."""
         self.store.restore_rows(rows, seq)
         self.applied_seq = seq

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Generic, TypeVar
 
-from txvbcast.wire.key_range import Span
+from txvbcast.wire.key_range import KeyRange
 
 T = TypeVar("T")
 
 
-class Index(Generic[T]):
+class RangeIndex(Generic[T]):
     """Members by the span that they watch; those of one span form a group, in the order in which they came."""
 
     def __init__(self) -> None:
         self._single: dict[bytes, dict[T, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[T, None]]] = {}
-        self._others: dict[Span, dict[T, None]] = {}
+        self._others: dict[KeyRange, dict[T, None]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._single or self._prefixes or self._others)
@@ -27,19 +27,19 @@ class Index(Generic[T]):
             for group in home.values():
                 yield from group
 
-    def _home(self, span: Span) -> tuple[dict[Any, dict[T, None]], object]:
+    def _home(self, span: KeyRange) -> tuple[dict[Any, dict[T, None]], object]:
         if span.is_single:
             return self._single, span.key
         if span.is_prefix:
             return self._prefixes.setdefault(len(span.key), {}), span.key
         return self._others, span
 
-    def add(self, span: Span, member: T) -> None:
+    def add(self, span: KeyRange, member: T) -> None:
         """It watches that span."""
         groups, place = self._home(span)
         groups.setdefault(place, {})[member] = None
 
-    def remove(self, span: Span, member: T) -> None:
+    def remove(self, span: KeyRange, member: T) -> None:
         """It does no more."""
         groups, place = self._home(span)
         groups[place].pop(member, None)

@@ -17,7 +17,7 @@ RUN_KEYS: Final = 8192
 AHEAD_KEYS: Final = 64
 
 
-class KeyOrder:
+class SortedKeys:
     """Of a dictionary.
 
     :param keys: the dictionary, which yields its latest key last.
@@ -29,7 +29,7 @@ class KeyOrder:
         self._unsorted: list[str] = []
         self.added = len(keys)  #: how many keys have come since they were looked at last
 
-    def arrange(self) -> Iterator[None]:
+    def sort_keys(self) -> Iterator[None]:
         """Sort what is new, one run at each step, until no more than a run is left."""
         if sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS:  # many are gone: listings pass over them
             self._runs, self._unsorted, self.added = [], [], len(self._keys)
@@ -52,7 +52,7 @@ class KeyOrder:
 
         :param ahead: replaces ``AHEAD_KEYS``. A lower number makes the pauses between keys shorter and more frequent.
         """
-        for _ in self.arrange():
+        for _ in self.sort_keys():
             pass
         if self.added or self._unsorted:
             self._sort()

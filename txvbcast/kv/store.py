@@ -15,11 +15,11 @@ import attrs
 from zope.interface import implementer
 
 from txvbcast.interfaces import IScannableRows, ITable
-from txvbcast.kv.dirty_keys import STEP_KEYS, Changes
-from txvbcast.kv.history import CHANGE_BYTES, History
-from txvbcast.kv.sorted_keys import KeyOrder
+from txvbcast.kv.dirty_keys import STEP_KEYS, DirtyKeys
+from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
+from txvbcast.kv.sorted_keys import SortedKeys
 from txvbcast.wire.key_names import FIRST_TEXT, MARK, behind, first_text, key_of, name_of, name_of_text, text_of
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_values import StoredValue
 
 #: The least amount by which a revision jump raises the revision.
 REVISION_JUMP: Final = 10**9
@@ -28,13 +28,13 @@ SCAN_AHEAD_KEYS: Final = 16
 
 
 @attrs.define(eq=False)
-class Listing:
+class OpenListing:
     """One that somebody still reads.
 
     :ivar before: what has been written since the moment that it shows, as it was then; None: it was not there.
     """
 
-    before: dict[str, Value | None] = attrs.field(factory=dict)
+    before: dict[str, StoredValue | None] = attrs.field(factory=dict)
 
 
 @implementer(ITable, IScannableRows)
@@ -69,7 +69,7 @@ class Numbers:
         self.now, self._changed = rows, {}
 
 
-class Store:
+class KvStore:
     """Keys by the names that ``key_names`` gives them.
 
     :ivar revision: rises by one with each transaction that changes something; 0: the cluster's level knows of none.
@@ -79,15 +79,15 @@ class Store:
     """
 
     def __init__(self) -> None:
-        self.values: dict[str, Value] = {}
-        self.changes = Changes(self.values)
+        self.values: dict[str, StoredValue] = {}
+        self.changes = DirtyKeys(self.values)
         self.performed = 0
-        self.order = KeyOrder(self.values)
-        self.history = History()
+        self.order = SortedKeys(self.values)
+        self.history = KeyHistory()
         self.revision = 0
         self.leases = Numbers()
         self.held: dict[int, set[str]] = {}
-        self.listings: WeakSet[Listing] = WeakSet()
+        self.listings: WeakSet[OpenListing] = WeakSet()
         self._counters = Numbers()
 
     @property
@@ -95,10 +95,10 @@ class Store:
         """What goes to disk besides the keys."""
         return {"history": self.history, "leases": self.leases, "counters": self._counters}
 
-    def restore_rows(self, rows: dict[str, Value], seq: int) -> None:
+    def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
         """Replace the keys by those as of ``seq``; the tables are restored by then."""
-        self.values, self.changes, self.performed = rows, Changes(rows, seq), seq
-        self.order = KeyOrder(rows)
+        self.values, self.changes, self.performed = rows, DirtyKeys(rows, seq), seq
+        self.order = SortedKeys(rows)
         self.listings.clear()  # they go on with what was
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
@@ -149,10 +149,10 @@ class Store:
         """Have a key hold ``content`` as of ``revision``, and go with ``lease``."""
         row = self.values.get(name)
         if row is None:
-            value = Value(content, seq, revision, revision, 1, lease)
+            value = StoredValue(content, seq, revision, revision, 1, lease)
             self.order.added += 1
         else:
-            value = Value(content, seq, row.created or row.version, revision, row.count + 1, lease)
+            value = StoredValue(content, seq, row.created or row.version, revision, row.count + 1, lease)
             self.let_go(name, row)
         if lease:
             self.held[lease].add(name)
@@ -169,7 +169,7 @@ class Store:
         """Delete a key that is there."""
         row = self.values.pop(name)
         self.let_go(name, row)
-        self._remember(name, Value(b"", seq, 0, revision, 0), row)
+        self._remember(name, StoredValue(b"", seq, 0, revision, 0), row)
         self.changes.period.hidden.add(name)
 
     def on_performed(self, seq: int, size_bytes: int) -> None:
@@ -182,17 +182,17 @@ class Store:
             if part.is_full:
                 self.history.begin_part()
 
-    def let_go(self, name: str, row: Value) -> None:
+    def let_go(self, name: str, row: StoredValue) -> None:
         """A key does not go with its lease any more."""
         if row.lease:
             self.held[row.lease].discard(name)
 
-    def _note_change(self, name: str, row: Value | None) -> None:
+    def _note_change(self, name: str, row: StoredValue | None) -> None:
         period = self.changes.period
         if (row is None or row.version <= period.since) and name not in period.hidden:
             self.changes.note({name: row})
 
-    def _remember(self, name: str, after: Value, before: Value | None) -> None:
+    def _remember(self, name: str, after: StoredValue, before: StoredValue | None) -> None:
         self._note_change(name, before)
         for listing in self.listings or ():  # to begin to go through a WeakSet takes long
             listing.before.setdefault(name, before)
@@ -215,7 +215,7 @@ class Store:
         found = self.values.get(self.name(text))
         return 0 if found is None else found.version
 
-    def texts(self, prefix: str, after: str) -> Iterator[tuple[str, Value]]:
+    def texts(self, prefix: str, after: str) -> Iterator[tuple[str, StoredValue]]:
         """The keys that are text and begin with ``prefix``, behind ``after``."""
         if not self.revision:
             return self.listed(self.order.between(prefix, behind(prefix), after))
@@ -245,13 +245,13 @@ class Store:
     def watched_after(self) -> int:
         """Of all entries of the log behind this one the changes are known."""
         history = self.history
-        place = history.place_behind(self.watched_from - 1)
+        place = history.position_after(self.watched_from - 1)
         if place == history.origin:
             return self._counters.now.get("jump_seq") or self._counters.now.get("begun", 0)
         last = next(history.since(place - 1))  # or the first that is kept: what is gone may have been in its entry, too
         return last.after.version
 
-    def between(self, key: bytes, end: bytes | None, place: int | None = None) -> Iterator[tuple[str, Value]]:
+    def between(self, key: bytes, end: bytes | None, place: int | None = None) -> Iterator[tuple[str, StoredValue]]:
         """The keys from ``key`` to before ``end`` (None: all that follow) with what they hold, in the order of bytes.
 
         They stay as they are now, whatever is written while somebody reads.
@@ -268,24 +268,24 @@ class Store:
         return self.listed(names, before)
 
     def listed(
-        self, names: Iterable[str], before: dict[str, Value | None] | None = None
-    ) -> Iterator[tuple[str, Value]]:
+        self, names: Iterable[str], before: dict[str, StoredValue | None] | None = None
+    ) -> Iterator[tuple[str, StoredValue]]:
         """What these keys hold now, or held where ``before`` says so; those that are not there are left out."""
-        listing = Listing({} if before is None else before)
+        listing = OpenListing({} if before is None else before)
         self.listings.add(listing)
         return _shown(self.values, listing, iter(names))
 
-    def all_rows(self) -> Iterator[tuple[str, Value] | None]:
+    def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return all keys as they are now, in any order, without copying them. None marks a pause."""
-        early = Listing()
+        early = OpenListing()
         self.listings.add(early)
         return self._scan(early)
 
-    def _scan(self, early: Listing) -> Iterator[tuple[str, Value] | None]:
+    def _scan(self, early: OpenListing) -> Iterator[tuple[str, StoredValue] | None]:
         """Sorting takes several steps, and misses keys deleted meanwhile. ``early`` has all keys changed until then."""
-        yield from self.order.arrange()
+        yield from self.order.sort_keys()
         self.listings.discard(early)
-        late, names = Listing(), self.order.between("", None, "", SCAN_AHEAD_KEYS)
+        late, names = OpenListing(), self.order.between("", None, "", SCAN_AHEAD_KEYS)
         self.listings.add(late)
         while some := [*islice(names, STEP_KEYS)]:
             yield from _shown(self.values, late, (name for name in some if name not in early.before))
@@ -309,7 +309,9 @@ def _bytes(text: str) -> bytes:
     return text.encode(errors="surrogatepass")
 
 
-def _shown(values: Mapping[str, Value], listing: Listing, names: Iterator[str]) -> Iterator[tuple[str, Value]]:
+def _shown(
+    values: Mapping[str, StoredValue], listing: OpenListing, names: Iterator[str]
+) -> Iterator[tuple[str, StoredValue]]:
     """What ``values`` held for ``names`` at the moment that the listing shows."""
     for name in names:
         found = listing.before[name] if name in listing.before else values.get(name)

@@ -7,8 +7,8 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.wire.kv_operations import Done, ReadKeys, Step, Transaction
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_operations import OpResponse, RangeOp, Step, TxnCommand
+from txvbcast.wire.kv_values import StoredValue
 
 #: Of one step that reads many keys: more are left out, and it is said that there are more.
 KEYS_MAX: Final = 1000
@@ -16,7 +16,7 @@ VALUES_BYTES_MAX: Final = 4 << 20
 
 
 @attrs.frozen
-class StepResult:
+class OpResult:
     """Of a step that was done.
 
     :ivar count: how many keys it has changed.
@@ -26,26 +26,26 @@ class StepResult:
 
     step: Step
     count: int
-    keys: Sequence[tuple[str, Value]] | None = ()
+    keys: Sequence[tuple[str, StoredValue]] | None = ()
     has_more: bool = False
 
 
-def results(store: Any, transaction: Transaction, chosen: Done) -> Iterator[StepResult]:
+def results(store: Any, transaction: TxnCommand, chosen: OpResponse) -> Iterator[OpResult]:
     """Of each step that was done, in order.
 
     :param transaction: a single choice, and its steps.
     :param chosen: what came of that choice.
     """
     for step, done in zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True):
-        if isinstance(step, ReadKeys):
-            yield StepResult(step, 0, *read(store, step.key, step.end, done.place))
+        if isinstance(step, RangeOp):
+            yield OpResult(step, 0, *read(store, step.key, step.end, done.place))
         else:
-            yield StepResult(step, done.count)
+            yield OpResult(step, done.count)
 
 
 def read(
     store: Any, key: bytes, end: bytes | None, place: int | None
-) -> tuple[Sequence[tuple[str, Value]] | None, bool]:
+) -> tuple[Sequence[tuple[str, StoredValue]] | None, bool]:
     """The first keys of a span, as they were after so many changes, and whether there are more; None: forgotten."""
     if place is not None and place < store.history.begin:
         return None, False
@@ -53,7 +53,7 @@ def read(
     return list(_first(found)), next(found, None) is not None
 
 
-def _first(found: Iterable[tuple[str, Value]]) -> Iterator[tuple[str, Value]]:
+def _first(found: Iterable[tuple[str, StoredValue]]) -> Iterator[tuple[str, StoredValue]]:
     """As many as one step may show; at least one, if there is one."""
     size_bytes = 0
     for count, (name, value) in enumerate(found, start=1):

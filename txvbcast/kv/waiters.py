@@ -8,9 +8,9 @@ from typing import Any, Final
 import attrs
 
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.kv.range_index import Index
+from txvbcast.kv.range_index import RangeIndex
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.key_range import Span
+from txvbcast.wire.key_range import KeyRange
 
 #: After so many changes of other keys a waiter is woken, to tell its client how far it is: far fewer than are kept.
 QUIET_CHANGES: Final = 10_000
@@ -24,7 +24,7 @@ class Waiter:
     :ivar since: how many changes there had ever been when it came.
     """
 
-    span: Span
+    span: KeyRange
     seen: int
     wake: Callable[[Waiter], None]
     since: int = 0
@@ -40,7 +40,7 @@ class KeyWaiters:
         self._kv = kv
         self._later = later
         self._waiters: dict[Waiter, None] = {}  # who came first is first
-        self._index: Index[Waiter] = Index()
+        self._index: RangeIndex[Waiter] = RangeIndex()
         self._place = 0
         self._is_due = False
         self._unsubscribe: Callable[[], None] | None = None

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from txvbcast.interfaces import IResourceManagerFactory
 from txvbcast.kv.manager import KeyValueFactory
-from txvbcast.managers.external.manager import ProgramFactory
+from txvbcast.managers.external.manager import ExternalManagerFactory
 
 #: Factories that need no plugin.
 BUILT_IN: dict[str, IResourceManagerFactory] = {
-    factory.plugin: factory for factory in (KeyValueFactory(), ProgramFactory())
+    factory.plugin: factory for factory in (KeyValueFactory(), ExternalManagerFactory())
 }

@@ -23,12 +23,12 @@ from txvbcast.wire.users import (
     ChangeRole,
     ChangeUser,
     Command,
-    Failure,
-    Outcome,
     Permission,
     RemoveRole,
     RemoveToken,
     RemoveUser,
+    UserFailure,
+    UserOutcome,
     decode_command,
     encode_outcome,
 )
@@ -59,9 +59,9 @@ class AccountRow(msgspec.Struct, frozen=True, array_like=True):
 class _Refusal(Exception):
     """A command is not done."""
 
-    def __init__(self, failure: Failure, name: str = "") -> None:
+    def __init__(self, failure: UserFailure, name: str = "") -> None:
         super().__init__(failure.value)
-        self.outcome = Outcome(failure, name)
+        self.outcome = UserOutcome(failure, name)
 
 
 @implementer(IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows)
@@ -109,16 +109,16 @@ class UsersManager:
         """Nothing was kept for it."""
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform ``tx``; the result is an :class:`~txvbcast.wire.users.Outcome`."""
+        """Perform ``tx``; the result is an :class:`~txvbcast.wire.users.UserOutcome`."""
         command: Command | None = decode_command(tx.payload) if self._has_begun else None
         try:
             if command is None:
-                raise _Refusal(Failure.MALFORMED)
+                raise _Refusal(UserFailure.MALFORMED)
             self._perform[type(command)](command)
         except _Refusal as refusal:
             return encode_outcome(refusal.outcome)
         self._users.settle()
-        return encode_outcome(Outcome())
+        return encode_outcome(UserOutcome())
 
     def snapshot(self) -> bytes:
         """Nodes ask for rows instead."""
@@ -168,12 +168,12 @@ class UsersManager:
         """:raises _Refusal: there is none."""
         user = self._users.users.get(name)
         if user is None:
-            raise _Refusal(Failure.NO_SUCH_USER, name)
+            raise _Refusal(UserFailure.NO_SUCH_USER, name)
         return user
 
     def _add_user(self, command: AddUser) -> None:
         if command.name in self._users.users:
-            raise _Refusal(Failure.USER_EXISTS, command.name)
+            raise _Refusal(UserFailure.USER_EXISTS, command.name)
         _check_room(len(self._users.users), USERS_MAX, "users")
         self._check_roles(command.roles)
         self._put_user(command.name, User(_in_order(command.roles), command.password))
@@ -184,7 +184,7 @@ class UsersManager:
         had = {*user.roles, *command.grant}
         for role in command.revoke:
             if role not in had:
-                raise _Refusal(Failure.NOT_GRANTED, role)
+                raise _Refusal(UserFailure.NOT_GRANTED, role)
         roles = _in_order(had.difference(command.revoke))
         self._check_admin(command.name, roles)
         password = user.password if command.password is None else command.password
@@ -199,21 +199,21 @@ class UsersManager:
         """:raises _Refusal: one of them is not there."""
         for name in names:
             if name not in BUILT_IN and name not in self._users.roles:
-                raise _Refusal(Failure.NO_SUCH_ROLE, name)
+                raise _Refusal(UserFailure.NO_SUCH_ROLE, name)
 
     def _check_admin(self, name: str, roles: Iterable[str]) -> None:
         """:raises _Refusal: nobody could change users any more, if this one had only these roles."""
         if ADMIN in roles:
             return
         if not any(ADMIN in user.roles for other, user in self._users.users.items() if other != name):
-            raise _Refusal(Failure.LAST_ADMIN, name)
+            raise _Refusal(UserFailure.LAST_ADMIN, name)
 
     def _add_token(self, command: AddToken) -> None:
         user = self._user(command.name)
         _check_room(len(user.tokens), TOKENS_MAX, f"tokens of user {command.name}")
         token = Token(command.digest, command.note)
         if self._users.owner(token.digest) is not None:
-            raise _Refusal(Failure.MALFORMED)
+            raise _Refusal(UserFailure.MALFORMED)
         self._put_user(command.name, attrs.evolve(user, tokens=(*user.tokens, token)))
 
     def _remove_token(self, command: RemoveToken) -> None:
@@ -222,7 +222,7 @@ class UsersManager:
             if left != user.tokens:
                 self._put_user(name, attrs.evolve(user, tokens=left))
                 return
-        raise _Refusal(Failure.NO_SUCH_TOKEN, command.token_id)
+        raise _Refusal(UserFailure.NO_SUCH_TOKEN, command.token_id)
 
     # --- roles ---
 
@@ -233,13 +233,13 @@ class UsersManager:
     def _check_role(self, name: str) -> None:
         """:raises _Refusal: there is none that can be changed."""
         if name in BUILT_IN:
-            raise _Refusal(Failure.BUILT_IN, name)
+            raise _Refusal(UserFailure.BUILT_IN, name)
         if name not in self._users.roles:
-            raise _Refusal(Failure.NO_SUCH_ROLE, name)
+            raise _Refusal(UserFailure.NO_SUCH_ROLE, name)
 
     def _add_role(self, command: AddRole) -> None:
         if command.name in (*BUILT_IN, ROOT) or command.name in self._users.roles:
-            raise _Refusal(Failure.ROLE_EXISTS, command.name)
+            raise _Refusal(UserFailure.ROLE_EXISTS, command.name)
         _check_room(len(self._users.roles), ROLES_MAX, "roles")
         self._put_role(command.name, _allowing((), command.allow))
 
@@ -248,7 +248,7 @@ class UsersManager:
         permissions = self._users.roles[command.name]
         spans = {(each.key, each.end) for each in permissions}
         if not spans.issuperset(command.forbid):
-            raise _Refusal(Failure.NOT_ALLOWED, command.name)
+            raise _Refusal(UserFailure.NOT_ALLOWED, command.name)
         left = [each for each in permissions if (each.key, each.end) not in command.forbid]
         self._put_role(command.name, _allowing(left, command.allow))
 
@@ -265,7 +265,7 @@ class UsersManager:
 def _check_room(count: int, count_max: int, what: str) -> None:
     """:raises _Refusal: there are as many as there may be."""
     if count >= count_max:
-        raise _Refusal(Failure.TOO_MANY, f"there are {count} {what}")
+        raise _Refusal(UserFailure.TOO_MANY, f"there are {count} {what}")
 
 
 def _in_order(names: Iterable[str]) -> tuple[str, ...]:

@@ -29,7 +29,7 @@ PAUSE_S: Final = 0.001
 KNOCKING_TIMEOUT_S: Final = 1.0
 
 
-class _Visitor(Protocol):
+class _ProbeProtocol(Protocol):
     """Waits for a word, and leaves."""
 
     transport: Any  # provides ITCPTransport
@@ -57,12 +57,12 @@ class _Visitor(Protocol):
             await self._end
 
 
-class _Visitors(Factory):
+class _ProbeFactory(Factory):
     noisy = False
-    protocol = _Visitor
+    protocol = _ProbeProtocol
 
 
-class Knocks:
+class ConnectProber:
     """Knocks at the addresses of peers.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
@@ -72,13 +72,13 @@ class Knocks:
     def __init__(self, reactor: Any, refused: Callable[[int], None]) -> None:
         self._reactor = reactor
         self._refused = refused
-        self._under_way: dict[int, Deferred[bool]] = {}
+        self._in_progress: dict[int, Deferred[bool]] = {}
 
     def knock(self, peer: int, address: Address) -> None:
         """Find out whether anybody listens there, unless that is under way."""
-        if peer in self._under_way:
+        if peer in self._in_progress:
             return
-        knocking = self._under_way[peer] = Deferred.fromCoroutine(self._is_deserted(address))
+        knocking = self._in_progress[peer] = Deferred.fromCoroutine(self._is_deserted(address))
         knocking.addTimeout(KNOCKING_TIMEOUT_S, self._reactor)
         knocking.addErrback(_given_up).addCallback(self._done, peer)
 
@@ -87,13 +87,13 @@ class Knocks:
 
         :return: fires when nothing of it is open any more.
         """
-        under_way = list(self._under_way.values())
-        for knocking in under_way:
+        in_progress = list(self._in_progress.values())
+        for knocking in in_progress:
             knocking.cancel()
-        return DeferredList(under_way).addCallback(lambda _: None)
+        return DeferredList(in_progress).addCallback(lambda _: None)
 
     def _done(self, is_deserted: bool, peer: int) -> None:
-        del self._under_way[peer]
+        del self._in_progress[peer]
         if is_deserted:
             self._refused(peer)
 
@@ -108,8 +108,8 @@ class Knocks:
     async def _refuses(self, address: Address) -> bool:
         for _ in range(KNOCKS_MAX):
             try:
-                visitor: Any = await endpoint(self._reactor, address).connect(_Visitors())
-                if await visitor.hears_a_word():
+                auth: Any = await endpoint(self._reactor, address).connect(_ProbeFactory())
+                if await auth.hears_a_word():
                     return False
             except ConnectionRefusedError:
                 return True

@@ -37,7 +37,7 @@ DROPPED_MAX: Final = 10_000
 _MAPPED: Final = "::ffff:"
 
 
-class Tally:
+class ErrorCounter:
     """Counts what keeps going wrong, and logs the first case and then each that doubles the count."""
 
     log = Logger()
@@ -88,8 +88,8 @@ class Datagrams:
     log = Logger()
 
     def __init__(self, config: Config, reactor: Any, encryption: Encryption | None = None) -> None:
-        self.malformed = Tally("a datagram was dropped")
-        self.unsent = Tally("a datagram could not be sent")
+        self.malformed = ErrorCounter("a datagram was dropped")
+        self.unsent = ErrorCounter("a datagram could not be sent")
         self._reactor = reactor
         self._encryption = encryption or Encryption(config.node_id)
         self._own_id = config.node_id

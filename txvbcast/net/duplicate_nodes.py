@@ -42,7 +42,7 @@ class _Process:
     since_s: float
 
 
-class Twins:
+class DuplicateNodeDetector:
     """Tells the processes apart that come with one node id.
 
     :param own_id: this node, where they come.

@@ -35,7 +35,7 @@ from zope.interface import implementer
 from txvbcast.core.inputs import Identity
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.tls import Encryption, Securable
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
 from txvbcast.security.tls_errors import explain
 from txvbcast.wire.codec import encode_frame
@@ -100,14 +100,14 @@ class Receiver(Protocol):
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
         """Handle a link that either side has rejected because of such a conflict."""
 
-    def farewell(self, peer: int) -> str | None:
+    def removal_notice(self, peer: int) -> str | None:
         """Why the process of a peer is to end, because it was removed from the cluster; None: it was not."""
 
     def superseded(self, reason: str) -> None:
         """Another process is this node, and this one is to stop; told once."""
 
 
-class Keeper(Protocol):
+class LinkOwner(Protocol):
     """Who keeps the links: what a link needs to know, and whom it tells.
 
     :ivar reactor: provides IReactorTime.
@@ -117,7 +117,7 @@ class Keeper(Protocol):
     """
 
     reactor: Any
-    turn: Turn
+    turn: EndOfTurnQueue
     node_id: int
     encryption: Encryption
     receiver: Receiver
@@ -170,7 +170,7 @@ class Link(Securable):
     :ivar answered_s: the reactor's time when the peer said that it is still there, None since it was asked.
     """
 
-    def __init__(self, keeper: Keeper, dialled: int | None) -> None:
+    def __init__(self, keeper: LinkOwner, dialled: int | None) -> None:
         super().__init__(keeper.encryption, dialled is not None)
         self.dialled = dialled
         self.peer = 0

@@ -21,13 +21,13 @@ from twisted.logger import Logger
 from txvbcast.config import Address, Config
 from txvbcast.config.addresses import parse_address, reached_by
 from txvbcast.core.inputs import Identity
-from txvbcast.net.connect_probe import Knocks
+from txvbcast.net.connect_probe import ConnectProber
 from txvbcast.net.dialler import Dialler
-from txvbcast.net.duplicate_nodes import ALWAYS_MS, Twins
+from txvbcast.net.duplicate_nodes import ALWAYS_MS, DuplicateNodeDetector
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Link, Receiver, identity_of
-from txvbcast.net.rejections import Objections, heartbeat_ms
+from txvbcast.net.rejections import PeerRejections, heartbeat_ms
 from txvbcast.net.tls import Encryption
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import check_hello, members_digest
 from txvbcast.wire.messages import Hello, HelloRefused, MemberLine, Message
@@ -80,7 +80,7 @@ class _LinkFactory(Factory):
 
     noisy = False
 
-    def __init__(self, links: Links, dialled: int | None) -> None:
+    def __init__(self, links: LinkManager, dialled: int | None) -> None:
         self._links = links
         self._dialled = dialled
 
@@ -88,8 +88,8 @@ class _LinkFactory(Factory):
         return Link(self._links, self._dialled) if self._links.is_running else None
 
 
-class Links:
-    """The links of one node to all other members; the :class:`~txvbcast.net.link.Keeper` of each.
+class LinkManager:
+    """The links of one node to all other members; the :class:`~txvbcast.net.link.LinkOwner` of each.
 
     :ivar is_running: whether connections are wanted: from :meth:`start` to :meth:`stop`.
     :ivar heard_of: told of the members when a peer knows more of them than this node; by default :meth:`know`.
@@ -114,7 +114,7 @@ class Links:
         link_bytes_max: int = LINK_BYTES_MAX,
         hello_timeout_s: float = HELLO_TIMEOUT_S,
         chance: Callable[[], float] = random.random,
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
         encryption: Encryption | None = None,
     ) -> None:
         self.reactor = reactor
@@ -126,15 +126,15 @@ class Links:
         self.heard_of: Callable[[tuple[MemberLine, ...]], None] = self.know
         self._config = config
         self._linked = linked
-        self.turn = turn or Turn(reactor)
+        self.turn = turn or EndOfTurnQueue(reactor)
         self._chance = chance
         self._members: tuple[MemberLine, ...] = ()
         self.page_key = ""
         self._addresses: dict[int, Address] = {}
         self._diallers: dict[int, Dialler] = {}
-        self._knocks = Knocks(reactor, self._nobody_listens)
-        self._twins = Twins(config.node_id, reactor, self._outranks)
-        self._objections = Objections(config.node_id, config.protocol.heartbeat, reactor)
+        self._knocks = ConnectProber(reactor, self._nobody_listens)
+        self._twins = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
+        self._objections = PeerRejections(config.node_id, config.protocol.heartbeat, reactor)
         self._started_s = 0.0
         self._is_superseded = False
         self._ports: list[IListeningPort] = []
@@ -202,8 +202,8 @@ class Links:
 
     def _dismissal(self, peer: int) -> HelloRefused | None:
         """What a process hears that is to end, because its node was removed from the cluster; None: it was not."""
-        farewell = self.receiver.farewell(peer)
-        return None if farewell is None else HelloRefused(farewell, rival_ms=ALWAYS_MS)
+        removal_notice = self.receiver.removal_notice(peer)
+        return None if removal_notice is None else HelloRefused(removal_notice, rival_ms=ALWAYS_MS)
 
     # --- life --------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ log = Logger()
 
 #: How long a node waits for an address of its own, and how often it looks.
 WAIT_S: Final = 60.0
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 
 _ADVICE: Final = {
     errno.EADDRINUSE: "the port is in use; stop the program that has the port (is this node running already?), "
@@ -87,4 +87,4 @@ async def listen_when_there(
             if not has_told:
                 log.warn("{error}; it may come: waiting for up to {limit}", error=error, limit=format_duration(WAIT_S))
                 has_told = True
-        await deferLater(reactor, LOOK_S)
+        await deferLater(reactor, POLL_INTERVAL_S)

@@ -13,12 +13,12 @@ from txvbcast.config import Config
 from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net.datagrams import Datagrams
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Receiver
-from txvbcast.net.link_manager import Links, configured
+from txvbcast.net.link_manager import LinkManager, configured
 from txvbcast.net.listening import cannot_listen, listen_when_there
 from txvbcast.net.resolver import is_ipv6
-from txvbcast.net.self_probe import Mirror
+from txvbcast.net.self_probe import SelfProbe
 from txvbcast.net.tls import Encryption
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.security.credentials import Credentials
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import MemberLine, Message
@@ -47,7 +47,7 @@ class Network:
         receiver: Receiver | None = None,
         link_bytes_max: int = LINK_BYTES_MAX,
         hello_timeout_s: float = HELLO_TIMEOUT_S,
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
         credentials: Credentials | None = None,
         page_key: str = "",
         told: Callable[[], None] = lambda: None,
@@ -58,14 +58,14 @@ class Network:
         self._stopping = False
         encryption = Encryption(config.node_id, credentials, has_plain=config.insecure)
         self._datagrams = Datagrams(config, reactor, encryption)
-        self._links = Links(
+        self._links = LinkManager(
             config, reactor, self._on_linked, link_bytes_max, hello_timeout_s, turn=turn, encryption=encryption
         )
         self._links.heard_of = self.know
         self._links.page_key = page_key
         self.told = told
         self._configured = self.members = configured(config)
-        self._mirror = Mirror(config, reactor, self._links)
+        self._mirror = SelfProbe(config, reactor, self._links)
 
     # --- life --------------------------------------------------------------------------
 

@@ -118,7 +118,7 @@ class QuorumProbe:
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
         """Do nothing: no peer finds a conflict with an empty log."""
 
-    def farewell(self, peer: int) -> str | None:
+    def removal_notice(self, peer: int) -> str | None:
         """Return None: without a log, no peer is known to be removed."""
         return None
 

@@ -12,7 +12,7 @@ from txvbcast.wire.messages import Hello
 REFUSAL_COUNTS_S: Final = 10.0
 
 
-class Objections:
+class PeerRejections:
     """The latest that is known of each member.
 
     :param own_id: this node; heartbeat: as it is configured.

@@ -26,7 +26,7 @@ from txvbcast.config import Address, Config
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.net.dialler import endpoint
 from txvbcast.net.duplicate_nodes import ADVICE, ALWAYS_MS
-from txvbcast.net.link_manager import Links
+from txvbcast.net.link_manager import LinkManager
 from txvbcast.net.tls import Encryption, Securable
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import Hello, HelloRefused, Message
@@ -38,7 +38,7 @@ PAUSE_S: Final = 1.0
 PATIENCE_S: Final = 5.0
 
 
-class _Caller(Securable):
+class _ProbeProtocol(Securable):
     """This node's side of a conversation, with TLS where that is offered.
 
     :ivar heard: the messages that came, and behind them None: the connection is gone.
@@ -69,24 +69,24 @@ class _Caller(Securable):
         return self._end
 
 
-class _Callers(Factory):
+class _ProbeFactory(Factory):
     noisy = False
 
     def __init__(self, encryption: Encryption) -> None:
         self._encryption = encryption
 
-    def buildProtocol(self, addr: IAddress | None) -> _Caller:
-        return _Caller(self._encryption)
+    def buildProtocol(self, addr: IAddress | None) -> _ProbeProtocol:
+        return _ProbeProtocol(self._encryption)
 
 
-class Mirror:
+class SelfProbe:
     """Looks for this node at its own peer address.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
     :param links: of this node; they hear of a rival.
     """
 
-    def __init__(self, config: Config, reactor: Any, links: Links) -> None:
+    def __init__(self, config: Config, reactor: Any, links: LinkManager) -> None:
         self._node_id = config.node_id
         self._reactor = reactor
         self._links = links
@@ -144,7 +144,7 @@ class Mirror:
     async def _ask(self, address: Address, node_id: int) -> Hello | HelloRefused | None:
         """This process's own Hello, or what a process of that node answers to it; None: neither was heard."""
         try:
-            caller: Any = await endpoint(self._reactor, address).connect(_Callers(self._links.encryption))
+            caller: Any = await endpoint(self._reactor, address).connect(_ProbeFactory(self._links.encryption))
         except (ConnectError, OSError, ValueError):
             return None
         deadline = self._reactor.callLater(CONVERSATION_TIMEOUT_S, caller.transport.abortConnection)
@@ -155,7 +155,7 @@ class Mirror:
                 deadline.cancel()
             await caller.leave()
 
-    async def _converse(self, caller: _Caller, node_id: int) -> Hello | HelloRefused | None:
+    async def _converse(self, caller: _ProbeProtocol, node_id: int) -> Hello | HelloRefused | None:
         ours, theirs = self._links.hello(), await caller.heard.get()
         if not isinstance(theirs, Hello) or (theirs.cluster_id, theirs.node_id) != (ours.cluster_id, node_id):
             return None

@@ -20,7 +20,7 @@ from txvbcast.errors import RemoteProtocolError
 from txvbcast.security import sealing
 from txvbcast.security.contexts import NodeTLS, keying_material, peer_of
 from txvbcast.security.credentials import Credentials
-from txvbcast.security.identity import Node, Principal
+from txvbcast.security.identity import NodeIdentity, Principal
 from txvbcast.security.sealing import Seals
 from txvbcast.security.transport import start_tls
 from txvbcast.wire.codec import FrameDecoder, encode_frame
@@ -91,7 +91,7 @@ class Encryption:
         """
         if shown is None:
             return None if self.has_plain else self._demand
-        if shown != Node(theirs.cluster_id, theirs.node_id):
+        if shown != NodeIdentity(theirs.cluster_id, theirs.node_id):
             return f"node {theirs.node_id} shows the certificate of {shown}: name its own in 'security:'"
         return None
 

@@ -13,7 +13,7 @@ ABSENCES_KEPT = 2000
 
 
 @attrs.frozen
-class Change:
+class ChangeReceipt:
     """The answer to :meth:`txvbcast.node.absences.Absences.begin`.
 
     :ivar unsafe: why the cluster cannot afford this absence; empty when it can, or did not say.
@@ -49,10 +49,10 @@ class ChangeRecord:
     unsafe: str = ""
     outcome: str | None = None
     actual_s: float | None = None
-    waiting: Deferred[Change] | None = None
+    waiting: Deferred[ChangeReceipt] | None = None
     timeout: Timer | None = None
 
-    def document(self, now_s: float) -> dict[str, object]:
+    def to_json(self, now_s: float) -> dict[str, object]:
         """The record for people and programs: milliseconds, and unix seconds."""
         elapsed_s = now_s - self.began_s if self.actual_s is None else self.actual_s
         return {

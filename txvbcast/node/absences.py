@@ -24,8 +24,8 @@ from txvbcast.core.membership_table import leave_step, unsafe_now
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN, concluded, unfinished
 from txvbcast.core.status import absence_of
-from txvbcast.node.absence_records import ABSENCES_KEPT, Change, ChangeRecord
-from txvbcast.node.deferrable_changes import WAIT_S, HeldChange, Notice, cancel, check_outcome
+from txvbcast.node.absence_records import ABSENCES_KEPT, ChangeReceipt, ChangeRecord
+from txvbcast.node.deferrable_changes import WAIT_S, DeferrableChange, Notice, cancel, check_outcome
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
@@ -38,7 +38,7 @@ log = Logger()
 class _Opening:
     """A change that the core has not named yet, and who waits for that."""
 
-    answer: Deferred[Change]
+    answer: Deferred[ChangeReceipt]
     wait_s: float
     opened: Callable[[int], None]
 
@@ -68,7 +68,7 @@ class Absences:
         self._wall_s = wall_s
         self._remember = remember
         self._tickets = itertools.count(1)
-        self.held: list[HeldChange] = []
+        self.held: list[DeferrableChange] = []
         self._opening: dict[int, _Opening] = {}
         self._records: deque[ChangeRecord] = deque(maxlen=ABSENCES_KEPT)
         self._halted = False
@@ -80,7 +80,7 @@ class Absences:
 
     # --- changes ---------------------------------------------------------------------------
 
-    def hold(self, notice: Notice) -> HeldChange:
+    def hold(self, notice: Notice) -> DeferrableChange:
         """Announce a change: in its turn if it can be held, at once if not.
 
         :raises ValueError: an unknown kind or member, or an expected time that is not positive.
@@ -88,7 +88,7 @@ class Absences:
         self._check(notice.kind, notice.expected_s, notice.source)
         hold_s = WAIT_S if notice.hold_s is None else notice.hold_s
         bound_s = self.clock.seconds() + _at_least_0(hold_s)
-        held = HeldChange(self, notice, dict(notice.facts), self._known_member(notice.member), bound_s)
+        held = DeferrableChange(self, notice, dict(notice.facts), self._known_member(notice.member), bound_s)
         self.held.append(held)
         held.start()
         return held
@@ -103,7 +103,7 @@ class Absences:
         wait_s: float = WAIT_S,
         member: int | None = None,
         opened: Callable[[int], None] = lambda change_id: None,
-    ) -> Deferred[Change]:
+    ) -> Deferred[ChangeReceipt]:
         """Announce at once that a change makes a member inactive.
 
         :param expected_s: how long; None leaves it to the estimator.
@@ -120,7 +120,7 @@ class Absences:
         if self._halted:
             return fail(errors.NoQuorum(errors.NODE_STOPPED))
         ticket = next(self._tickets)
-        deferred: Deferred[Change] = Deferred()
+        deferred: Deferred[ChangeReceipt] = Deferred()
         self._opening[ticket] = _Opening(deferred, wait_s, opened)
         facts = dict(facts or {})
         if who == self._replica.context.me:
@@ -135,7 +135,7 @@ class Absences:
         :raises KeyError: there is no such change under way.
         :raises ValueError: an expected time that is not positive.
         """
-        self._under_way(change_id)
+        self._in_progress(change_id)
         if expected_s is not None:
             arguments.seconds("the expected time", expected_s)
         self._step(inputs.ChangeUpdated(change_id, expected_s, dict(facts or {})))
@@ -147,10 +147,10 @@ class Absences:
         :raises ValueError: no such outcome.
         """
         check_outcome(outcome)
-        self._under_way(change_id)
+        self._in_progress(change_id)
         self._step(inputs.ChangeEnded(change_id, outcome))
 
-    def is_under_way(self, change_id: int) -> bool:
+    def is_in_progress(self, change_id: int) -> bool:
         """Whether that change has begun and not ended."""
         return any(record.change_id == change_id and record.outcome is None for record in self._records)
 
@@ -158,7 +158,7 @@ class Absences:
         """How long a change is expected to take, from its beginning on; 0 when it is not remembered."""
         return next((record.expected_s for record in self._records if record.change_id == change_id), 0.0)
 
-    def _under_way(self, change_id: int) -> ChangeRecord:
+    def _in_progress(self, change_id: int) -> ChangeRecord:
         for record in self._records:
             if record.change_id == change_id and record.outcome is None:
                 return record
@@ -232,11 +232,11 @@ class Absences:
 
         Times in milliseconds, ``began`` in unix seconds.
         """
-        return [record.document(self.clock.seconds()) for record in self._records]
+        return [record.to_json(self.clock.seconds()) for record in self._records]
 
-    def under_way(self) -> list[dict[str, object]]:
+    def in_progress(self) -> list[dict[str, object]]:
         """Those of them that are not over."""
-        return [record.document(self.clock.seconds()) for record in self._records if record.outcome is None]
+        return [record.to_json(self.clock.seconds()) for record in self._records if record.outcome is None]
 
     # --- what the core says --------------------------------------------------------------------
 
@@ -282,7 +282,7 @@ class Absences:
         cancel(record.timeout)
         waiting, record.waiting = record.waiting, None
         if waiting is not None:
-            waiting.callback(Change(record.change_id, record.expected_s, record.confirmed, record.unsafe))
+            waiting.callback(ChangeReceipt(record.change_id, record.expected_s, record.confirmed, record.unsafe))
 
     def on_closed(self, effect: effects.ChangeClosed) -> None:
         """A change is over: it is logged and kept."""

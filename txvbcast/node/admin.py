@@ -20,8 +20,8 @@ from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
 from txvbcast.node.absence_records import ABSENCES_KEPT, past_document
-from txvbcast.node.metrics import Figures
-from txvbcast.node.snapshotter import States
+from txvbcast.node.metrics import NodeMetrics
+from txvbcast.node.snapshotter import Snapshotter
 from txvbcast.wire.messages import (
     ChangeMember,
 )
@@ -52,8 +52,8 @@ class AdminHost(Protocol):
 
     config: ProtocolConfig
     replica: Replica
-    figures: Figures
-    states: States
+    figures: NodeMetrics
+    states: Snapshotter
     absence_history: AbsenceHistory
     halted: bool
 
@@ -150,7 +150,7 @@ class Admin:
         checked = self._host.replica.sums.checks.last
         known = {
             "corruption_check": None if checked is None else checked.to_json(),
-            "state_on_disk": self._host.states.document(),
+            "state_on_disk": self._host.states.to_json(),
             "absences": self._host.absence_history.counters.documents(),
             "performed": self._host.figures.performed,
         }

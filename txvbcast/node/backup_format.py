@@ -15,7 +15,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import StoreError
-from txvbcast.node.snapshot_format import FRAMES, HEADER, Frame, Head, Unpacker, check_order, pack_frame
+from txvbcast.node.snapshot_format import FRAMES, HEADER, DeltaHeader, Frame, Unpacker, check_order, pack_frame
 from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry
@@ -29,7 +29,7 @@ FIRST_LINE: Final = _FIRST_LINES[1]
 _FIRST_LINE_OF_ANY = re.compile(rb"txvbcast backup ([0-9]{1,9})\n")
 
 
-class Title(msgspec.Struct, frozen=True, omit_defaults=True):
+class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a backup is.
 
     :ivar seq: everything up to this entry of the log is in it, and nothing else.
@@ -51,7 +51,7 @@ class Title(msgspec.Struct, frozen=True, omit_defaults=True):
     level: int = 0
 
 
-class LogPiece(msgspec.Struct, frozen=True, tag="log"):
+class LogChunk(msgspec.Struct, frozen=True, tag="log"):
     """Entries that follow each other, as a node keeps them."""
 
     entries: tuple[bytes, ...]
@@ -63,11 +63,11 @@ class Complete(msgspec.Struct, frozen=True, tag="complete"):
     sha256: bytes
 
 
-Content = Union[Title, Frame, Entry, Complete]
+Content = Union[BackupHeader, Frame, Entry, Complete]
 _Read = TypeVar("_Read")
 
 
-def pack(title: Title, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
+def pack(title: BackupHeader, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
     """A backup in pieces, which are as long as those of ``state`` and ``log``."""
     digest = hashlib.sha256()
     for part in _parts(title, state, log):
@@ -76,12 +76,12 @@ def pack(title: Title, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]])
     yield pack_frame(Complete(digest.digest()))[0]
 
 
-def _parts(title: Title, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
+def _parts(title: BackupHeader, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
     first_line = _FIRST_LINES[-1] if title.level >= INTEGRITY_LEVEL else FIRST_LINE
     yield first_line + pack_frame(title)[0]
     yield from state
     for entries in log:
-        yield pack_frame(LogPiece(entries))[0]
+        yield pack_frame(LogChunk(entries))[0]
 
 
 def unpack(pieces: Iterable[bytes]) -> Iterator[Content]:
@@ -101,7 +101,7 @@ def mark_without_quorum(pieces: Iterable[bytes]) -> Iterator[bytes]:
     parts: list[bytes] = []
     contents = _Unpacking(pieces, parts.append).read()
     title = next(contents)
-    assert isinstance(title, Title)
+    assert isinstance(title, BackupHeader)
     parts.clear()
 
     def body() -> Iterator[bytes]:
@@ -129,11 +129,11 @@ class _Unpacking:
     def read(self) -> Iterator[Content]:
         """Everything."""
         self._read_first_line()
-        title = self._frame(msgspec.msgpack.Decoder(Title))
+        title = self._frame(msgspec.msgpack.Decoder(BackupHeader))
         yield title
         yield from self._state(title.state_bytes)
-        decoder: Any = msgspec.msgpack.Decoder(Union[LogPiece, Complete])
-        while isinstance(found := self._frame(decoder), LogPiece):
+        decoder: Any = msgspec.msgpack.Decoder(Union[LogChunk, Complete])
+        while isinstance(found := self._frame(decoder), LogChunk):
             yield from self._entries(found)
         if self._seq != title.seq:
             raise self._damaged(f"it ends with entry {self._seq} of the log in place of {title.seq}")
@@ -209,13 +209,13 @@ class _Unpacking:
                 raise self._damaged("it is cut off")
             self._pass(data)
             for frame in unpacker.feed(data):
-                if isinstance(frame, Head):
+                if isinstance(frame, DeltaHeader):
                     check_order(frame, self._seq)
                     self._seq = frame.prefix.seq
                 yield frame
         unpacker.finish()
 
-    def _entries(self, piece: LogPiece) -> Iterator[Entry]:
+    def _entries(self, piece: LogChunk) -> Iterator[Entry]:
         for data in piece.entries:
             self._seq += 1
             try:

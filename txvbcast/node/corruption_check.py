@@ -18,7 +18,7 @@ from txvbcast.core.replica import Replica
 from txvbcast.errors import Aborted, Committed, SubmissionError
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.wire.labels import CHECK_MARKER
-from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, StateSum
+from txvbcast.wire.messages import INTEGRITY_LEVEL, Mode, SnapshotChecksum
 
 log = Logger()
 
@@ -141,7 +141,7 @@ class CorruptionCheck:
 
     # --- hashing ---
 
-    def begin(self, steps: Iterator[StateSum | None]) -> None:
+    def begin(self, steps: Iterator[SnapshotChecksum | None]) -> None:
         """Work through the steps of a checksum, abandoning an earlier one that is not finished."""
         self.abandon()
         self._last_s = self._clock.seconds()
@@ -152,7 +152,7 @@ class CorruptionCheck:
         _cancel(self._hashing)
         self._hashing = None
 
-    def _hash(self, steps: Iterator[StateSum | None]) -> None:
+    def _hash(self, steps: Iterator[SnapshotChecksum | None]) -> None:
         try:
             checksum = next(steps)
         except Exception as error:  # noqa: BLE001 - as for a snapshot: the manager's rows may be lost

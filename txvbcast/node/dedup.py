@@ -131,7 +131,7 @@ _first = attrgetter("first")
 
 
 @attrs.define(eq=False)
-class Session:
+class ClientRequests:
     """The requests of one client.
 
     :ivar floor: numbers from 1 to this are over: they are never performed any more.
@@ -146,9 +146,9 @@ class Session:
     count: int = 0
     cut: int = 0
 
-    def copy(self, cut: int) -> Session:
+    def copy(self, cut: int) -> ClientRequests:
         """Another one that may change; the ranges are in both."""
-        return Session(self.floor, list(self.ranges), self.count, cut)
+        return ClientRequests(self.floor, list(self.ranges), self.count, cut)
 
     def find(self, number: int) -> RequestRange | None:
         """The range in which the request of that number is."""
@@ -197,7 +197,7 @@ class Session:
                 del self.ranges[0]
 
 
-class RequestWindow:
+class DedupTable:
     """The requests that the log has answered lately, and their answers.
 
     :param digest: tells the payloads of two transactions apart; the same on every node.
@@ -208,7 +208,7 @@ class RequestWindow:
         self._cuts = 0
         self._recent: deque[tuple[int, ref[Payloads]]] = deque()  # with their bytes
         self._recent_bytes = 0
-        self._sessions: OrderedDict[str, Session] = OrderedDict()
+        self._sessions: OrderedDict[str, ClientRequests] = OrderedDict()
         self._kept = 0
         self._taken: list[RequestRange] = []
 
@@ -217,7 +217,7 @@ class RequestWindow:
         self._cuts += 1
         return self._rows(tuple(self._sessions.items()))
 
-    def _rows(self, sessions: Iterable[tuple[str, Session]]) -> Iterator[tuple[str, Row]]:
+    def _rows(self, sessions: Iterable[tuple[str, ClientRequests]]) -> Iterator[tuple[str, Row]]:
         number, count, parts = 0, 0, list[Row]()
         for name, session in sessions:
             for piece in session.ranges or (None,):
@@ -233,7 +233,7 @@ class RequestWindow:
         """Know what :meth:`rows` gave, and nothing else."""
         self._sessions = OrderedDict()
         for name, floor, piece in chain.from_iterable(rows.values()):
-            session = self._sessions.setdefault(name, Session(floor, cut=self._cuts))
+            session = self._sessions.setdefault(name, ClientRequests(floor, cut=self._cuts))
             if piece is not None:
                 session.ranges.append(RequestRange.of(piece))
                 session.count += session.ranges[-1].count
@@ -314,11 +314,11 @@ class RequestWindow:
             if oldest is not None:  # some of its answers are still kept
                 oldest.shorten(self._digest)
 
-    def _add(self, session: Session, piece: RequestRange) -> None:
+    def _add(self, session: ClientRequests, piece: RequestRange) -> None:
         session.add(piece)
         self._taken.append(piece)
 
-    def _add_unknown(self, session: Session, piece: RequestRange) -> Iterator[int]:
+    def _add_unknown(self, session: ClientRequests, piece: RequestRange) -> Iterator[int]:
         """Keep what is new of ``piece``, one by one; the places of the rest."""
         for place in range(piece.count):
             if session.knows(piece.first + place):
@@ -326,16 +326,16 @@ class RequestWindow:
             else:
                 self._add(session, RequestRange(piece.first + place, 1, piece.index + place, piece.rm))
 
-    def _session(self, name: str) -> Session:
+    def _session(self, name: str) -> ClientRequests:
         session = self._sessions.get(name)
         if session is None:
-            session = self._sessions[name] = Session(cut=self._cuts)
+            session = self._sessions[name] = ClientRequests(cut=self._cuts)
         else:
             session = self._own(name, session)
             self._sessions.move_to_end(name)
         return session
 
-    def _own(self, name: str, session: Session) -> Session:
+    def _own(self, name: str, session: ClientRequests) -> ClientRequests:
         """The session, or a copy of it: what is on its way to disk does not change."""
         if session.cut != self._cuts:
             session = self._sessions[name] = session.copy(self._cuts)

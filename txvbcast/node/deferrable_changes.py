@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from txvbcast import errors
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absence_records import Change
+from txvbcast.node.absence_records import ChangeReceipt
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
 
@@ -47,7 +47,7 @@ class Announcer(Protocol):
 
     clock: Clock
     events: EventLog
-    held: list[HeldChange]
+    held: list[DeferrableChange]
 
     @property
     def retry_s(self) -> float:
@@ -64,7 +64,7 @@ class Announcer(Protocol):
         member: int,
         opened: Callable[[int], None],
         /,
-    ) -> Deferred[Change]:
+    ) -> Deferred[ChangeReceipt]:
         """Announce a change at once."""
 
     def update(self, change_id: int, expected_s: float | None, facts: Mapping[str, object], /) -> None:
@@ -73,7 +73,7 @@ class Announcer(Protocol):
     def end(self, change_id: int, outcome: str, /) -> None:
         """The change is over."""
 
-    def is_under_way(self, change_id: int, /) -> bool:
+    def is_in_progress(self, change_id: int, /) -> bool:
         """Whether that change has begun and not ended."""
 
     def expected_s(self, change_id: int, /) -> float:
@@ -87,7 +87,7 @@ class Announcer(Protocol):
 
 
 @attrs.define(eq=False)
-class HeldChange:
+class DeferrableChange:
     """A change that an adapter or an operator speaks of.
 
     One that can be held is announced in its turn: when nobody else is away whom the cluster waits for, and
@@ -126,7 +126,7 @@ class HeldChange:
         """Whether it has ended: by its source's word, or by its time."""
         if self._outcome:
             return True
-        return self.change_id is not None and not self.absences.is_under_way(self.change_id)
+        return self.change_id is not None and not self.absences.is_in_progress(self.change_id)
 
     @property
     def announced_s(self) -> float:
@@ -210,7 +210,7 @@ class HeldChange:
         failure.trap(errors.NoQuorum)
         self.stop()
 
-    def _on_answer(self, change: Change) -> None:
+    def _on_answer(self, change: ChangeReceipt) -> None:
         if self._answer is not None or change.change_id != self.change_id:
             return
         in_time = self.notice.holdable and self.absences.clock.seconds() < self.bound_s
@@ -222,7 +222,7 @@ class HeldChange:
     def _take_back(self, change_id: int) -> None:
         self.change_id, self._announced = None, False
         self._retry_s = self.absences.clock.seconds() + self.absences.retry_s
-        if self.absences.is_under_way(change_id):
+        if self.absences.is_in_progress(change_id):
             self.absences.end(change_id, "cancelled")
         self._look_after(self.absences.retry_s)
 

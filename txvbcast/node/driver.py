@@ -24,13 +24,13 @@ from txvbcast.node.absences import Absences
 from txvbcast.node.admin import AbsenceHistory, Admin
 from txvbcast.node.corruption_check import CorruptionCheck
 from txvbcast.node.event_log import EventLog
-from txvbcast.node.metrics import Figures
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.metrics import NodeMetrics
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
-from txvbcast.node.snapshot_storage import StateFiles
-from txvbcast.node.snapshotter import States
+from txvbcast.node.snapshot_storage import SnapshotFileStore
+from txvbcast.node.snapshotter import Snapshotter
 from txvbcast.node.submissions import Submissions
-from txvbcast.runtime.clock import Clock, Timer, Turn
+from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
 from txvbcast.wire.messages import (
     Entry,
     KeepLeases,
@@ -48,11 +48,11 @@ _ABSENCE_EVENTS: Final = frozenset(
 )
 
 
-class Store(Protocol):
+class LogStore(Protocol):
     """Durable storage for the log and its snapshots."""
 
     @property
-    def states(self) -> StateFiles:
+    def states(self) -> SnapshotFileStore:
         """The snapshot files."""
 
     def persist(self, write: effects.Persist, done: Callable[[int], None]) -> None:
@@ -72,7 +72,7 @@ class Store(Protocol):
         """Store the record of an absence."""
 
 
-class Network(Protocol):
+class Transport(Protocol):
     """The transport to the other nodes."""
 
     def send(self, to: int, message: Message) -> None:
@@ -112,22 +112,22 @@ class Driver:
         self,
         config: ProtocolConfig,
         stored: StoredState,
-        store: Store,
-        network: Network,
-        applications: Applications,
+        store: LogStore,
+        network: Transport,
+        resource_managers: ResourceManagers,
         clock: Clock,
         wall_s: Callable[[], float],
         on_halt: Callable[[BaseException], None],
         node_facts: Callable[[], Mapping[str, object]] = dict,
         on_step: Callable[[Input, Sequence[effects.Effect]], None] | None = None,
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
         events: EventLog | None = None,
     ) -> None:
         self.config = config
         self.replica = Replica(config, stored)
-        self.applications = applications
+        self.resource_managers = resource_managers
         self.events = events or EventLog()
-        self.figures = Figures()
+        self.figures = NodeMetrics()
         self.on_lease_message: Callable[[int, KeepLeases | LeasesKept], None] = lambda peer, message: None
         self.on_step = on_step
         self.halted = False
@@ -135,16 +135,16 @@ class Driver:
         self._store = store
         self._network = network
         self._clock = clock
-        self._turn = turn or Turn(clock)
+        self._turn = turn or EndOfTurnQueue(clock)
         self._wall_s = wall_s
         self._on_halt = on_halt
         self._inputs: deque[Input] = deque()
         self._stepping = False
         self._timers: dict[str, Timer] = {}
         self._stopper: Deferred[None] | None = None
-        self.states = States(
+        self.states = Snapshotter(
             config.node_id,
-            applications,
+            resource_managers,
             store.states,
             store.persist,
             clock,
@@ -167,7 +167,7 @@ class Driver:
         """Expose the collaborators' request methods.  They are bound directly, to save a call per transaction."""
         self.submit = self._submissions.submit
         self.submit_many = self._submissions.submit_many
-        self.hand_in = self._submissions.hand_in
+        self.submit_validated = self._submissions.submit_validated
         self.forget = self._submissions.forget
         self.outcome = self._submissions.outcome
         self.read_barrier = self._submissions.read_barrier
@@ -190,16 +190,16 @@ class Driver:
             effects.ResetLinks: lambda e: self._network.reset_links(e.reason),
             effects.MembersKnown: lambda e: self._network.know(e.members),
             effects.ReadLog: self._read_log,
-            effects.Cut: lambda e: self.states.cut(e.prefix),
-            effects.ReadState: self.states.sender.read,
-            effects.TakeState: lambda e: self.states.receiver.take(e.piece),
-            effects.KeepState: lambda e: self.states.keep_taken(),
+            effects.TakeSnapshot: lambda e: self.states.cut(e.prefix),
+            effects.ReadSnapshot: self.states.sender.read,
+            effects.ReceiveSnapshotChunk: lambda e: self.states.receiver.take(e.piece),
+            effects.RetainSnapshot: lambda e: self.states.keep_taken(),
             effects.Install: self._install,
             effects.Prepare: self._prepare,
-            effects.Release: lambda e: self.applications.release(e.flight),
+            effects.Release: lambda e: self.resource_managers.release(e.flight),
             effects.Apply: self._apply,
-            effects.LeaseHeard: lambda e: self.on_lease_message(e.peer, e.message),
-            effects.LevelReached: lambda e: self.applications.on_level(e.level, e.seq),
+            effects.LeaseMessageReceived: lambda e: self.on_lease_message(e.peer, e.message),
+            effects.LevelReached: lambda e: self.resource_managers.on_level(e.level, e.seq),
             effects.ChangeOpened: self.absences.on_opened,
             effects.ChangeEstimated: self.absences.on_estimated,
             effects.ChangeAnswered: self.absences.on_answered,
@@ -356,9 +356,9 @@ class Driver:
         """Handle a link that either side has rejected because of such a conflict."""
         self._step(inputs.PeerDiverged(peer, identity, reason))
 
-    def farewell(self, peer: int) -> str | None:
+    def removal_notice(self, peer: int) -> str | None:
         """Return the removal notice for a peer that was removed from the cluster, or None if it was not."""
-        return self.replica.disks.farewell(peer)
+        return self.replica.disks.removal_notice(peer)
 
     def speaks_for(self, peer: int, identity: Identity) -> bool:
         """Return whether ``identity`` has the peer's registered disk."""
@@ -430,16 +430,16 @@ class Driver:
         def done(refused: tuple[Refusal, ...]) -> None:
             self._step(inputs.Prepared(effect.flight.id, refused))
 
-        self.applications.prepare(effect.flight, done)
+        self.resource_managers.prepare(effect.flight, done)
 
     def _apply(self, effect: effects.Apply) -> None:
-        performed = self.applications.apply(effect.entry, effect.dead)
+        performed = self.resource_managers.apply(effect.entry, effect.dead)
         flight = effect.entry.flight
         if flight is None or effect.dead:
             return
         self.figures.performed += len(flight.items)
         if performed.starts_check:
-            self._check.begin(self.applications.checksum(effect.entry.seq))
+            self._check.begin(self.resource_managers.checksum(effect.entry.seq))
         if self.replica.context.is_own(flight.id):
             self._submissions.keep_results(flight.id, performed)
 
@@ -454,7 +454,7 @@ class Driver:
 
     def doubt(self, evidence: str) -> None:
         """Mark this node's disk as untrusted, because it may be a copy or rolled back.  The cluster re-admits it."""
-        self._step(inputs.Doubted(evidence))
+        self._step(inputs.DiskUntrusted(evidence))
 
     def stop_for(self, reason: str) -> None:
         """Halt immediately, and pass :class:`~txvbcast.errors.NodeFenced` with ``reason`` to ``on_halt``."""

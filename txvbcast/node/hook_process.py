@@ -45,7 +45,7 @@ _LAUNCHER: Final = Path(__file__).with_name("hook_launcher.py")
 
 
 @attrs.frozen
-class Ended:
+class HookResult:
     """How a run ended.
 
     :ivar problem: empty if it went well; printed: the end of what it has printed.
@@ -55,7 +55,7 @@ class Ended:
     printed: str = ""
 
 
-class Run(ProcessProtocol):
+class HookProcess(ProcessProtocol):
     """A command at work on one event.
 
     It is over when no process of its group is left.  Time in which the node itself stood still does not count, but for
@@ -73,7 +73,7 @@ class Run(ProcessProtocol):
         config: HookConfig,
         event: Mapping[str, object],
         variables: Mapping[str, str],
-        on_end: Callable[[Ended], None],
+        on_end: Callable[[HookResult], None],
     ) -> None:
         self._reactor = reactor
         self._config = config
@@ -99,7 +99,7 @@ class Run(ProcessProtocol):
         try:
             self._reactor.spawnProcess(self, words[0], words, environment)
         except (OSError, ValueError) as error:  # the second: the system's encoding lacks a character
-            self._on_end(Ended(f"it cannot be started: {error}"))
+            self._on_end(HookResult(f"it cannot be started: {error}"))
 
     def end(self, why: str) -> None:
         """Have it end, as if its time were over."""
@@ -179,7 +179,7 @@ class Run(ProcessProtocol):
         self._ticks.stop()
         self._process.loseConnection()
         printed = self._printed.decode("utf-8", "replace").strip()
-        self._on_end(Ended(self._overdue or self._exit or "", printed))
+        self._on_end(HookResult(self._overdue or self._exit or "", printed))
 
 
 def _how(error: BaseException | None) -> str:

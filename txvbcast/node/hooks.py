@@ -15,7 +15,7 @@ from twisted.logger import Logger
 from txvbcast.config import ANY_EVENT, Config, HookConfig
 from txvbcast.config.addresses import reached_by
 from txvbcast.node.event_log import Event, EventLog
-from txvbcast.node.hook_process import Ended, Run
+from txvbcast.node.hook_process import HookProcess, HookResult
 
 log = Logger()
 
@@ -87,7 +87,7 @@ class Hooks:
 
     def documents(self) -> list[Mapping[str, object]]:
         """Every hook's state, for ``status``."""
-        return [hook.document() for hook in self._hooks]
+        return [hook.to_json() for hook in self._hooks]
 
 
 class Hook:
@@ -99,7 +99,7 @@ class Hook:
         self._variables = variables
         self._reactor = reactor
         self._waiting: deque[Event] = deque()
-        self._run: Run | None = None
+        self._run: HookProcess | None = None
         self._idle: Deferred[None] | None = None
         self._done = self._failed = self._dropped = 0
         self._dropped_in_a_row = 0
@@ -135,7 +135,7 @@ class Hook:
             return
         if self._waiting:
             event = self._waiting.popleft()
-            self._run = Run(self._reactor, self.config, event, self._variables, partial(self._on_end, event))
+            self._run = HookProcess(self._reactor, self.config, event, self._variables, partial(self._on_end, event))
             self._run.start()
             return
         if self._dropped_in_a_row:
@@ -145,7 +145,7 @@ class Hook:
             idle, self._idle = self._idle, None
             idle.callback(None)
 
-    def _on_end(self, event: Event, ended: Ended) -> None:
+    def _on_end(self, event: Event, ended: HookResult) -> None:
         self._run = None
         self._go_on_soon()
         if not ended.problem:
@@ -184,7 +184,7 @@ class Hook:
         if self._run is not None:
             self._run.end("the node has stopped before it ended")
 
-    def document(self) -> Mapping[str, object]:
+    def to_json(self) -> Mapping[str, object]:
         """For ``status``, ready for JSON; of the command only the program, since arguments may be secrets."""
         since_ms = round((self._reactor.seconds() - self._since_s) * 1000)
         return {

@@ -17,10 +17,10 @@ from txvbcast.interfaces import (
     IResourceManager,
     IScannableRows,
 )
-from txvbcast.node.dedup import RequestWindow
+from txvbcast.node.dedup import DedupTable
 from txvbcast.node.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
 from txvbcast.node.snapshot_format import FRAME_ROWS, WINDOW, Loaded, chunks, joined
-from txvbcast.wire.messages import StateSum
+from txvbcast.wire.messages import SnapshotChecksum
 
 log = Logger()
 
@@ -29,7 +29,7 @@ OF_TABLE = "\0"
 
 
 @attrs.frozen
-class Part:
+class SnapshotPart:
     """The rows that a snapshot holds for one resource manager or table, or for the deduplication table.
 
     :ivar whole: whether these are all of its rows, rather than those changed since the previous snapshot.
@@ -46,9 +46,9 @@ class Part:
     is_compared: bool = False
 
 
-def _changed_rows(name: str, table: Any, is_compared: bool) -> Part:
+def _changed_rows(name: str, table: Any, is_compared: bool) -> SnapshotPart:
     whole = getattr(table, "all_rows_changed", False)
-    return Part(name, whole, drained(table.changed_rows()), fields=row_fields(table), is_compared=is_compared)
+    return SnapshotPart(name, whole, drained(table.changed_rows()), fields=row_fields(table), is_compared=is_compared)
 
 
 @contextmanager
@@ -72,7 +72,7 @@ class ManagerSnapshots:
     """
 
     def __init__(
-        self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int], window: RequestWindow
+        self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int], window: DedupTable
     ) -> None:
         self._managers = managers
         self._held_at_start = held_at_start
@@ -91,7 +91,7 @@ class ManagerSnapshots:
         types = {name: rows.row_type for name, rows in (self.incremental | self._tables).items()}
         return Loaded({name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()})  # type: ignore[valid-type]
 
-    def cut(self) -> tuple[Part, ...]:
+    def cut(self) -> tuple[SnapshotPart, ...]:
         """Capture the changes since the previous snapshot.  Return no parts if a manager cannot provide its data.
 
         Tables come before the managers' own rows: by then a busy store has many of those at hand without a lookup.
@@ -99,7 +99,7 @@ class ManagerSnapshots:
         names = sorted(self._managers)
         parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
         tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
-        window = Part(WINDOW, True, self._window.rows(), most=1)
+        window = SnapshotPart(WINDOW, True, self._window.rows(), most=1)
         return () if self._stateless else (*tables, *filter(None, parts), window)
 
     @property
@@ -108,14 +108,15 @@ class ManagerSnapshots:
         tables = (self.incremental | self._tables).items()
         return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
 
-    def with_all_rows(self, parts: Iterable[Part]) -> tuple[Part, ...]:
+    def with_all_rows(self, parts: Iterable[SnapshotPart]) -> tuple[SnapshotPart, ...]:
         """Return the result of :meth:`cut` with all rows instead of the changed ones."""
         tables = self.incremental | self._tables
         return tuple(
-            Part(part.name, True, tables[part.name].all_rows()) if part.name in tables else part for part in parts
+            SnapshotPart(part.name, True, tables[part.name].all_rows()) if part.name in tables else part
+            for part in parts
         )
 
-    def _changed(self, name: str) -> Part | None:
+    def _changed(self, name: str) -> SnapshotPart | None:
         held = self._held_at_start[name]
         if held:
             self._disable_snapshots(
@@ -123,7 +124,7 @@ class ManagerSnapshots:
             )
         return _changed_rows(name, self.incremental[name], is_compared=True)
 
-    def _snapshot(self, name: str) -> Part | None:
+    def _snapshot(self, name: str) -> SnapshotPart | None:
         if self._stateless:
             return None
         try:
@@ -134,7 +135,7 @@ class ManagerSnapshots:
         if not isinstance(snapshot, (bytes, bytearray)) or not snapshot:
             self._disable_snapshots(name, f"snapshot() gave {shortened(snapshot)}")
             return None
-        return Part(name, True, chunks(bytes(snapshot)).items(), most=1)
+        return SnapshotPart(name, True, chunks(bytes(snapshot)).items(), most=1)
 
     def _disable_snapshots(self, name: str, reason: str) -> None:
         if not self._stateless:
@@ -166,7 +167,7 @@ class ManagerSnapshots:
                     manager.restore(joined(rows), seq)
         self._window.restore_rows(loaded.parts.get(WINDOW, {}))
 
-    def checksum(self, seq: int) -> Iterator[StateSum | None]:
+    def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Capture the rows and tables of all incremental managers after entry ``seq``; see :func:`checksum_steps`.
 
         A manager that started with data of its own is left out, because this node has not seen all of its rows.

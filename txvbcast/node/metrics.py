@@ -45,7 +45,7 @@ class Latencies:
 
 
 @attrs.define
-class Figures:
+class NodeMetrics:
     """All of it, since the process began.
 
     :ivar performed: transactions that this node has performed, whoever asked for them.

@@ -22,19 +22,19 @@ from txvbcast.interfaces import (
     IResourceManager,
     Run,
 )
-from txvbcast.node.dedup import RequestWindow
+from txvbcast.node.dedup import DedupTable
 from txvbcast.node.manager_apply import Applier
-from txvbcast.node.manager_snapshots import ManagerSnapshots, Part
+from txvbcast.node.manager_snapshots import ManagerSnapshots, SnapshotPart
 from txvbcast.node.manager_votes import UNLABELLED, VoteCollector
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import CHECK_MARKER, NOBODY, Request, cut, labels_of, neighbours, requests
-from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal, StateSum
+from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Refusal, SnapshotChecksum
 
 log = Logger()
 
 
-class Performed(msgspec.Struct, frozen=True):
+class ApplyResult(msgspec.Struct, frozen=True):
     """The result of applying an entry.
 
     :ivar results: one result for each of its transactions, in order.
@@ -47,7 +47,7 @@ class Performed(msgspec.Struct, frozen=True):
     starts_check: bool = False
 
 
-class Applications:
+class ResourceManagers:
     """All resource managers of a node.
 
     :param managers: providers of :class:`~txvbcast.interfaces.IResourceManager`.
@@ -66,7 +66,7 @@ class Applications:
         self._bounded: dict[str, Any] = {
             name: each for name, each in self._managers.items() if IBoundedResourceManager.providedBy(each)
         }
-        self._window = RequestWindow(self.digest)
+        self._window = DedupTable(self.digest)
         self._votes = VoteCollector(self._managers)
         self._applier = Applier(self._managers, held_at_start)
         self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._window)
@@ -108,7 +108,7 @@ class Applications:
         """The managers that the log has transactions for, but that this node does not have."""
         return tuple(sorted(self._applier.missing))
 
-    def cut(self) -> tuple[Part, ...]:
+    def cut(self) -> tuple[SnapshotPart, ...]:
         """Capture the changes since the previous snapshot; see :meth:`ManagerSnapshots.cut`."""
         return self._snapshots.cut()
 
@@ -117,7 +117,7 @@ class Applications:
         """The name of a manager that prevents a :meth:`full_snapshot`, or an empty string."""
         return self._snapshots.unscannable
 
-    def full_snapshot(self) -> tuple[Part, ...]:
+    def full_snapshot(self) -> tuple[SnapshotPart, ...]:
         """Like :meth:`cut`, but with all rows instead of the changed ones."""
         return self._snapshots.with_all_rows(self.cut())
 
@@ -136,7 +136,7 @@ class Applications:
         self._snapshots.restore(loaded)
         self._applier.missing.update(loaded.runs[-1].head.lacking)
 
-    def checksum(self, seq: int) -> Iterator[StateSum | None]:
+    def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Checksum the managers' data after entry ``seq``, in steps; see :meth:`ManagerSnapshots.checksum`."""
         return self._snapshots.checksum(seq)
 
@@ -158,16 +158,16 @@ class Applications:
         """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
         self._applier.on_level(level, seq)
 
-    def apply(self, entry: Entry, dead: bool) -> Performed:
+    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
         """Apply a log entry.  If its flight is fenced (``dead``), abort it and return no results."""
         flight = entry.flight
         if flight is None:
             if entry.members and entry.members.min_revision is not UNSET:
                 self._applier.jump_revisions(entry.members.min_revision, entry.seq)
-            return Performed()
+            return ApplyResult()
         if dead:
             self._votes.settle(flight.id, frozenset())
-            return Performed()
+            return ApplyResult()
         labels = labels_of(flight)
         if labels is not flight.labels and any(label.rm == NOBODY for label in labels):
             text = "items of the log change nothing, at seq {seq}: {reason}"
@@ -184,7 +184,7 @@ class Applications:
             else:
                 results[begin : begin + len(run)] = self._applier.apply_run(run)
         self._window.keep(entry.seq, results, flight.items)
-        return Performed(
+        return ApplyResult(
             results, self._duplicate_results(labels, repeats, flight.items) if repeats else {}, starts_check
         )
 

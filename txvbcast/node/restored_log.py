@@ -17,12 +17,12 @@ from msgspec import UNSET
 
 from txvbcast.config import Address, MemberConfig, ProtocolConfig
 from txvbcast.core import epochs
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.context import ReplicaContext
 from txvbcast.core.inputs import StoredState
-from txvbcast.core.journal import LIFE_BITS, Journal
+from txvbcast.core.journal import INCARNATION_BITS, Journal
 from txvbcast.core.membership_table import RESTORED, initial
-from txvbcast.node.backup_format import Title
+from txvbcast.node.backup_format import BackupHeader
 from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEntry, Standing
 
 
@@ -32,20 +32,20 @@ class RestoredLog:
     :param members: the ids of the new cluster's nodes.
     """
 
-    def __init__(self, title: Title, members: Iterable[int]) -> None:
+    def __init__(self, title: BackupHeader, members: Iterable[int]) -> None:
         self._title = title
         self._members = sorted(members)
-        self._life = 1 << LIFE_BITS
+        self._life = 1 << INCARNATION_BITS
         old = tuple(MemberConfig(each, "", Address("", 0)) for each in title.members)
         stored = StoredState(incarnation=1, disk_id="", promised_epoch=0, log_epoch=0, committed=0, last_seq=0)
         context = ReplicaContext(ProtocolConfig(title.node_id, old), stored)
         self._old = Journal(context, initial(title.members))
 
-    def begin_with(self, prefix: Prefix) -> Prefix:
+    def begin_with(self, prefix: CompactedPrefix) -> CompactedPrefix:
         """Go on from there; what the new log goes on from."""
         self._old.begin_with(prefix, 0.0)
         highest = max((seen.incarnation for seen in prefix.seen), default=0)
-        self._life = ((highest >> LIFE_BITS) + 1) << LIFE_BITS
+        self._life = ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
         return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET)
 
     def follow(self, entry: Entry) -> Entry:

@@ -17,7 +17,7 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.interfaces import IScannableRows, Row
-from txvbcast.wire.messages import StateSum
+from txvbcast.wire.messages import SnapshotChecksum
 
 #: One step hashes about this many bytes. Each row counts ``ROW_BYTES`` in addition to its size.
 STEP_BYTES: Final = 128 << 10
@@ -193,7 +193,7 @@ def with_checksum(table: Any) -> Any:
     return table if IScannableRows.providedBy(table) else TrackedTable(table)
 
 
-def checksum_steps(tables: Mapping[str, Any], seq: int) -> Iterator[StateSum | None]:
+def checksum_steps(tables: Mapping[str, Any], seq: int) -> Iterator[SnapshotChecksum | None]:
     """Capture the tables as they are now, after entry ``seq``.
 
     :return: an iterator that does one short step per item. Its last item is the checksum; all others are None.
@@ -206,8 +206,8 @@ def checksum_steps(tables: Mapping[str, Any], seq: int) -> Iterator[StateSum | N
     return _combined(seq, crc32(layout.encode()), captured)
 
 
-def _combined(seq: int, layout: int, captured: Iterable[_Steps]) -> Iterator[StateSum | None]:
+def _combined(seq: int, layout: int, captured: Iterable[_Steps]) -> Iterator[SnapshotChecksum | None]:
     digest = sha256()
     for steps in captured:
         digest.update(b"%d " % (yield from steps))
-    yield StateSum(0, seq, layout, int.from_bytes(digest.digest()[:6], "big"))  # exact as a JSON number
+    yield SnapshotChecksum(0, seq, layout, int.from_bytes(digest.digest()[:6], "big"))  # exact as a JSON number

@@ -15,7 +15,7 @@ import attrs
 import msgspec
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.interfaces import Row
 
@@ -35,7 +35,7 @@ HEADER = struct.Struct("!II")
 _MAP = struct.Struct("!BH")
 
 
-class Head(msgspec.Struct, frozen=True, tag="head"):
+class DeltaHeader(msgspec.Struct, frozen=True, tag="head"):
     """How a run begins.
 
     :ivar since: the run has what has changed behind this seq; 0: everything.
@@ -45,7 +45,7 @@ class Head(msgspec.Struct, frozen=True, tag="head"):
     """
 
     version: int
-    prefix: Prefix
+    prefix: CompactedPrefix
     since: int
     whole: tuple[str, ...]
     lacking: tuple[str, ...]
@@ -81,8 +81,8 @@ class End(msgspec.Struct, frozen=True, tag="end"):
     checksum: int
 
 
-Frame = Union[Head, Rows, End]
-PackedFrame = Union[Head, PackedRows, End]
+Frame = Union[DeltaHeader, Rows, End]
+PackedFrame = Union[DeltaHeader, PackedRows, End]
 F = TypeVar("F", Frame, PackedFrame)
 
 FRAMES: msgspec.msgpack.Decoder[Frame] = msgspec.msgpack.Decoder(Frame)
@@ -186,7 +186,7 @@ class Unpacker(Generic[F]):
             frame = self._decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise self._damaged(str(error)) from error
-        if isinstance(frame, Head) != (self._packer is None):
+        if isinstance(frame, DeltaHeader) != (self._packer is None):
             raise self._damaged("a run does not end, or does not begin")
         packer = self._packer = self._packer or Packer()
         if isinstance(frame, End):
@@ -196,7 +196,7 @@ class Unpacker(Generic[F]):
             return frame
         packer.frames += 1
         packer.checksum = crc32(checksum.to_bytes(4, "big"), packer.checksum)
-        if isinstance(frame, Head) and frame.version != VERSION:
+        if isinstance(frame, DeltaHeader) and frame.version != VERSION:
             raise StoreError(f"a state of version {frame.version}, and this program reads version {VERSION}")
         return frame
 
@@ -217,7 +217,7 @@ class Unpacker(Generic[F]):
 
 
 @attrs.define
-class Span:
+class FrameRange:
     """Frames of one part that follow each other, in bytes from the beginning of their run."""
 
     part: str
@@ -225,26 +225,26 @@ class Span:
     end: int
 
 
-def add_span(spans: list[Span], part: str, begin: int, end: int) -> None:
+def add_span(spans: list[FrameRange], part: str, begin: int, end: int) -> None:
     """The next frame of rows is there."""
     if spans and spans[-1].part == part:
         spans[-1].end = end
     else:
-        spans.append(Span(part, begin, end))
+        spans.append(FrameRange(part, begin, end))
 
 
 @attrs.frozen
-class Run:
+class Delta:
     """What has changed from one state to the next, on disk.
 
     :ivar begin, size: where it is in its file, in bytes; spans: where its rows are.
     """
 
-    head: Head
+    head: DeltaHeader
     file: str
     begin: int
     size: int
-    spans: Sequence[Span]
+    spans: Sequence[FrameRange]
 
     def without(self, parts: Collection[str]) -> list[range]:
         """Where its head is, and the rows of all other parts."""
@@ -262,16 +262,16 @@ class Loaded:
     """
 
     decoders: Mapping[str, msgspec.msgpack.Decoder[dict[str, Row]]] = attrs.field(factory=dict)
-    runs: list[Run] = attrs.field(factory=list)
+    runs: list[Delta] = attrs.field(factory=list)
     parts: dict[str, dict[str, Row]] = attrs.field(factory=dict)
     wanted: Collection[str] | None = None
-    _head: Head | None = None
-    _spans: list[Span] = attrs.field(factory=list)
+    _head: DeltaHeader | None = None
+    _spans: list[FrameRange] = attrs.field(factory=list)
     _begin: int = 0  # of the present run in its file
     _end: int = 0  # of the last frame
 
     @property
-    def prefix(self) -> Prefix:
+    def prefix(self) -> CompactedPrefix:
         """The part of the log that it stands for."""
         return self.runs[-1].head.prefix
 
@@ -280,7 +280,7 @@ class Loaded:
 
         :raises StoreError: its run does not follow the one before.
         """
-        if isinstance(frame, Head):
+        if isinstance(frame, DeltaHeader):
             check_order(frame, self.prefix.seq if self.runs else 0)
             self._begin = self._end if self.runs and self.runs[-1].file == file else 0
             self.runs = [run for run in self.runs if run.head.prefix.seq <= frame.since]
@@ -293,7 +293,7 @@ class Loaded:
                 self._add_rows(frame)
         else:
             assert self._head is not None
-            self.runs.append(Run(self._head, file, self._begin, end - self._begin, self._spans))
+            self.runs.append(Delta(self._head, file, self._begin, end - self._begin, self._spans))
         self._end = end
 
     def _add_rows(self, frame: Rows) -> None:
@@ -309,7 +309,7 @@ class Loaded:
             raise StoreError(f"the state has rows that are none of {frame.part or 'the answers'}: {error}") from error
 
 
-def check_order(head: Head, before: int) -> None:
+def check_order(head: DeltaHeader, before: int) -> None:
     """A run may stand for the last ones before it, too: those of a file that was sent stay there when they are merged.
 
     :raises StoreError: it does not follow what ends with ``before``.

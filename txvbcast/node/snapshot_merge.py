@@ -18,12 +18,12 @@ from txvbcast.errors import CorruptStore
 from txvbcast.node.pacer import Pacer
 from txvbcast.node.snapshot_format import (
     PACKED_FRAMES,
+    Delta,
     PackedRows,
-    Run,
     Unpacker,
 )
 from txvbcast.node.snapshot_storage import WRITE_BYTES, SnapshotStorage
-from txvbcast.runtime.sharded_set import KeySet
+from txvbcast.runtime.sharded_set import ShardedSet
 
 #: Bytes read per step.
 READ_BYTES: Final = 256 << 10
@@ -53,13 +53,13 @@ class DeltaMerger:
             self._merging.cancel()
         self._merging = None
 
-    def _runs_to_merge(self) -> Sequence[Run]:
+    def _runs_to_merge(self) -> Sequence[Delta]:
         latest = self._storage.latest
         return _to_merge(latest.runs) if latest.runs and latest.corruption is None else ()
 
     async def _merge_all(self) -> None:
         while runs := self._runs_to_merge():
-            seen: defaultdict[str, KeySet] = defaultdict(KeySet)
+            seen: defaultdict[str, ShardedSet] = defaultdict(ShardedSet)
             if (merged := await self._merge(runs, seen)) is not None:
                 await self._storage.keep(runs, merged)
             for known in seen.values():
@@ -68,7 +68,7 @@ class DeltaMerger:
                     await self._pacer.pause()
         self._merging = None
 
-    async def _merge(self, runs: Sequence[Run], seen: defaultdict[str, KeySet]) -> Run | None:
+    async def _merge(self, runs: Sequence[Delta], seen: defaultdict[str, ShardedSet]) -> Delta | None:
         """Merge deltas into one with the newest version of each row.  Return None if one of their files is corrupt.
 
         :param seen: collects the keys of each part.  Freeing them is slow, so the caller does it in steps.
@@ -88,7 +88,7 @@ class DeltaMerger:
             self._storage.unpin(source)
 
     async def _merged(
-        self, runs: Sequence[Run], seen: defaultdict[str, KeySet], complete: set[str]
+        self, runs: Sequence[Delta], seen: defaultdict[str, ShardedSet], complete: set[str]
     ) -> AsyncIterator[PackedRows]:
         """Yield the rows of the deltas, newest first, skipping those that a later delta overrides.
 
@@ -108,7 +108,7 @@ class DeltaMerger:
                     await self._pacer.pause(0.0)
             complete.update(run.head.whole)
 
-    async def _rows_of(self, run: Run, excluded: Collection[str]) -> AsyncIterator[PackedRows]:
+    async def _rows_of(self, run: Delta, excluded: Collection[str]) -> AsyncIterator[PackedRows]:
         unpacker, wanted = Unpacker(PACKED_FRAMES), run.without(excluded)
         for span in wanted:
             for offset in span[::READ_BYTES]:
@@ -120,7 +120,7 @@ class DeltaMerger:
             unpacker.refuse_end()
 
 
-def _to_merge(runs: Sequence[Run]) -> Sequence[Run]:
+def _to_merge(runs: Sequence[Delta]) -> Sequence[Delta]:
     """Return the deltas to merge now.  A large latest delta is left out if the next is likely to supersede it."""
     latest = runs[-1]
     is_short_lived = latest.size > WRITE_BYTES and _outdated((latest, latest))
@@ -128,7 +128,7 @@ def _to_merge(runs: Sequence[Run]) -> Sequence[Run]:
     return next((some for some in choices if some and _frees_last_file(some, runs)), ())
 
 
-def _frees_last_file(some: Sequence[Run], runs: Sequence[Run]) -> bool:
+def _frees_last_file(some: Sequence[Delta], runs: Sequence[Delta]) -> bool:
     """Return whether ``some`` has every delta of its last file.
 
     Startup reads a received file in full, so a merged delta must not end in the middle of one.
@@ -136,7 +136,7 @@ def _frees_last_file(some: Sequence[Run], runs: Sequence[Run]) -> bool:
     return all(run in some for run in runs if run.file == some[-1].file)
 
 
-def _outdated(runs: Sequence[Run]) -> Sequence[Run]:
+def _outdated(runs: Sequence[Delta]) -> Sequence[Delta]:
     """Return the deltas before the latest one, as far back as it supersedes most of their data."""
     first, surplus = len(runs) - 1, 0.0
     for place in reversed(range(len(runs) - 1)):
@@ -148,7 +148,7 @@ def _outdated(runs: Sequence[Run]) -> Sequence[Run]:
     return runs[first:-1]
 
 
-def _outgrown(runs: Sequence[Run]) -> Sequence[Run]:
+def _outgrown(runs: Sequence[Delta]) -> Sequence[Delta]:
     """Return the newest deltas to merge so that each remaining delta's successors are below MERGE_TIMES its size."""
     first, later_bytes = len(runs) - 1, 0
     for place in reversed(range(len(runs))):

@@ -1,6 +1,6 @@
 """The snapshot files of one node: which are current, which are in use, and verified access to them.
 
-A snapshot is a sequence of deltas (:class:`~txvbcast.node.snapshot_format.Run`), each of which holds the rows that
+A snapshot is a sequence of deltas (:class:`~txvbcast.node.snapshot_format.Delta`), each of which holds the rows that
 changed since the one before it.
 """
 
@@ -14,20 +14,20 @@ from typing import Final, Protocol
 import attrs
 from twisted.internet.defer import Deferred, DeferredLock
 
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore
 from txvbcast.node.block_checksums import BlockChecksums
 from txvbcast.node.pacer import Pacer
 from txvbcast.node.snapshot_format import (
     FRAMES,
-    Head,
+    Delta,
+    DeltaHeader,
+    FrameRange,
     Loaded,
     PackedRows,
     Packer,
     Rows,
-    Run,
-    Span,
     Unpacker,
     add_span,
 )
@@ -36,7 +36,7 @@ from txvbcast.node.snapshot_format import (
 WRITE_BYTES: Final = 256 << 10
 
 
-class StateFiles(Protocol):
+class SnapshotFileStore(Protocol):
     """The store's snapshot files.  Operations are executed in order."""
 
     def write(
@@ -55,13 +55,13 @@ class StateFiles(Protocol):
 
 
 @attrs.frozen
-class Stored:
+class StoredSnapshot:
     """A complete snapshot on disk: a sequence of consecutive deltas.
 
     :ivar checksums: the block checksums of each of its files, by name.
     """
 
-    runs: tuple[Run, ...] = ()
+    runs: tuple[Delta, ...] = ()
     checksums: Mapping[str, BlockChecksums] = attrs.field(factory=dict)
 
     @property
@@ -75,7 +75,7 @@ class Stored:
         return tuple(dict.fromkeys(run.file for run in self.runs))
 
     @property
-    def prefix(self) -> Prefix:
+    def prefix(self) -> CompactedPrefix:
         """The prefix of the log that the snapshot covers."""
         return self.runs[-1].head.prefix
 
@@ -105,7 +105,7 @@ class SnapshotStorage:
 
     def __init__(
         self,
-        files: StateFiles,
+        files: SnapshotFileStore,
         persist: Callable[[Persist, Callable[[int], None]], None],
         pacer: Pacer,
         wall_s: Callable[[], float],
@@ -114,13 +114,13 @@ class SnapshotStorage:
         on_corrupt: Callable[[], None],
     ) -> None:
         self.files = files
-        self.latest = Stored()
+        self.latest = StoredSnapshot()
         self._persist = persist
         self._pacer = pacer
         self._wall_s = wall_s
         self._in_transfer = in_transfer
         self._on_corrupt = on_corrupt
-        self._pinned: list[Stored] = []
+        self._pinned: list[StoredSnapshot] = []
         self._keeping = DeferredLock()
         self._unfinished: set[str] = set()
         self._start = secrets.randbits(64) if start is None else start
@@ -157,12 +157,12 @@ class SnapshotStorage:
         self.files.read(name, *checksums.blocks(offset, count), read.callback)
         return checksums.verified(offset, count, await self._pacer.wait(read))
 
-    def pin(self) -> Stored:
+    def pin(self) -> StoredSnapshot:
         """Return the latest snapshot, and keep its files until :meth:`unpin`.  It has no deltas if none exists."""
         self._pinned.append(self.latest)
         return self.latest
 
-    def unpin(self, state: Stored) -> None:
+    def unpin(self, state: StoredSnapshot) -> None:
         """Release a snapshot that :meth:`pin` returned."""
         self._pinned.remove(state)
         if state.corruption is not None:
@@ -179,7 +179,9 @@ class SnapshotStorage:
         """Reset the block checksums of a file that is about to be written from its beginning."""
         self._checksums[name] = BlockChecksums(name)
 
-    async def write(self, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int) -> Run:
+    async def write(
+        self, head: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int
+    ) -> Delta:
         """Write a delta of the snapshot at ``of_seq`` to a new file, in steps."""
         name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self.unique_suffix()}"
         self._unfinished.add(name)
@@ -190,8 +192,10 @@ class SnapshotStorage:
             self._unfinished.discard(name)
             raise
 
-    async def _write_frames(self, name: str, head: Head, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]) -> Run:
-        packer, size, spans = Packer(), 0, list[Span]()
+    async def _write_frames(
+        self, name: str, head: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]
+    ) -> Delta:
+        packer, size, spans = Packer(), 0, list[FrameRange]()
         waiting = bytearray(packer.pack(head))
         async for some in rows:
             begin = size + len(waiting)
@@ -203,7 +207,7 @@ class SnapshotStorage:
                 size, waiting = await self.append(name, size, waiting, ends=False), rest
             else:
                 await self._pacer.pause()
-        return Run(head, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), spans)
+        return Delta(head, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), spans)
 
     async def append(self, name: str, size: int, data: bytes | bytearray, ends: bool) -> int:
         """Durably append to a file of ``size`` bytes, and return its new size.  ``ends`` is as in StateFiles.write."""
@@ -215,12 +219,12 @@ class SnapshotStorage:
 
     # --- changing the latest snapshot ------------------------------------------------------
 
-    def adopt(self, runs: Sequence[Run]) -> None:
+    def adopt(self, runs: Sequence[Delta]) -> None:
         """Make loaded deltas the latest snapshot, without writing to the database, and abandon unfinished files."""
         self._unfinished.clear()
         self.latest = self._stored(runs)
 
-    async def keep(self, replaced: Sequence[Run], run: Run) -> None:
+    async def keep(self, replaced: Sequence[Delta], run: Delta) -> None:
         """Durably add the delta ``run`` to the latest snapshot, in place of the deltas ``replaced``."""
         async with self._keeping:
             runs = self.latest.runs if replaced or run.head.since else ()  # a full snapshot replaces all
@@ -232,7 +236,7 @@ class SnapshotStorage:
             self._unfinished.discard(run.file)
             self._delete_unused()
 
-    async def keep_received(self, file: str, runs: Sequence[Run], on_durable: Callable[[], None]) -> None:
+    async def keep_received(self, file: str, runs: Sequence[Delta], on_durable: Callable[[], None]) -> None:
         """Durably replace the latest snapshot with the deltas of a received file.
 
         :param on_durable: called before unused files are deleted.
@@ -248,8 +252,8 @@ class SnapshotStorage:
         self._persist(Persist(0, state=" ".join(files)), kept.callback)
         await self._pacer.wait(kept)
 
-    def _stored(self, runs: Sequence[Run]) -> Stored:
-        return Stored(tuple(runs), {run.file: self._checksums[run.file] for run in runs})
+    def _stored(self, runs: Sequence[Delta]) -> StoredSnapshot:
+        return StoredSnapshot(tuple(runs), {run.file: self._checksums[run.file] for run in runs})
 
     def _delete_unused(self) -> None:
         names = {name for state in (self.latest, *self._pinned) for name in state.files}

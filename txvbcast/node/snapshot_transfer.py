@@ -9,13 +9,13 @@ import attrs
 from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
-from txvbcast.core.compacted_prefix import State
-from txvbcast.core.effects import ReadState
+from txvbcast.core.compacted_prefix import SnapshotInfo
+from txvbcast.core.effects import ReadSnapshot
 from txvbcast.core.inputs import (
     Input,
+    SnapshotChunkStored,
+    SnapshotRead,
     SnapshotUnreadable,
-    StateRead,
-    StateTaken,
 )
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.pacer import Pacer
@@ -25,14 +25,14 @@ from txvbcast.node.snapshot_format import (
     Loaded,
     Unpacker,
 )
-from txvbcast.node.snapshot_storage import SnapshotStorage, Stored
+from txvbcast.node.snapshot_storage import SnapshotStorage, StoredSnapshot
 from txvbcast.runtime.clock import Clock, Timer
-from txvbcast.wire.messages import StatePiece
+from txvbcast.wire.messages import SnapshotChunk
 
 log = Logger()
 
 #: Maximum size of one chunk of a transfer.
-PIECE_BYTES: Final = 128 << 10
+CHUNK_BYTES: Final = 128 << 10
 #: A snapshot that is being sent is kept for this long after the last request for it.
 SERVED_S: Final = 60.0
 #: A request for a corrupt snapshot is rejected after this delay: a member without another source asks again at once.
@@ -60,7 +60,7 @@ class SnapshotSender:
         self._clock = clock
         self._step = step
         self._on_corrupt = on_corrupt
-        self._served: dict[str, tuple[Stored, float]] = {}  # with the time of the last request
+        self._served: dict[str, tuple[StoredSnapshot, float]] = {}  # with the time of the last request
         self._rejections: dict[int, Timer] = {}
 
     def stop(self) -> None:
@@ -74,19 +74,19 @@ class SnapshotSender:
         self._served = {name: asked for name, asked in self._served.items() if asked[1] + SERVED_S > now_s}
         return {name for state, _ in self._served.values() for name in state.files}
 
-    def read(self, effect: ReadState) -> None:
+    def read(self, effect: ReadSnapshot) -> None:
         """Read a requested chunk.  If that snapshot is no longer kept, start over with the latest one.
 
         The request is rejected if the snapshot turns out to be corrupt.
         """
         name, offset = effect.name, effect.offset
-        served, _ = self._served.get(name, (Stored(), 0.0))
+        served, _ = self._served.get(name, (StoredSnapshot(), 0.0))
         if offset >= served.size or served.corruption is not None:
             name, offset = f"{self._node_id}:{' '.join(self._storage.latest.files)}", 0
         state, _ = self._served.get(name, (self._storage.latest, 0.0))
         self._served[name] = state, self._clock.seconds()
         file, begin, left = state.find(offset)
-        prefix, checksums, count = state.prefix, state.checksums[file], min(left, PIECE_BYTES)
+        prefix, checksums, count = state.prefix, state.checksums[file], min(left, CHUNK_BYTES)
 
         def reject() -> None:
             self._rejections[effect.token] = self._clock.callLater(REJECT_DELAY_S, self._reject, effect.token)
@@ -98,7 +98,7 @@ class SnapshotSender:
             except CorruptStore:
                 reject()
             else:
-                self._step(StateRead(effect.token, name, prefix.seq, prefix.epoch, state.size, offset, chunk))
+                self._step(SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, state.size, offset, chunk))
 
         if state.corruption is None:
             self._storage.files.read(file, *checksums.blocks(begin, count), done)
@@ -131,11 +131,11 @@ class Incoming:
     loaded: Loaded | None = None
     is_busy: bool = False
 
-    def answer(self) -> StateTaken:
+    def answer(self) -> SnapshotChunkStored:
         """Return the input that reports the transfer's progress to the replica."""
         if self.loaded is None:
-            return StateTaken(self.name, self.taken)
-        return StateTaken(self.name, self.taken, State(self.loaded.prefix, self.file))
+            return SnapshotChunkStored(self.name, self.taken)
+        return SnapshotChunkStored(self.name, self.taken, SnapshotInfo(self.loaded.prefix, self.file))
 
 
 class SnapshotReceiver:
@@ -177,7 +177,7 @@ class SnapshotReceiver:
         """Return the name of the file that is being received, if any."""
         return set() if self.incoming is None else {self.incoming.file}
 
-    def take(self, piece: StatePiece) -> None:
+    def take(self, piece: SnapshotChunk) -> None:
         """Store and decode a received chunk.  The node's data does not change until the snapshot is installed."""
         incoming = self.incoming
         if incoming is None or incoming.name != piece.name:
@@ -190,7 +190,7 @@ class SnapshotReceiver:
         else:
             self._step(incoming.answer())
 
-    def _begin_transfer(self, piece: StatePiece) -> Incoming:
+    def _begin_transfer(self, piece: SnapshotChunk) -> Incoming:
         if self._loading is not None:
             self._loading.cancel()
         file = self._partial_file = self._partial_file or f"0-{piece.seq}-{self._storage.unique_suffix()}-sent"
@@ -212,7 +212,7 @@ class SnapshotReceiver:
         except StoreError as error:
             log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
             self.incoming = self._loading = None
-            self._step(StateTaken(incoming.name, 0, is_corrupt=True))
+            self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
             return
         self._taken(incoming, len(data))
 

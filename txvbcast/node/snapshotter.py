@@ -15,30 +15,30 @@ from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.core.compacted_prefix import Prefix
+from txvbcast.core.compacted_prefix import CompactedPrefix
 from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import (
     Input,
     SnapshotCorrupt,
-    StateKept,
-    StateLoaded,
+    SnapshotLoaded,
+    SnapshotRetained,
 )
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.manager_snapshots import Part
+from txvbcast.node.manager_snapshots import SnapshotPart
 from txvbcast.node.pacer import Pacer
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import (
     VERSION,
-    Head,
+    DeltaHeader,
     Loaded,
     Rows,
     pack_rows,
 )
 from txvbcast.node.snapshot_merge import DeltaMerger
-from txvbcast.node.snapshot_storage import SnapshotStorage, StateFiles, Stored
+from txvbcast.node.snapshot_storage import SnapshotFileStore, SnapshotStorage, StoredSnapshot
 from txvbcast.node.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.messages import StateSum
+from txvbcast.wire.messages import SnapshotChecksum
 
 log = Logger()
 
@@ -56,7 +56,7 @@ class DeltaChecksum:
     count: int = 0
     rows: int = 0
 
-    def pack(self, part: Part) -> Iterator[Rows]:
+    def pack(self, part: SnapshotPart) -> Iterator[Rows]:
         """Pack the rows of ``part`` into frames, and add them to the checksum."""
         self.rows = crc32(f"{part.name}: {part.fields}; ".encode(), self.rows)
         return pack_rows(part.name, part.rows, part.most, self._count)
@@ -65,12 +65,12 @@ class DeltaChecksum:
         self.count += len(pairs)
         self.checksum += sum(map(crc32, pairs))
 
-    def result(self, head: Head) -> StateSum | None:
+    def result(self, head: DeltaHeader) -> SnapshotChecksum | None:
         """Return the checksum of the delta, or None if it had no rows to compare."""
-        return StateSum(head.since, head.prefix.seq, self.rows, self.checksum) if self.count else None
+        return SnapshotChecksum(head.since, head.prefix.seq, self.rows, self.checksum) if self.count else None
 
 
-class States:
+class Snapshotter:
     """The snapshotter of one node.
 
     :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
@@ -86,8 +86,8 @@ class States:
     def __init__(
         self,
         node_id: int,
-        applications: Applications,
-        files: StateFiles,
+        resource_managers: ResourceManagers,
+        files: SnapshotFileStore,
         persist: Callable[[Persist, Callable[[int], None]], None],
         clock: Clock,
         wall_s: Callable[[], float],
@@ -96,7 +96,7 @@ class States:
         failed: Callable[[BaseException], None],
         start: int | None = None,
     ) -> None:
-        self._applications = applications
+        self._resource_managers = resource_managers
         self._clock = clock
         self._wall_s = wall_s
         self._step = step
@@ -107,7 +107,7 @@ class States:
         )
         self._merger = DeltaMerger(self._storage, self._pacer)
         self.sender = SnapshotSender(node_id, self._storage, clock, step, self._replace_if_corrupt)
-        self.receiver = SnapshotReceiver(self._storage, self._pacer, applications.empty, self._check, step, tell)
+        self.receiver = SnapshotReceiver(self._storage, self._pacer, resource_managers.empty, self._check, step, tell)
         self._made = 0
         self._cut_at = 0  # the next delta holds the changes after this seq
         self._making: Deferred[None] | None = None
@@ -123,7 +123,7 @@ class States:
         self.sender.stop()
         self._making = None
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """Return ``state_on_disk`` of the status: the latest snapshot, transfer progress and the longest step."""
         incoming = self.receiver.incoming
         return {
@@ -135,11 +135,11 @@ class States:
             "longest_step_ms": round(self._pacer.longest_s * 1000, 3),
         }
 
-    def lend(self) -> Stored:
+    def lend(self) -> StoredSnapshot:
         """Pin the latest snapshot for a backup, and return it.  It has no deltas if none exists."""
         return self._storage.pin()
 
-    def take_back(self, state: Stored) -> None:
+    def take_back(self, state: StoredSnapshot) -> None:
         """Unpin a snapshot that :meth:`lend` returned.  It is replaced if reads found it corrupt."""
         self._storage.unpin(state)
 
@@ -154,23 +154,23 @@ class States:
         :raises CorruptStore: it is corrupt.
         :raises StoreError: this node cannot use it.
         """
-        loaded = self._applications.empty()
+        loaded = self._resource_managers.empty()
         self._storage.load(files, loaded)
         self._check(loaded)
         return loaded
 
     def _check(self, loaded: Loaded) -> None:
-        objection = self._applications.objection(loaded)
+        objection = self._resource_managers.objection(loaded)
         if objection:
             raise StoreError(f"the state cannot be used: {objection}")
 
-    def begin_with(self, loaded: Loaded) -> StateLoaded:
+    def begin_with(self, loaded: Loaded) -> SnapshotLoaded:
         """Restore the resource managers from a loaded snapshot, before they have applied any entry.
 
         :raises StoreError: a resource manager rejects it.
         """
         self._restore(loaded)
-        return StateLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.runs[-1].head.made_unix_s))
+        return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.runs[-1].head.made_unix_s))
 
     def install(self) -> None:
         """Replace this node's data with the snapshot that was received last."""
@@ -179,7 +179,7 @@ class States:
         self._restore(loaded)
 
     def _restore(self, loaded: Loaded) -> None:
-        self._applications.restore(loaded)
+        self._resource_managers.restore(loaded)
         self._storage.adopt(loaded.runs)
         self._cut_at = loaded.prefix.seq
 
@@ -190,26 +190,26 @@ class States:
     async def _keep_taken(self) -> None:
         await self.receiver.retain()
         self._making = None
-        self._step(StateKept(self._storage.latest.prefix.seq))
+        self._step(SnapshotRetained(self._storage.latest.prefix.seq))
 
     # --- taking snapshots ----------------------------------------------------------------
 
-    def cut(self, prefix: Prefix) -> None:
+    def cut(self, prefix: CompactedPrefix) -> None:
         """Take a snapshot of the current data, unless an earlier one is still being written.
 
         If the snapshot on disk is corrupt, a full snapshot replaces it if the resource managers can provide one.
         """
         began_s = self._clock.seconds()
         self._pacer.begin_step()
-        is_full = self._storage.latest.corruption is not None and not self._applications.unscannable
+        is_full = self._storage.latest.corruption is not None and not self._resource_managers.unscannable
         if self._making is not None or (began_s < self._rests_until_s and not is_full):
             return
-        parts = self._applications.full_snapshot() if is_full else self._applications.cut()
+        parts = self._resource_managers.full_snapshot() if is_full else self._resource_managers.cut()
         self._throttle_if_slow(self._clock.seconds() - began_s)
         if parts:
             whole = tuple(part.name for part in parts if part.whole)
             since = 0 if is_full else self._cut_at
-            head = Head(VERSION, prefix, since, whole, self._applications.lacking, self._wall_s())
+            head = DeltaHeader(VERSION, prefix, since, whole, self._resource_managers.lacking, self._wall_s())
             self._cut_at = prefix.seq
             self._making = self._pacer.start(self._make(head, parts))
 
@@ -222,14 +222,14 @@ class States:
                 ms=round(took_s * 1000),
             )
 
-    async def _make(self, head: Head, parts: Sequence[Part]) -> None:
+    async def _make(self, head: DeltaHeader, parts: Sequence[SnapshotPart]) -> None:
         self._merger.start()  # deltas left by an earlier incarnation
         checksum = DeltaChecksum()
         run = await self._storage.write(head, _packed(parts, checksum), head.prefix.seq)
         await self._storage.keep((), run)
         self._making = None
         self._made += 1
-        self._step(StateKept(head.prefix.seq, checksum.result(head)))
+        self._step(SnapshotRetained(head.prefix.seq, checksum.result(head)))
         self._replace_if_corrupt()
         self._merger.start()
 
@@ -238,7 +238,7 @@ class States:
 
         The node keeps running if it cannot take one: its memory may hold the only intact copy of the data.
         """
-        corruption, unscannable = self._storage.latest.corruption, self._applications.unscannable
+        corruption, unscannable = self._storage.latest.corruption, self._resource_managers.unscannable
         if corruption is None:
             return
         if corruption is not self._reported:
@@ -251,7 +251,7 @@ class States:
             self._step(SnapshotCorrupt())
 
 
-async def _packed(parts: Iterable[Part], checksum: DeltaChecksum) -> AsyncIterator[Rows]:
+async def _packed(parts: Iterable[SnapshotPart], checksum: DeltaChecksum) -> AsyncIterator[Rows]:
     for part in parts:
         for some in checksum.pack(part) if part.is_compared else pack_rows(part.name, part.rows, part.most):
             yield some

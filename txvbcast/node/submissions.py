@@ -1,7 +1,7 @@
 """Client transactions and read barriers, from submission to reply.
 
 Each request gets a ticket, by which the core's effects refer to it.  The results of a submission go to its
-:class:`Sink`.
+:class:`OutcomeSink`.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from twisted.internet.defer import Deferred, fail
 from txvbcast import errors
 from txvbcast.config import ProtocolConfig
 from txvbcast.core import effects, inputs
-from txvbcast.core.effects import Share
+from txvbcast.core.effects import SubmissionSlice
 from txvbcast.core.inputs import Input
 from txvbcast.core.replica import Replica
-from txvbcast.node.metrics import Figures
-from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.metrics import NodeMetrics
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
 from txvbcast.wire import arguments
 from txvbcast.wire.labels import label_of_one
@@ -38,7 +38,7 @@ from txvbcast.wire.messages import (
 RESULTS_BYTES_MAX: Final = 16 * 1024 * 1024
 
 
-class Sink(Protocol):
+class OutcomeSink(Protocol):
     """The receiver of a submission's outcomes.
 
     Each transaction is reported exactly once, in any number of calls.  Neither method may raise.
@@ -59,7 +59,7 @@ class _Submission(msgspec.Struct):
     :ivar answered: the offsets of the reported ones.
     """
 
-    sink: Sink
+    sink: OutcomeSink
     mode: Mode
     begun_s: float
     count: int
@@ -136,7 +136,7 @@ def _as_unknown(error: errors.SubmissionError) -> errors.OutcomeUnknown:
     return errors.OutcomeUnknown(reason, error.who)
 
 
-def _report_committed(sink: Sink, share: Share, seq: int, index: int, performed: Performed) -> None:
+def _report_committed(sink: OutcomeSink, share: SubmissionSlice, seq: int, index: int, performed: ApplyResult) -> None:
     """Report ``share``, which starts at ``index`` of the entry.  Duplicates are reported separately."""
     end = index + share.count
     start = index
@@ -158,8 +158,8 @@ class SubmissionHost(Protocol):
 
     config: ProtocolConfig
     replica: Replica
-    applications: Applications
-    figures: Figures
+    resource_managers: ResourceManagers
+    figures: NodeMetrics
     halted: bool
 
 
@@ -186,7 +186,7 @@ class Submissions:
         self._tickets = tickets
         self._pending: dict[int, _Submission] = {}
         self._readers: dict[int, Deferred[int]] = {}
-        self._results: dict[FlightId, Performed] = {}
+        self._results: dict[FlightId, ApplyResult] = {}
 
     def effect_handlers(self) -> dict[type, Callable[[Any], None]]:
         """Return the handlers of the effects that concern submissions and reads, by effect type."""
@@ -235,7 +235,7 @@ class Submissions:
         return one.deferred
 
     def submit_many(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
     ) -> int:
         """Submit several transactions, each of which commits or fails independently.
 
@@ -246,17 +246,19 @@ class Submissions:
         :raises TypeError, ValueError: as for :meth:`submit`, or the labels do not match the number of payloads.
         """
         payloads, labels = arguments.many_data("payloads", payloads), arguments.labels(labels)
-        return self.hand_in(payloads, labels, arguments.mode(mode), arguments.seconds("the timeout", timeout_s), sink)
+        return self.submit_validated(
+            payloads, labels, arguments.mode(mode), arguments.seconds("the timeout", timeout_s), sink
+        )
 
-    def hand_in(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Sink
+    def submit_validated(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: OutcomeSink
     ) -> int:
         """Like :meth:`submit_many`, for arguments whose types are already validated, such as decoded messages.
 
         :raises ValueError: a resource manager is unknown, a payload exceeds ``limits.payload``, or the labels do not
             match the number of payloads.
         """
-        self._host.applications.check(labels, len(payloads))
+        self._host.resource_managers.check(labels, len(payloads))
         limit, largest = self._host.config.limits.payload, max(map(len, payloads))
         if largest > limit:
             raise ValueError(f"a payload of {largest} bytes is above limits.payload, {limit} bytes")
@@ -264,7 +266,7 @@ class Submissions:
         if self._host.halted:
             self._report_failed(sink, range(len(payloads)), errors.NoQuorum(errors.NODE_STOPPED))
             return ticket
-        overload = self._host.applications.overload(labels)
+        overload = self._host.resource_managers.overload(labels)
         if overload:
             self._report_failed(sink, range(len(payloads)), errors.Overloaded(overload))
             return ticket
@@ -278,11 +280,11 @@ class Submissions:
 
     def outcome(self, request_id: str) -> errors.Committed | None:
         """Return the result of the transaction with this request ID, or None if this node has no record of it."""
-        return self._host.applications.outcome(request_id)
+        return self._host.resource_managers.outcome(request_id)
 
     # --- replies -------------------------------------------------------------------------
 
-    def keep_results(self, flight: FlightId, performed: Performed) -> None:
+    def keep_results(self, flight: FlightId, performed: ApplyResult) -> None:
         """Keep the results of one of this node's flights until the core replies to its clients or drops them."""
         self._results[flight] = performed
 
@@ -331,7 +333,7 @@ class Submissions:
     def _forget_results(self, effect: effects.ForgetResults) -> None:
         self._results.pop(effect.flight, None)
 
-    def _claim_sink(self, share: Share) -> Sink | None:
+    def _claim_sink(self, share: SubmissionSlice) -> OutcomeSink | None:
         """Mark ``share`` as reported and return its sink, or None if the submission was forgotten."""
         submission = self._pending.get(share.ticket)
         if submission is None:
@@ -342,14 +344,14 @@ class Submissions:
             del self._pending[share.ticket]
         return submission.sink
 
-    def _fail(self, shares: tuple[Share, ...], error: errors.SubmissionError) -> None:
+    def _fail(self, shares: tuple[SubmissionSlice, ...], error: errors.SubmissionError) -> None:
         for share in shares:
             sink = self._claim_sink(share)
             if sink is not None:
                 reported = _as_unknown(error) if share.in_doubt else error
                 self._report_failed(sink, range(share.place, share.place + share.count), reported)
 
-    def _report_failed(self, sink: Sink, places: Sequence[int], error: errors.SubmissionError) -> None:
+    def _report_failed(self, sink: OutcomeSink, places: Sequence[int], error: errors.SubmissionError) -> None:
         if not isinstance(sink, _PeerSink):  # the forwarding node counts its own clients' failures
             self._host.figures.fail(error, len(places))
         sink.failed(places, error)

@@ -15,8 +15,8 @@ from txvbcast.wire.users import (
     USERS_MANAGER,
     AddToken,
     Command,
-    Failure,
-    Outcome,
+    UserFailure,
+    UserOutcome,
     decode_outcome,
     encode_command,
     why,
@@ -32,12 +32,12 @@ class NotChanged(Exception):
     :ivar failure: None: a node may be there that would not understand it.
     """
 
-    def __init__(self, text: str, failure: Failure | None = None) -> None:
+    def __init__(self, text: str, failure: UserFailure | None = None) -> None:
         super().__init__(text)
         self.failure = failure
 
 
-class Node(Protocol):
+class UserAdminHost(Protocol):
     """The driver, as far as it is used here."""
 
     def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = ..., /) -> Deferred[Committed]:
@@ -47,14 +47,14 @@ class Node(Protocol):
         """Why the log may have nothing of that level yet; empty: it may."""
 
 
-class UserChanges:
+class UserAdmin:
     """Makes hashes of what is secret, and hands in the commands.
 
     :ivar users: as this node knows them.
     :param is_witness: this node only tells who there is: nobody hands it transactions.
     """
 
-    def __init__(self, node: Node, users: Users, is_witness: bool = False) -> None:
+    def __init__(self, node: UserAdminHost, users: Users, is_witness: bool = False) -> None:
         self.users = users
         self._node = node
         self._is_witness = is_witness
@@ -71,7 +71,7 @@ class UserChanges:
         if behind:
             raise NotChanged(f"users and roles cannot change yet: {behind}")
         committed = await self._node.submit(USERS_MANAGER, encode_command(command), Mode.BROADCAST, timeout_s)
-        outcome: Outcome = decode_outcome(committed.result)
+        outcome: UserOutcome = decode_outcome(committed.result)
         if outcome.failure:
             raise NotChanged(why(outcome), outcome.failure)
 

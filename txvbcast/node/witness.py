@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from txvbcast.interfaces import IIncrementalResourceManager
-from txvbcast.node.manager_snapshots import Part
-from txvbcast.node.resource_managers import Applications, Performed, runs_of
+from txvbcast.node.manager_snapshots import SnapshotPart
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers, runs_of
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 
 
-class Witness(Applications):
+class Witness(ResourceManagers):
     """The applications of a node that keeps the log for others.
 
     :param known: the managers of what even such a node has to know.  Nobody hands it transactions for them.
@@ -32,7 +32,7 @@ class Witness(Applications):
         loaded.wanted = self._managers.keys()
         return loaded
 
-    def cut(self) -> tuple[Part, ...]:
+    def cut(self) -> tuple[SnapshotPart, ...]:
         """There is nothing to put on disk: the states that are there are those of others."""
         return ()
 
@@ -52,11 +52,11 @@ class Witness(Applications):
     def release(self, fid: FlightId) -> None:
         """Nothing was prepared."""
 
-    def apply(self, entry: Entry, dead: bool) -> Performed:
+    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
         """Perform what is to be known here; others do the rest, and answer."""
         flight = entry.flight
         if flight is not None and not dead and any(label.rm in self._managers for label in flight.labels):
             for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):
                 if run.rm in self._managers:
                     self._applier.apply_run(run)
-        return Performed()
+        return ApplyResult()

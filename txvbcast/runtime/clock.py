@@ -48,7 +48,7 @@ class MonotonicClock:
         return self._reactor.callLater(delay_s, call, *args)
 
 
-class Turn:
+class EndOfTurnQueue:
     """Calls back at the end of the present turn of ``clock``'s event loop, in the order asked for.
 
     One timer serves all who ask in a turn.  Whoever is called may ask again, and lead others to ask: what a turn

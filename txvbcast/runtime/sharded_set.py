@@ -11,7 +11,7 @@ SETS: Final = 256
 FORGOTTEN_KEYS: Final = 2000
 
 
-class KeySet:
+class ShardedSet:
     """Many keys, in many sets: a large one takes long to grow, and to go."""
 
     def __init__(self) -> None:

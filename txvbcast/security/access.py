@@ -9,10 +9,10 @@ from typing import Final, Protocol
 import attrs
 
 from txvbcast.errors import Forbidden as Forbidden
-from txvbcast.wire.key_range import EVERYTHING, Span
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
 
 
-class Right(enum.Enum):
+class Action(enum.Enum):
     """What somebody may be allowed to do.
 
     ``WRITE`` has ``READ`` in it, for the same keys.  Whoever has any right may see the node's status and events.
@@ -38,7 +38,7 @@ _TRUSTED: Final = (Trust.OPEN, Trust.LOCAL)
 
 
 @attrs.frozen
-class Visitor:
+class AuthContext:
     """Somebody at the other end of a connection.
 
     :ivar user: his name, where :attr:`trust` is ``NAMED``; it may be one that has no roles, or none any more.
@@ -56,42 +56,42 @@ class Visitor:
         return f"user {self.user}" if self.user else "somebody without a name"
 
 
-OPEN: Final = Visitor(Trust.OPEN)
-LOCAL: Final = Visitor(Trust.LOCAL)
-NOBODY: Final = Visitor(Trust.NONE)
-WITHOUT_TLS: Final = Visitor(Trust.UNSAFE)
+OPEN: Final = AuthContext(Trust.OPEN)
+LOCAL: Final = AuthContext(Trust.LOCAL)
+NOBODY: Final = AuthContext(Trust.NONE)
+WITHOUT_TLS: Final = AuthContext(Trust.UNSAFE)
 
 
-class Unknown(Exception):
+class Unauthenticated(Exception):
     """A token, or a name and password, that nobody has: the text says no more than that."""
 
 
 class Access(Protocol):
     """The users of a cluster and their roles, as this node knows them."""
 
-    def may(self, visitor: Visitor, right: Right, span: Span = EVERYTHING) -> bool:
+    def may(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> bool:
         """Whether he may do that with all those keys."""
 
-    def check(self, visitor: Visitor, right: Right, span: Span = EVERYTHING) -> None:
+    def check(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> None:
         """Whether he may do that with all those keys.
 
         :raises Forbidden: he may not.
         """
 
-    def check_some(self, visitor: Visitor, right: Right) -> None:
+    def check_some(self, auth: AuthContext, right: Action) -> None:
         """Whether he may do that with any keys.
 
         :raises Forbidden: he may not.
         """
 
-    def check_known(self, visitor: Visitor) -> None:
+    def check_known(self, auth: AuthContext) -> None:
         """Whether he may see how the node is, which everybody may who has any right.
 
         :raises Forbidden: he has none.
         """
 
     def hold(
-        self, visitor: Visitor, right: Right | None, span: Span, lost: Callable[[Forbidden], None]
+        self, auth: AuthContext, right: Action | None, span: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
         """Check, and call ``lost`` once he may not any more; the answer ends that.
 
@@ -99,16 +99,16 @@ class Access(Protocol):
         :raises Forbidden: he may not now.
         """
 
-    def by_token(self, token: str) -> Visitor:
+    def by_token(self, token: str) -> AuthContext:
         """Whose token that is.
 
-        :raises Unknown: nobody's.
+        :raises Unauthenticated: nobody's.
         """
 
-    async def by_password(self, name: str, password: str) -> Visitor:
+    async def by_password(self, name: str, password: str) -> AuthContext:
         """The user of that name, if that is his password; takes a while of a processor, in a thread.
 
-        :raises Unknown: he is not there, or it is another one.
+        :raises Unauthenticated: he is not there, or it is another one.
         :raises Overloaded: too many passwords wait to be compared.
         """
 
@@ -120,29 +120,29 @@ def _end_nothing() -> None:
 class Open:
     """Everybody may everything: the access of a node without ``security``, and of tests.  Provides :class:`Access`."""
 
-    def may(self, visitor: Visitor, right: Right, span: Span = EVERYTHING) -> bool:
+    def may(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> bool:
         """He may."""
         return True
 
-    def check(self, visitor: Visitor, right: Right, span: Span = EVERYTHING) -> None:
+    def check(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> None:
         """He may."""
 
-    def check_some(self, visitor: Visitor, right: Right) -> None:
+    def check_some(self, auth: AuthContext, right: Action) -> None:
         """He may."""
 
-    def check_known(self, visitor: Visitor) -> None:
+    def check_known(self, auth: AuthContext) -> None:
         """He may."""
 
     def hold(
-        self, visitor: Visitor, right: Right | None, span: Span, lost: Callable[[Forbidden], None]
+        self, auth: AuthContext, right: Action | None, span: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
         """He may, for ever."""
         return _end_nothing
 
-    def by_token(self, token: str) -> Visitor:
+    def by_token(self, token: str) -> AuthContext:
         """It does not matter who he is."""
         return OPEN
 
-    async def by_password(self, name: str, password: str) -> Visitor:
+    async def by_password(self, name: str, password: str) -> AuthContext:
         """It does not matter who he is."""
         return OPEN

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from txvbcast.security.files import PrivateKey
-from txvbcast.security.identity import Node, User, cluster_uri, uri_of
+from txvbcast.security.identity import NodeIdentity, UserIdentity, cluster_uri, uri_of
 
 AUTHORITY_LIFETIME: Final = datetime.timedelta(days=20 * 365)
 NODE_LIFETIME: Final = datetime.timedelta(days=2 * 365)
@@ -40,7 +40,7 @@ def new_key() -> ec.EllipticCurvePrivateKey:
 
 
 @attrs.frozen
-class Authority:
+class CertificateAuthority:
     """Issues certificates; whoever has its key can be anybody in the cluster."""
 
     certificate: x509.Certificate
@@ -48,7 +48,7 @@ class Authority:
 
     def certify_node(
         self,
-        node: Node,
+        node: NodeIdentity,
         public_key: CertificatePublicKeyTypes,
         now: datetime.datetime,
         hosts: Iterable[str] = (),
@@ -65,7 +65,7 @@ class Authority:
 
     def certify_user(
         self,
-        user: User,
+        user: UserIdentity,
         public_key: CertificatePublicKeyTypes,
         now: datetime.datetime,
         lifetime: datetime.timedelta = USER_LIFETIME,
@@ -95,7 +95,7 @@ class Authority:
 
 def new_authority(
     cluster_name: str, cluster_id: str, now: datetime.datetime, lifetime: datetime.timedelta = AUTHORITY_LIFETIME
-) -> Authority:
+) -> CertificateAuthority:
     """A new authority for the nodes and users of a cluster; it cannot make further authorities.
 
     :param now: with a time zone.
@@ -110,7 +110,7 @@ def new_authority(
         .add_extension(names, critical=False)
         .sign(key, SHA256())
     )
-    return Authority(certificate, key)
+    return CertificateAuthority(certificate, key)
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:

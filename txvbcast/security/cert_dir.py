@@ -20,10 +20,10 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 
 from txvbcast.errors import ConfigError
-from txvbcast.security.ca import NODE_LIFETIME, USER_LIFETIME, Authority, hosts_of, new_authority, new_key
-from txvbcast.security.credentials import Files, read_authorities
+from txvbcast.security.ca import NODE_LIFETIME, USER_LIFETIME, CertificateAuthority, hosts_of, new_authority, new_key
+from txvbcast.security.credentials import CredentialFiles, read_authorities
 from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
-from txvbcast.security.identity import Node, Principal, User, check_user, cluster_of, principal_of
+from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity, check_user, cluster_of, principal_of
 
 #: The first operator.
 ADMIN: Final = "admin"
@@ -37,7 +37,7 @@ _RESERVED: Final = re.compile(r"ca|node[0-9]*|.*-key|[.-].*|.*/.*", re.DOTALL)
 
 
 @attrs.frozen
-class Directory:
+class CertDirectory:
     """One directory.
 
     Every method that reads or writes raises ConfigError if a file cannot be used.
@@ -55,9 +55,9 @@ class Directory:
         """That of the key with which certificates are issued."""
         return self.path / f"{_CA}{_KEY_SUFFIX}"
 
-    def files(self, name: str) -> Files:
+    def files(self, name: str) -> CredentialFiles:
         """Those of the node or user that is called so here."""
-        return Files(self.ca, self.path / f"{name}{_SUFFIX}", self.path / f"{name}{_KEY_SUFFIX}")
+        return CredentialFiles(self.ca, self.path / f"{name}{_SUFFIX}", self.path / f"{name}{_KEY_SUFFIX}")
 
     def names(self) -> list[str]:
         """Of all nodes and users that have a certificate here."""
@@ -66,18 +66,18 @@ class Directory:
 
     # --- the authority -----------------------------------------------------------------
 
-    def found(self, cluster_name: str, cluster_id: str, now: datetime.datetime) -> Authority:
+    def found(self, cluster_name: str, cluster_id: str, now: datetime.datetime) -> CertificateAuthority:
         """Make the authority of a new cluster."""
         authority = new_authority(cluster_name, cluster_id, now)
         self._believe(authority, ())
         return authority
 
-    def authority(self) -> Authority:
+    def authority(self) -> CertificateAuthority:
         """The one that issues certificates: whose key is here."""
         key = read_key(self.ca_key)
         for certificate in read_authorities(self.ca):
             if certificate.public_key() == key.public_key():
-                return Authority(certificate, key)
+                return CertificateAuthority(certificate, key)
         raise ConfigError(
             f"{self.ca_key}: belongs to no authority in {self.ca}: name the directory where both were made"
         )
@@ -93,7 +93,7 @@ class Directory:
                 f"{self.ca}: is of cluster {own}, and not of {cluster_id}: name the directory of that one"
             )
 
-    def succeed(self, now: datetime.datetime) -> Authority:
+    def succeed(self, now: datetime.datetime) -> CertificateAuthority:
         """Make a new authority, which issues from now on; those before are still believed."""
         before = self.authority().certificate
         authority = new_authority(_name_of(before), self._cluster_id(before), now)
@@ -112,7 +112,7 @@ class Directory:
                 raise ConfigError(f"{path}: is of the authority before: renew it first, and give it to whom it is for")
         write_certificates(self.ca, [authority.certificate])
 
-    def _believe(self, authority: Authority, others: Iterable[x509.Certificate]) -> None:
+    def _believe(self, authority: CertificateAuthority, others: Iterable[x509.Certificate]) -> None:
         """In this order the old key still finds its certificate, should the new one not be written."""
         write_certificates(self.ca, [authority.certificate, *others])
         write_key(self.ca_key, authority.key)
@@ -144,21 +144,23 @@ class Directory:
             written += [self.ca, self.ca_key, files.certificate, files.key]
         self.check_cluster(cluster_id)
         for node_id, host in hosts.items():
-            node = Node(cluster_id, node_id)
+            node = NodeIdentity(cluster_id, node_id)
             if not self.has(node):
                 files = self.add_node(node, now, [host])
                 written += [files.certificate, files.key]
         return written
 
-    def has(self, node: Node) -> bool:
+    def has(self, node: NodeIdentity) -> bool:
         """Whether it has a certificate here."""
         return self.files(_file_name(node)).certificate.exists()
 
-    def add_node(self, node: Node, now: datetime.datetime, hosts: Iterable[str]) -> Files:
+    def add_node(self, node: NodeIdentity, now: datetime.datetime, hosts: Iterable[str]) -> CredentialFiles:
         """Issue a certificate, with a new key, for a node that is reached by these hosts."""
         return self._add(_file_name(node), node, now, hosts, None)
 
-    def add_user(self, name: str, now: datetime.datetime, lifetime: datetime.timedelta | None = None) -> Files:
+    def add_user(
+        self, name: str, now: datetime.datetime, lifetime: datetime.timedelta | None = None
+    ) -> CredentialFiles:
         """Issue a certificate, with a new key, for an operator or a program.
 
         :raises ConfigError: also if the name cannot be used, or is taken.
@@ -170,7 +172,7 @@ class Directory:
             raise ConfigError(str(error)) from error
         if _RESERVED.fullmatch(name):
             raise ConfigError(f"a user cannot be called {name!r}: its files are to have that name")
-        user = User(self._cluster_id(authority.certificate), name)
+        user = UserIdentity(self._cluster_id(authority.certificate), name)
         return self._add(name, user, now, (), lifetime)
 
     def renew(
@@ -208,7 +210,7 @@ class Directory:
         now: datetime.datetime,
         hosts: Iterable[str],
         lifetime: datetime.timedelta | None,
-    ) -> Files:
+    ) -> CredentialFiles:
         authority, files, key = self.authority(), self.files(name), new_key()
         for path in (files.certificate, files.key):
             if path.exists():
@@ -219,19 +221,19 @@ class Directory:
 
 
 def _certify(
-    authority: Authority,
+    authority: CertificateAuthority,
     principal: Principal,
     key: PrivateKey,
     now: datetime.datetime,
     hosts: Iterable[str],
     lifetime: datetime.timedelta | None,
 ) -> x509.Certificate:
-    if isinstance(principal, Node):
+    if isinstance(principal, NodeIdentity):
         return authority.certify_node(principal, key.public_key(), now, hosts, lifetime or NODE_LIFETIME)
     return authority.certify_user(principal, key.public_key(), now, lifetime or USER_LIFETIME)
 
 
-def _file_name(node: Node) -> str:
+def _file_name(node: NodeIdentity) -> str:
     return f"node{node.node_id}"
 
 

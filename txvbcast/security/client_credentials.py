@@ -16,11 +16,11 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from OpenSSL import SSL, crypto
 
 from txvbcast.errors import ConfigError
-from txvbcast.security.credentials import Credentials, Files, load, read_authorities
+from txvbcast.security.credentials import CredentialFiles, Credentials, load, read_authorities
 from txvbcast.security.tls_errors import check_peer
 
 if TYPE_CHECKING:
-    from txvbcast.security.contexts import ProgramTLS
+    from txvbcast.security.contexts import ClientTLS
 
 #: The longest token that is sent: what says who a client is has to fit into its first message.
 TOKEN_CHARS_MAX = 1024
@@ -50,14 +50,14 @@ class _Reading:
         return context
 
     @cached_property
-    def creator(self) -> ProgramTLS:
+    def creator(self) -> ClientTLS:
         """For Twisted."""
-        from txvbcast.security.contexts import ProgramTLS  # Twisted's: a program without it does not wait for that
+        from txvbcast.security.contexts import ClientTLS  # Twisted's: a program without it does not wait for that
 
-        return ProgramTLS(self._authorities, self.cluster_id, self.own)
+        return ClientTLS(self._authorities, self.cluster_id, self.own)
 
 
-class ProgramCredentials:
+class ClientCredentials:
     """Whom a program believes, and what it shows of itself.
 
     A node is believed if an authority in ``ca`` says that it is one; by which name it is reached does not matter.
@@ -94,7 +94,9 @@ class ProgramCredentials:
             self._ca, self._files = Path(ca), None
         else:
             self._ca = own.with_name("ca.pem") if ca is None else Path(ca)
-            self._files = Files(self._ca, own, own.with_name(f"{own.stem}-key.pem") if key is None else Path(key))
+            self._files = CredentialFiles(
+                self._ca, own, own.with_name(f"{own.stem}-key.pem") if key is None else Path(key)
+            )
         self._stamps = self._look()
         self._reading = self._read()
 
@@ -113,7 +115,7 @@ class ProgramCredentials:
         return self._latest().context
 
     @property
-    def creator(self) -> ProgramTLS:
+    def creator(self) -> ClientTLS:
         """For Twisted, which looks at each connection by itself; for one connection."""
         return self._latest().creator
 

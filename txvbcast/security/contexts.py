@@ -113,7 +113,7 @@ class PortTLS(_Connections):
 
 
 @implementer(IOpenSSLClientConnectionCreator)
-class ProgramTLS(_Connections):
+class ClientTLS(_Connections):
     """A program's connections to the nodes of a cluster.
 
     :param authorities: those that are believed.

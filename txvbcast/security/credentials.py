@@ -14,7 +14,7 @@ from OpenSSL import crypto
 
 from txvbcast.errors import ConfigError
 from txvbcast.security.files import PrivateKey, read_certificates, read_key
-from txvbcast.security.identity import Node, Principal, principal_of
+from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 
 #: So long before a certificate expires it is told.
 WARNED: Final = datetime.timedelta(days=30)
@@ -23,7 +23,7 @@ _SUBJECT_CHARS_MAX: Final = 200
 
 
 @attrs.frozen
-class Files:
+class CredentialFiles:
     """Where credentials are.
 
     :ivar ca: the authorities that are believed: two while one takes over from the other.
@@ -42,7 +42,7 @@ class Credentials:
     :ivar chain: the own certificate, and then those between it and its authority.
     """
 
-    files: Files
+    files: CredentialFiles
     principal: Principal
     chain: tuple[x509.Certificate, ...]
     key: PrivateKey = attrs.field(repr=False, eq=False)  # the chain has its other half
@@ -59,7 +59,7 @@ class Credentials:
         ]
 
 
-def load(files: Files, now: datetime.datetime, expected: Node | None = None) -> Credentials:
+def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity | None = None) -> Credentials:
     """Read credentials and check them as the other end of a connection will.
 
     :param now: with a time zone.
@@ -128,7 +128,7 @@ def _check_time(certificate: x509.Certificate, now: datetime.datetime) -> None:
         raise ValueError(f"the certificate is not valid before {begin}, and it is {told(now)}: set the clock right")
 
 
-def _check_principal(principal: Principal, expected: Node | None) -> None:
+def _check_principal(principal: Principal, expected: NodeIdentity | None) -> None:
     if expected is None or principal == expected:
         return
     if principal.cluster_id != expected.cluster_id:
@@ -139,7 +139,7 @@ def _check_principal(principal: Principal, expected: Node | None) -> None:
 def _check_uses(certificate: x509.Certificate, principal: Principal) -> None:
     """A certificate that names no uses is for all."""
     wanted = {ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
-    if isinstance(principal, Node):
+    if isinstance(principal, NodeIdentity):
         wanted[ExtendedKeyUsageOID.SERVER_AUTH] = "serverAuth"
     try:
         uses = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value

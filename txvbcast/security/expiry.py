@@ -11,7 +11,7 @@ from twisted.logger import Logger
 from txvbcast.security.credentials import Credentials, told
 
 #: How often a node that runs looks.
-LOOK_S: Final = 86400.0
+POLL_INTERVAL_S: Final = 86400.0
 
 
 def now() -> datetime.datetime:
@@ -19,7 +19,7 @@ def now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)
 
 
-class Validity:
+class ExpiryMonitor:
     """Warns of certificates that expire soon, once a day.
 
     :param reactor: provides IReactorTime.
@@ -42,14 +42,14 @@ class Validity:
 
     def start(self) -> None:
         """Look now, and then once a day."""
-        self._looking.start(LOOK_S)
+        self._looking.start(POLL_INTERVAL_S)
 
     def stop(self) -> None:
         """Look no more."""
         if self._looking.running:
             self._looking.stop()
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """Until when the node's own certificate is valid, and how long that is; less than 0: it has expired."""
         end = self._credentials.chain[0].not_valid_after_utc
         remaining = end - now()

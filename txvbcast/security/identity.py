@@ -36,7 +36,7 @@ _QUOTED_CHARS_MAX: Final = 200
 
 
 @attrs.frozen
-class Node:
+class NodeIdentity:
     """A node of a cluster."""
 
     cluster_id: str
@@ -47,7 +47,7 @@ class Node:
 
 
 @attrs.frozen
-class User:
+class UserIdentity:
     """An operator or a program."""
 
     cluster_id: str
@@ -57,12 +57,12 @@ class User:
         return f"user {self.name} of cluster {self.cluster_id}"
 
 
-Principal = Union[Node, User]
+Principal = Union[NodeIdentity, UserIdentity]
 
 
 def uri_of(principal: Principal) -> str:
     """The URI that names ``principal`` in a certificate."""
-    kind, name = (_NODE, str(principal.node_id)) if isinstance(principal, Node) else (_USER, principal.name)
+    kind, name = (_NODE, str(principal.node_id)) if isinstance(principal, NodeIdentity) else (_USER, principal.name)
     return f"{cluster_uri(principal.cluster_id)}/{kind}/{quote(name, safe='')}"
 
 
@@ -126,15 +126,15 @@ def check_user(name: str) -> None:
         raise ValueError(f"expected a user's name of at most {USER_BYTES_MAX} bytes, got {len(name.encode())}")
 
 
-def _node(cluster_id: str, name: str) -> Node:
+def _node(cluster_id: str, name: str) -> NodeIdentity:
     if not _NODE_ID.fullmatch(name) or int(name) > NODE_ID_MAX:
         raise ValueError(f"expected a node id from 1 to {NODE_ID_MAX}, got {name[:_QUOTED_CHARS_MAX]!r}")
-    return Node(cluster_id, int(name))
+    return NodeIdentity(cluster_id, int(name))
 
 
-def _user(cluster_id: str, name: str) -> User:
+def _user(cluster_id: str, name: str) -> UserIdentity:
     check_user(name)
-    return User(cluster_id, name)
+    return UserIdentity(cluster_id, name)
 
 
 def _uris(certificate: x509.Certificate) -> list[str]:

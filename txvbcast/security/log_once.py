@@ -13,7 +13,7 @@ AGAIN_S: Final = 3600.0
 THINGS_MAX: Final = 256
 
 
-class Once:
+class LogOnce:
     """Says of each thing whether it is to be told now.
 
     :param seconds: the time, of a clock that nobody sets.

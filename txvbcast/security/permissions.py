@@ -6,27 +6,27 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from txvbcast.security.access import Right
-from txvbcast.wire.key_range import EVERYTHING, Span
+from txvbcast.security.access import Action
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import Allowed, Permission
 
 #: The roles that are always there, and what each allows; for all keys, where it is about keys.
-BUILT_IN: Final[Mapping[str, Right]] = {right.value: right for right in Right}
-ADMIN: Final = Right.ADMIN.value
+BUILT_IN: Final[Mapping[str, Action]] = {right.value: right for right in Action}
+ADMIN: Final = Action.ADMIN.value
 #: What etcd calls that one: no other has the name.
 ROOT: Final = "root"
 
-_READ: Final = Right.READ
-_WRITE: Final = Right.WRITE
-_OPERATE: Final = Right.OPERATE
+_READ: Final = Action.READ
+_WRITE: Final = Action.WRITE
+_OPERATE: Final = Action.OPERATE
 
 
-class Keys:
+class KeyRangeSet:
     """The keys of some spans; spans that touch are one."""
 
     __slots__ = ("_begins", "_ends")
 
-    def __init__(self, spans: Iterable[Span]) -> None:
+    def __init__(self, spans: Iterable[KeyRange]) -> None:
         self._begins: list[bytes] = []
         self._ends: list[bytes | None] = []
         for span in sorted(spans, key=lambda span: span.key):
@@ -46,9 +46,9 @@ class Keys:
         return bool(self._begins)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Keys) and (self._begins, self._ends) == (other._begins, other._ends)
+        return isinstance(other, KeyRangeSet) and (self._begins, self._ends) == (other._begins, other._ends)
 
-    def have(self, span: Span) -> bool:
+    def have(self, span: KeyRange) -> bool:
         """Whether all keys of ``span`` are among them."""
         place = bisect_right(self._begins, span.key) - 1
         if place < 0:
@@ -57,11 +57,11 @@ class Keys:
         return end is None or span.end is not None and span.key < end and span.end <= end
 
 
-_ALL: Final = Keys([EVERYTHING])
-_NONE: Final = Keys([])
+_ALL: Final = KeyRangeSet([EVERYTHING])
+_NONE: Final = KeyRangeSet([])
 
 
-class Rights:
+class PermissionSet:
     """Those of one user.
 
     :param built_in: what he may do everywhere.
@@ -70,23 +70,25 @@ class Rights:
 
     __slots__ = ("may_admin", "may_operate", "read", "write")
 
-    def __init__(self, built_in: Iterable[Right], permissions: Sequence[Permission]) -> None:
+    def __init__(self, built_in: Iterable[Action], permissions: Sequence[Permission]) -> None:
         everywhere = set(built_in)
-        self.may_admin = Right.ADMIN in everywhere
-        self.may_operate = self.may_admin or Right.OPERATE in everywhere
-        writes = self.may_admin or Right.WRITE in everywhere
+        self.may_admin = Action.ADMIN in everywhere
+        self.may_operate = self.may_admin or Action.OPERATE in everywhere
+        writes = self.may_admin or Action.WRITE in everywhere
         self.write = _ALL if writes else _spans(permissions, Allowed.WRITE, Allowed.WRITE_ONLY)
-        reads = writes or Right.READ in everywhere
+        reads = writes or Action.READ in everywhere
         self.read = _ALL if reads else _spans(permissions, Allowed.READ, Allowed.WRITE)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, Rights) and all(getattr(self, name) == getattr(other, name) for name in self.__slots__)
+        return isinstance(other, PermissionSet) and all(
+            getattr(self, name) == getattr(other, name) for name in self.__slots__
+        )
 
     def __bool__(self) -> bool:
         """Whether he may do anything at all."""
         return self.may_operate or bool(self.read) or bool(self.write)
 
-    def allow(self, right: Right, span: Span) -> bool:
+    def allow(self, right: Action, span: KeyRange) -> bool:
         """Whether he may do that with all those keys."""
         if right is _READ:
             return self.read.have(span)
@@ -94,7 +96,7 @@ class Rights:
             return self.write.have(span)
         return self.may_operate if right is _OPERATE else self.may_admin
 
-    def allow_some(self, right: Right) -> bool:
+    def allow_some(self, right: Action) -> bool:
         """Whether he may do that with any keys."""
         return (
             bool(self.read if right is _READ else self.write)
@@ -103,9 +105,9 @@ class Rights:
         )
 
 
-def _spans(permissions: Sequence[Permission], *wanted: Allowed) -> Keys:
-    return Keys([Span(each.key, each.end) for each in permissions if each.allowed in wanted]) or _NONE
+def _spans(permissions: Sequence[Permission], *wanted: Allowed) -> KeyRangeSet:
+    return KeyRangeSet([KeyRange(each.key, each.end) for each in permissions if each.allowed in wanted]) or _NONE
 
 
 #: Of whoever has no roles.
-NO_RIGHTS: Final = Rights((), ())
+NO_PERMISSIONS: Final = PermissionSet((), ())

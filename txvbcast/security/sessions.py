@@ -19,7 +19,7 @@ _CHARS_MAX: Final = 500
 _PROOF_BYTES: Final = 32
 
 
-class Session(msgspec.Struct, frozen=True, array_like=True):
+class LoginSession(msgspec.Struct, frozen=True, array_like=True):
     """What such a token says.
 
     :ivar until_s: when it ends, in seconds of Unix time; salt: no two are the same.
@@ -30,12 +30,12 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     salt: bytes
 
 
-_sessions = msgspec.msgpack.Decoder(Session)
+_sessions = msgspec.msgpack.Decoder(LoginSession)
 
 
 def begin(user: str, password: bytes, now_s: float) -> str:
     """A token for ``user``, whose password has that hash."""
-    said = msgspec.msgpack.encode(Session(user, int(now_s) + SESSION_S, secrets.token_bytes(16)))
+    said = msgspec.msgpack.encode(LoginSession(user, int(now_s) + SESSION_S, secrets.token_bytes(16)))
     return urlsafe_b64encode(_proof(said, password) + said).decode()
 
 

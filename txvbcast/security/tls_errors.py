@@ -12,7 +12,7 @@ from cryptography import x509
 from OpenSSL import SSL, crypto
 
 from txvbcast.errors import reason_of
-from txvbcast.security.identity import Node, principal_of
+from txvbcast.security.identity import NodeIdentity, principal_of
 
 #: What either library raises: OpenSSL's for Twisted, and that of Python itself.
 TLS_ERRORS: Final = (SSL.Error, ssl.SSLError)
@@ -89,7 +89,7 @@ def check_peer(certificate: x509.Certificate | crypto.X509, cluster_id: str | No
         raise CertificateRefused(f"the other end is nobody here: {error}") from error
     if cluster_id not in (None, peer.cluster_id):
         raise CertificateRefused(f"the other end is {peer}, and this is cluster {cluster_id}")
-    if nodes_only and not isinstance(peer, Node):
+    if nodes_only and not isinstance(peer, NodeIdentity):
         raise CertificateRefused(f"the other end is {peer}, and not a node")
 
 

@@ -13,11 +13,11 @@ from twisted.logger import Logger
 
 from txvbcast.errors import Forbidden
 from txvbcast.security import sessions
-from txvbcast.security.access import OPEN, Right, Trust, Unknown, Visitor
-from txvbcast.security.log_once import Once
+from txvbcast.security.access import OPEN, Action, AuthContext, Trust, Unauthenticated
+from txvbcast.security.log_once import LogOnce
 from txvbcast.security.passwords import Passwords
-from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_RIGHTS, Rights
-from txvbcast.wire.key_range import EVERYTHING, Span
+from txvbcast.security.permissions import ADMIN, BUILT_IN, NO_PERMISSIONS, PermissionSet
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import Permission
 
 log = Logger()
@@ -63,9 +63,9 @@ FIRST_USERS: Final[Mapping[str, User]] = {ADMIN: User((ADMIN,))}
 class _Held:
     """Something that goes on for as long as somebody may have it."""
 
-    visitor: Visitor
-    right: Right | None
-    span: Span
+    auth: AuthContext
+    right: Action | None
+    span: KeyRange
     lost: Callable[[Forbidden], None]
 
 
@@ -80,10 +80,10 @@ class Users:
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.passwords = passwords or Passwords()
         self._wall_s = wall_s
-        self._rights: dict[str, Rights] = {}
+        self._rights: dict[str, PermissionSet] = {}
         self._owners: dict[bytes, str] = {}  # of tokens, by their digests
         self._held: dict[_Held, None] = {}
-        self._is_new = Once()
+        self._is_new = LogOnce()
 
     # --- changes --------------------------------------------------------------------------------
 
@@ -106,128 +106,128 @@ class Users:
         """Everything is changed that was to be: whoever has something that he may not have any more loses it."""
         self._rights.clear()
         for held in tuple(self._held):
-            error = self._objection(held.visitor, held.right, held.span)
+            error = self._objection(held.auth, held.right, held.span)
             if error is not None and held in self._held:
                 del self._held[held]
                 held.lost(error)
 
     # --- who may what ---------------------------------------------------------------------------
 
-    def may(self, visitor: Visitor, right: Right, span: Span = EVERYTHING) -> bool:
+    def may(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> bool:
         """Whether he may do that with all those keys."""
-        if visitor is OPEN or visitor.may_everything:
+        if auth is OPEN or auth.may_everything:
             return True
-        rights = self._rights.get(visitor.user)
-        return (self._rights_of(visitor.user) if rights is None else rights).allow(right, span)
+        rights = self._rights.get(auth.user)
+        return (self._rights_of(auth.user) if rights is None else rights).allow(right, span)
 
-    def check(self, visitor: Visitor, right: Right, span: Span = EVERYTHING) -> None:
+    def check(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> None:
         """The same.
 
         :raises Forbidden: he may not.
         """
-        if not self.may(visitor, right, span):
-            raise self._refusal(visitor, right, span)
+        if not self.may(auth, right, span):
+            raise self._refusal(auth, right, span)
 
-    def check_some(self, visitor: Visitor, right: Right) -> None:
+    def check_some(self, auth: AuthContext, right: Action) -> None:
         """Whether he may do that with any keys.
 
         :raises Forbidden: he may not.
         """
-        if not visitor.may_everything and not self._rights_of(visitor.user).allow_some(right):
-            raise self._refusal(visitor, right, None)
+        if not auth.may_everything and not self._rights_of(auth.user).allow_some(right):
+            raise self._refusal(auth, right, None)
 
-    def check_known(self, visitor: Visitor) -> None:
+    def check_known(self, auth: AuthContext) -> None:
         """Whether he may see how the node is, which everybody may who has any right.
 
         :raises Forbidden: he has none.
         """
-        if not visitor.may_everything and not self._rights_of(visitor.user):
-            raise self._refusal(visitor, None, None)
+        if not auth.may_everything and not self._rights_of(auth.user):
+            raise self._refusal(auth, None, None)
 
     def hold(
-        self, visitor: Visitor, right: Right | None, span: Span, lost: Callable[[Forbidden], None]
+        self, auth: AuthContext, right: Action | None, span: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
         """Check, and call ``lost`` once he may not any more; the answer ends that.
 
         :raises Forbidden: he may not now.
         """
-        if visitor.may_everything:
+        if auth.may_everything:
             return _end_nothing
-        error = self._objection(visitor, right, span)
+        error = self._objection(auth, right, span)
         if error is not None:
             raise error
-        held = _Held(visitor, right, span, lost)
+        held = _Held(auth, right, span, lost)
         self._held[held] = None
         return lambda: self._let_go(held)
 
     def _let_go(self, held: _Held) -> None:
         self._held.pop(held, None)
 
-    def _objection(self, visitor: Visitor, right: Right | None, span: Span) -> Forbidden | None:
+    def _objection(self, auth: AuthContext, right: Action | None, span: KeyRange) -> Forbidden | None:
         try:
             if right is None:
-                self.check_known(visitor)
+                self.check_known(auth)
             else:
-                self.check(visitor, right, span)
+                self.check(auth, right, span)
         except Forbidden as error:
             return error
         return None
 
-    def _rights_of(self, name: str) -> Rights:
+    def _rights_of(self, name: str) -> PermissionSet:
         found = self._rights.get(name)
         if found is not None:
             return found
         user = self.users.get(name)
         if user is None:
-            return NO_RIGHTS
+            return NO_PERMISSIONS
         built_in = [BUILT_IN[role] for role in user.roles if role in BUILT_IN]
         permissions = [each for role in user.roles for each in self.roles.get(role, ())]
-        found = self._rights[name] = Rights(built_in, permissions)
+        found = self._rights[name] = PermissionSet(built_in, permissions)
         return found
 
-    def _refusal(self, visitor: Visitor, right: Right | None, span: Span | None) -> Forbidden:
+    def _refusal(self, auth: AuthContext, right: Action | None, span: KeyRange | None) -> Forbidden:
         """He hears why he may not, and so does the operator."""
-        reason = self._reason(visitor, right, span)
-        if visitor.user and self._is_new((visitor.user, right)):
+        reason = self._reason(auth, right, span)
+        if auth.user and self._is_new((auth.user, right)):
             log.warn("refused: {reason}", reason=reason)
         return Forbidden(reason)
 
-    def _reason(self, visitor: Visitor, right: Right | None, span: Span | None) -> str:
+    def _reason(self, auth: AuthContext, right: Action | None, span: KeyRange | None) -> str:
         """Why he may not, and what would let him."""
-        if not visitor.user:
+        if not auth.user:
             return "it is not known who asks: come with a user's certificate, a token, or a name and password"
-        name = shlex.quote(visitor.user)
-        what = f"user {visitor.user} may not {_told(right, span)}"
-        if visitor.user not in self.users:
+        name = shlex.quote(auth.user)
+        what = f"user {auth.user} may not {_told(right, span)}"
+        if auth.user not in self.users:
             return f"{what}: this cluster does not know that user; 'vbcast user add {name} --role ROLE' changes that"
-        role = right.value if right in (Right.OPERATE, Right.ADMIN) else "ROLE"
+        role = right.value if right in (Action.OPERATE, Action.ADMIN) else "ROLE"
         return (
             f"{what}: 'vbcast user grant {name} {role}' allows it, and 'vbcast role list' shows what each role allows"
         )
 
     # --- who somebody is ------------------------------------------------------------------------
 
-    def by_token(self, token: str) -> Visitor:
+    def by_token(self, token: str) -> AuthContext:
         """Whose token that is.
 
-        :raises Unknown: nobody's.
+        :raises Unauthenticated: nobody's.
         """
         digest = sha256(token.encode(errors="surrogatepass")).digest()
         name = self._owners.get(digest) or sessions.owner(token, self._password_of, self._wall_s())
         if name is None:
-            raise Unknown("nobody has this token: it has ended, was removed, or never was")
-        return Visitor(Trust.NAMED, name)
+            raise Unauthenticated("nobody has this token: it has ended, was removed, or never was")
+        return AuthContext(Trust.NAMED, name)
 
-    async def by_password(self, name: str, password: str) -> Visitor:
+    async def by_password(self, name: str, password: str) -> AuthContext:
         """The user of that name, if that is his password; takes a while of a processor, in a thread.
 
-        :raises Unknown: he is not there, or it is another one.
+        :raises Unauthenticated: he is not there, or it is another one.
         :raises Overloaded: too many passwords wait to be compared.
         """
         kept = self._password_of(name)
         if not await self.passwords.compare(password, kept) or self._password_of(name) != kept:
-            raise Unknown("no user has that name and that password")
-        return Visitor(Trust.NAMED, name)
+            raise Unauthenticated("no user has that name and that password")
+        return AuthContext(Trust.NAMED, name)
 
     def begin_session(self, name: str) -> str:
         """A token for a user who has just shown his password; it is good for an hour, on every node."""
@@ -241,18 +241,18 @@ def _end_nothing() -> None:
     pass
 
 
-def _told(right: Right | None, span: Span | None) -> str:
+def _told(right: Action | None, span: KeyRange | None) -> str:
     """What somebody wants to do, for people."""
-    if right is Right.OPERATE:
+    if right is Action.OPERATE:
         return "operate the cluster (absences, the master, backups)"
-    if right is Right.ADMIN:
+    if right is Action.ADMIN:
         return "change members, users and roles"
     if right is None:
         return "see anything"
     return f"{right.value} {'any key' if span is None else keys_told(span)}"
 
 
-def keys_told(span: Span) -> str:
+def keys_told(span: KeyRange) -> str:
     """Which keys these are, for people."""
     if span == EVERYTHING:
         return "all keys"

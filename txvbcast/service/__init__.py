@@ -23,9 +23,9 @@ from txvbcast.config.file import load
 from txvbcast.config.reloading import Reloaded
 from txvbcast.interfaces import IObserver, IResourceManager
 from txvbcast.monotonic import uses_monotonic_time
-from txvbcast.node.deferrable_changes import WAIT_S, HeldChange, Notice
+from txvbcast.node.deferrable_changes import WAIT_S, DeferrableChange, Notice
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.runtime.clock import check_thread
 from txvbcast.security.requirements import check_manager
@@ -37,7 +37,7 @@ from txvbcast.service.repair import Repair, report_repair
 from txvbcast.service.running_node import NodeCallbacks, RunningNode, open_node
 from txvbcast.service.status import status_details
 from txvbcast.store import corrupt_files
-from txvbcast.store.quarantine import condemn
+from txvbcast.store.quarantine import quarantine
 from txvbcast.wire import arguments
 from txvbcast.wire.messages import Mode
 
@@ -135,16 +135,16 @@ class Service(service.Service):
                 "the reactor's timers follow steps of the wall clock, which can interrupt this node; "
                 "call txvbcast.monotonic.use_monotonic_time(reactor) before the first timer is set"
             )
-        applications = self._components.make_applications()
+        resource_managers = self._components.make_applications()
         set_aside = corrupt_files.finish_interrupted(self.config.data_dir)
         node = None
         try:
             if self.corruption is not None:
                 raise self.corruption
-            node = self._open(applications)
+            node = self._open(resource_managers)
             snapshot = node.read_snapshot()
         except errors.CorruptStore as corruption:
-            Deferred.fromCoroutine(self._repair(corruption, applications, node)).addErrback(self._cannot_start)
+            Deferred.fromCoroutine(self._repair(corruption, resource_managers, node)).addErrback(self._cannot_start)
         else:
             self._run(node, snapshot, set_aside)
 
@@ -196,7 +196,7 @@ class Service(service.Service):
         holdable: bool = True,
         source: str = "application",
         wait: float = WAIT_S,
-    ) -> Deferred[HeldChange]:
+    ) -> Deferred[DeferrableChange]:
         """Announce that a VM change makes this node inactive for about ``expected`` seconds.
 
         :param holdable: whether the change can be deferred until an absence slot is free, for up to ``wait`` seconds.
@@ -225,7 +225,7 @@ class Service(service.Service):
         expected: float | None = None,
         facts: Mapping[str, object] | None = None,
         wait: float = WAIT_S,
-    ) -> AsyncIterator[HeldChange]:
+    ) -> AsyncIterator[DeferrableChange]:
         """Announce an absence, wait for the cluster's response, and end the absence when the block exits.
 
         :raises Unsafe: if the cluster cannot afford the absence within ``wait`` seconds.  The block is not entered.
@@ -261,21 +261,21 @@ class Service(service.Service):
             raise RuntimeError("the service is not started")
         return self._running
 
-    def _open(self, applications: Applications) -> RunningNode:
-        node = open_node(self._components, applications, self._callbacks)
+    def _open(self, resource_managers: ResourceManagers) -> RunningNode:
+        node = open_node(self._components, resource_managers, self._callbacks)
         self._running = Started(node)
         super().startService()  # type: ignore[no-untyped-call]
         return node
 
     async def _repair(
-        self, corruption: errors.CorruptStore, applications: Applications, corrupt_node: RunningNode | None
+        self, corruption: errors.CorruptStore, resource_managers: ResourceManagers, corrupt_node: RunningNode | None
     ) -> None:
-        repair = Repair(self._components, applications, self._callbacks)
+        repair = Repair(self._components, resource_managers, self._callbacks)
         self._running, self.corruption = Started(repair), corruption
         super().startService()  # type: ignore[no-untyped-call]
         set_aside = await repair.run(corruption, None if corrupt_node is None else corrupt_node.store)
         if self.running:
-            node = self._open(applications)
+            node = self._open(resource_managers)
             self._run(node, node.read_snapshot(), set_aside)
             self.corruption = None
 
@@ -334,5 +334,5 @@ class Service(service.Service):
         if self._running is not None:
             self._running.node.driver.halt()
         if isinstance(error, errors.StateDiffers):
-            condemn(self.config.data_dir, errors.reason_of(error))
+            quarantine(self.config.data_dir, errors.reason_of(error))
         self._on_halt(error)

@@ -21,16 +21,16 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.support import Support
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
-from txvbcast.api.listeners.listener_set import Doors, listen_on_machine
+from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_machine
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.api.native.session import OUTSTANDING_MAX, PortFacts
+from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
 from txvbcast.config import Address
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.reloading import Reloaded
 from txvbcast.managers import BUILT_IN as MANAGERS
 from txvbcast.net.listening import cannot_listen, listen_when_there
-from txvbcast.node.user_admin import UserChanges
+from txvbcast.node.user_admin import UserAdmin
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import RunningNode
 from txvbcast.store.backups import Backups
@@ -52,9 +52,9 @@ class ApiContext:
 
     components: Components
     node: RunningNode
-    listeners: Doors
+    listeners: ListenerSet
     authenticator: Authenticator
-    user_admin: UserChanges
+    user_admin: UserAdmin
     reload: Callable[[], Reloaded]
     recent_log: Callable[[], str]
 
@@ -62,7 +62,7 @@ class ApiContext:
     def for_node(cls, node: RunningNode, reload: Callable[[], Reloaded], recent_log: Callable[[], str]) -> ApiContext:
         """Create the context for the ports of ``node``."""
         components, config = node.components, node.components.config
-        listeners = Doors(
+        listeners = ListenerSet(
             components.reactor,
             components.credentials,
             is_open=config.insecure,
@@ -75,7 +75,7 @@ class ApiContext:
             node=node,
             listeners=listeners,
             authenticator=Authenticator(components.users, components.clock),
-            user_admin=UserChanges(node.driver, components.users, config.protocol.witness),
+            user_admin=UserAdmin(node.driver, components.users, config.protocol.witness),
             reload=reload,
             recent_log=recent_log,
         )
@@ -174,7 +174,7 @@ def _native_connections(context: ApiContext, clients_max: int) -> ClientConnecti
         known[config.node_id] = reached_by(str(config.listen.client), host)
         return tuple(NodeLine(member.id, member.name, known.get(member.id, "")) for member in network.members)
 
-    port_info = PortFacts(
+    port_info = PortInfo(
         cluster_id=config.cluster_id,
         cluster_name=config.cluster_name,
         node_id=config.node_id,
@@ -224,7 +224,7 @@ def _etcd_port(context: ApiContext, connections_max: int) -> EtcdPort | None:
     components, node, config = context.components, context.node, context.components.config
     if config.listen.etcd is None or node.leases is None:
         return None
-    etcd_node = backend.Node(
+    etcd_node = backend.Backend(
         driver=node.driver,
         kv=components.kv_managers[0],
         leases=node.leases,

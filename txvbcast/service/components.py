@@ -8,20 +8,20 @@ from typing import Any
 import attrs
 
 from txvbcast import errors
-from txvbcast.adapters.supervisor import Adapters
+from txvbcast.adapters.supervisor import AdapterSupervisor
 from txvbcast.config import Config, ProtocolConfig
 from txvbcast.interfaces import AdapterContext, IResourceManager
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers import loader
-from txvbcast.managers.external.manager import ProgramManager
+from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.managers.users import UsersManager
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.hooks import Hooks
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.witness import Witness
-from txvbcast.runtime.clock import MonotonicClock, Turn
+from txvbcast.runtime.clock import EndOfTurnQueue, MonotonicClock
 from txvbcast.security import credentials, identity
-from txvbcast.security.expiry import Validity, now
+from txvbcast.security.expiry import ExpiryMonitor, now
 from txvbcast.security.users import Users
 from txvbcast.wire import arguments
 
@@ -30,8 +30,8 @@ def load_credentials(config: Config) -> credentials.Credentials | None:
     """Load the node's TLS credentials and verify them as its peers will.  Return None if TLS is not configured."""
     if config.security is None:
         return None
-    files = credentials.Files(config.security.ca, config.security.cert, config.security.key)
-    return credentials.load(files, now(), identity.Node(config.cluster_id, config.node_id))
+    files = credentials.CredentialFiles(config.security.ca, config.security.cert, config.security.key)
+    return credentials.load(files, now(), identity.NodeIdentity(config.cluster_id, config.node_id))
 
 
 def protocol_config(config: Config) -> ProtocolConfig:
@@ -56,15 +56,15 @@ class Components:
         self.config = config
         self.reactor = reactor
         self.clock = MonotonicClock(reactor)
-        self.turn = Turn(reactor)
+        self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
         self.credentials = load_credentials(config)
-        self.validity = None if self.credentials is None else Validity(self.credentials, reactor)
+        self.validity = None if self.credentials is None else ExpiryMonitor(self.credentials, reactor)
 
         configured = () if config.protocol.witness else config.resource_managers
         loaded = [*managers, *map(loader.load, configured)]
         self.kv_managers = [manager for manager in loaded if isinstance(manager, KeyValueManager)]
-        self.external_managers = [manager for manager in loaded if isinstance(manager, ProgramManager)]
+        self.external_managers = [manager for manager in loaded if isinstance(manager, ExternalManager)]
         self.users = Users()
         self.accounts = UsersManager(self.users)
         # Accounts come first, so that a snapshot revokes permissions before the key-value store notifies watches.
@@ -73,15 +73,15 @@ class Components:
 
         self.member_ids = {member.name: member.id for member in config.members}
         context = AdapterContext(reactor, config.node_id, config.node_name, self.member_ids, config.data_dir)
-        self.adapters = Adapters(config.adapters, context)
+        self.adapters = AdapterSupervisor(config.adapters, context)
         self.hooks = Hooks(config, self.member_ids, reactor)
 
-    def make_applications(self) -> Applications:
+    def make_applications(self) -> ResourceManagers:
         """Wrap the resource managers for the driver.
 
         :raises TypeError: if a resource manager has no ``applied_seq``.
         """
-        return Witness([self.accounts]) if self.config.protocol.witness else Applications(self.managers)
+        return Witness([self.accounts]) if self.config.protocol.witness else ResourceManagers(self.managers)
 
 
 def _check_names(managers: Iterable[object]) -> None:

@@ -10,7 +10,7 @@ from twisted.logger import Logger
 from txvbcast import errors
 from txvbcast.net.quorum_probe import TIMEOUT_S, QuorumProbe
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import NodeCallbacks, make_driver
 from txvbcast.store import corrupt_files
@@ -28,13 +28,13 @@ class Repair:
     :ivar network: the network of ``driver``, which is never started.
     """
 
-    def __init__(self, components: Components, applications: Applications, callbacks: NodeCallbacks) -> None:
+    def __init__(self, components: Components, resource_managers: ResourceManagers, callbacks: NodeCallbacks) -> None:
         self._components = components
         self._probe: QuorumProbe | None = None
         self._in_progress = DeferredLock()
         self._is_stopped = False
         empty, stored = MemoryStore.open(Disk(""), components.reactor, float)
-        self.network, self.driver = make_driver(components, empty, stored, applications, callbacks)
+        self.network, self.driver = make_driver(components, empty, stored, resource_managers, callbacks)
         self.driver.halt()
 
     async def run(self, corruption: errors.CorruptStore, store: SqliteStore | None) -> corrupt_files.SetAside | None:

@@ -10,18 +10,18 @@ import attrs
 import msgspec
 from twisted.logger import Logger
 
-from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.config import Config
 from txvbcast.core.inputs import StoredState
-from txvbcast.kv.lessor import LeaseClock
+from txvbcast.kv.lessor import Lessor
 from txvbcast.net.network import Network
 from txvbcast.node import flight_trace
-from txvbcast.node.driver import Driver, Store
-from txvbcast.node.resource_managers import Applications
+from txvbcast.node.driver import Driver, LogStore
+from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.service.components import Components, protocol_config
 from txvbcast.store import bootstrap_permit, corrupt_files
-from txvbcast.store.disk_monitor import DiskWatch
+from txvbcast.store.disk_monitor import DiskMonitor
 from txvbcast.store.sqlite import SqliteStore
 
 log = Logger()
@@ -60,9 +60,9 @@ class RunningNode:
     stored: StoredState
     network: Network
     driver: Driver
-    leases: LeaseClock | None
-    disk_monitor: DiskWatch
-    viewer_tokens: Pages
+    leases: Lessor | None
+    disk_monitor: DiskMonitor
+    viewer_tokens: ViewerTokens
 
     def read_snapshot(self) -> Loaded | None:
         """Read and verify the latest snapshot, without changing any resource manager.
@@ -106,7 +106,7 @@ class RunningNode:
             unsubscribe = self.driver.events.subscribe(on_event)
 
 
-def open_node(components: Components, applications: Applications, callbacks: NodeCallbacks) -> RunningNode:
+def open_node(components: Components, resource_managers: ResourceManagers, callbacks: NodeCallbacks) -> RunningNode:
     """Open the store, which verifies its log, and build a node on it.  Nothing is started yet.
 
     :raises CorruptStore: if the data directory is corrupt.
@@ -121,11 +121,11 @@ def open_node(components: Components, applications: Applications, callbacks: Nod
             stored = msgspec.structs.replace(stored, may_bootstrap=False)
         # With both TLS and plaintext links, an eavesdropper could use the key to forge viewer tokens.
         page_key = "" if config.insecure and config.security else secrets.token_hex(16)
-        network, driver = make_driver(components, store, stored, applications, callbacks, page_key)
+        network, driver = make_driver(components, store, stored, resource_managers, callbacks, page_key)
         leases = None
         if components.kv_managers:
             kv = components.kv_managers[0]
-            leases = LeaseClock(driver, kv, components.clock, network.send, config.node_id, config.leases.hold_max_s)
+            leases = Lessor(driver, kv, components.clock, network.send, config.node_id, config.leases.hold_max_s)
             driver.on_lease_message = leases.received
         return RunningNode(
             components=components,
@@ -134,8 +134,8 @@ def open_node(components: Components, applications: Applications, callbacks: Nod
             network=network,
             driver=driver,
             leases=leases,
-            disk_monitor=DiskWatch(config.data_dir, store, driver, reactor),
-            viewer_tokens=Pages(page_key, network.pages),
+            disk_monitor=DiskMonitor(config.data_dir, store, driver, reactor),
+            viewer_tokens=ViewerTokens(page_key, network.pages),
         )
     except BaseException:
         store.close()
@@ -144,9 +144,9 @@ def open_node(components: Components, applications: Applications, callbacks: Nod
 
 def make_driver(
     components: Components,
-    store: Store,
+    store: LogStore,
     stored: StoredState,
-    applications: Applications,
+    resource_managers: ResourceManagers,
     callbacks: NodeCallbacks,
     page_key: str = "",
 ) -> tuple[Network, Driver]:
@@ -164,7 +164,7 @@ def make_driver(
         stored,
         store,
         network,
-        applications,
+        resource_managers,
         clock=components.clock,
         wall_s=time.time,
         on_halt=callbacks.halted,

@@ -18,11 +18,11 @@ def status_details(components: Components, started: Started) -> dict[str, object
         "cluster": config.cluster_name,
         "cluster_id": config.cluster_id,
         "vms": list(config.vms),
-        "leases": None if leases is None else leases.document(),
-        "programs": [manager.document() for manager in components.external_managers],
+        "leases": None if leases is None else leases.to_json(),
+        "programs": [manager.to_json() for manager in components.external_managers],
         "adapters": components.adapters.documents(),
         "hooks": components.hooks.documents(),
-        "disk": None if disk is None else disk.document(),
+        "disk": None if disk is None else disk.to_json(),
         "configuration_differs": network.difference,
         "stopped": network.stopped(),
         "objections": [{"node_id": peer, "reason": reason} for peer, reason in network.objections().items()],
@@ -37,4 +37,4 @@ def _security(components: Components, network: Network) -> dict[str, object]:
     if components.validity is None:
         return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
     mode = "both" if components.config.insecure else "tls"
-    return {"mode": mode, "plain_members": network.plain(), **components.validity.document()}
+    return {"mode": mode, "plain_members": network.plain(), **components.validity.to_json()}

@@ -19,7 +19,7 @@ from txvbcast.sim.cost import SIZES, table
 from txvbcast.sim.diagram import draw
 from txvbcast.sim.noise import Noise, NoiseResult, NoisyCluster
 from txvbcast.sim.options import Options
-from txvbcast.sim.progress import Progress, rate_of
+from txvbcast.sim.progress import CampaignProgress, rate_of
 from txvbcast.sim.trace import Trace
 
 #: So many events before a violation are told, unless ``--events`` says otherwise.
@@ -49,7 +49,7 @@ class Seeds(click.ParamType[range]):
         return range(int(found[1]), int(found[2]) + 1)
 
 
-class Duration(click.ParamType[float]):
+class VirtualDuration(click.ParamType[float]):
     """``800ms``, ``1h``: seconds."""
 
     name = "duration"
@@ -68,7 +68,7 @@ class Duration(click.ParamType[float]):
 
 
 @attrs.frozen
-class Window:
+class DiagramWindow:
     """What is to be drawn, in virtual seconds; None where the user has not said it."""
 
     from_s: float | None
@@ -111,18 +111,18 @@ class Window:
 )  # fmt: skip
 @click.option("--heartbeats", is_flag=True, help="Draw heartbeats, too.")
 @click.option(
-    "--noise", "noise_s", type=Duration(), metavar="DURATION",
+    "--noise", "noise_s", type=VirtualDuration(), metavar="DURATION",
     help="Run a healthy cluster whose nodes are all scheduled badly, and look for false alarms.",
 )  # fmt: skip
 @click.option(
     "--nodes", type=click.IntRange(2, 101), metavar="N", default=3, show_default=True, help="Of the noisy cluster."
 )
 @click.option(
-    "--timeout", "timeout_s", type=Duration(), metavar="DURATION", default="800ms", show_default=True,
+    "--timeout", "timeout_s", type=VirtualDuration(), metavar="DURATION", default="800ms", show_default=True,
     help="The noisy cluster's heartbeat timeout.",
 )  # fmt: skip
 @click.option(
-    "--worst-stall", "stall_s", type=Duration(), metavar="DURATION", default="500ms", show_default=True,
+    "--worst-stall", "stall_s", type=VirtualDuration(), metavar="DURATION", default="500ms", show_default=True,
     help="The longest time for which a noisy node does not run.",
 )  # fmt: skip
 @click.option("--cost", is_flag=True, help="Count what flights and heartbeats cost in clusters of 2 to 101 nodes.")
@@ -161,10 +161,10 @@ def main(
         cluster = NoisyCluster(1 if seed is None else seed, nodes, heartbeat, noise)
         context.exit(report_noise(cluster.run(noise_s), timeout_s))
     if seed is not None:
-        drawing = Drawing(svg, Window(from_s, to_s), heartbeats) if svg is not None else None
+        drawing = DiagramRequest(svg, DiagramWindow(from_s, to_s), heartbeats) if svg is not None else None
         context.exit(replay(seed, soak, events, drawing))
     assert seeds is not None
-    with Progress(len(seeds), campaign.jobs_for(seeds, jobs)) as progress:
+    with CampaignProgress(len(seeds), campaign.jobs_for(seeds, jobs)) as progress:
         done = campaign.run(seeds, jobs, soak, progress.on_result, failures_max=None if keep_going else failures)
     context.exit(report(done, EVENTS_TOLD if events is None else events, marks))
 
@@ -207,15 +207,15 @@ def _check_usage(context: click.Context) -> None:
 
 
 @attrs.frozen
-class Drawing:
+class DiagramRequest:
     """Where to draw what."""
 
     file: TextIO
-    window: Window
+    window: DiagramWindow
     heartbeats: bool
 
 
-def replay(seed: int, soak: bool, events: int | None, drawing: Drawing | None) -> int:
+def replay(seed: int, soak: bool, events: int | None, drawing: DiagramRequest | None) -> int:
     """Run a seed and tell of it; the exit status.
 
     It is run without a trace first: only then is it known which part is worth keeping.
@@ -257,7 +257,7 @@ def _traced(result: Result, trace: Trace) -> Trace:
     return trace
 
 
-def _draw(result: Result, drawing: Drawing) -> None:
+def _draw(result: Result, drawing: DiagramRequest) -> None:
     from_s, to_s = drawing.window.of(result)
     trace = _traced(result, Trace(from_s, to_s, drawing.heartbeats))
     options = Options.draw(result.seed, result.soak)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 
-class Hooks:
+class Callbacks:
     """By name of a method, those objects that override it; the others cost nothing.
 
     :param kind: the class whose methods ``on_…`` can be overridden.

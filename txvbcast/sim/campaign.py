@@ -22,12 +22,12 @@ import attrs
 from twisted.logger import ILogObserver, LogEvent, LogLevel, eventAsText, globalLogBeginner, globalLogPublisher
 from zope.interface import implementer
 
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.coverage import Reached, ReachWatcher
+from txvbcast.sim.coverage import CoverageReport, CoverageWatcher
 from txvbcast.sim.options import Options
 from txvbcast.sim.swarm import Swarm
-from txvbcast.sim.trace import Tally
+from txvbcast.sim.trace import TraceCounters
 from txvbcast.sim.watch import Watcher
 
 #: How many new objects a worker lets gather before it looks for garbage among them.
@@ -60,7 +60,7 @@ class Result:
     faults: Mapping[str, int] = attrs.field(factory=dict)
     standings: Mapping[str, int] = attrs.field(factory=dict)
     epochs: int = 0
-    marks: frozenset[CoverageMark] = frozenset()
+    marks: frozenset[CoverageProbe] = frozenset()
 
     @property
     def lost(self) -> bool:
@@ -105,9 +105,9 @@ class CampaignResult:
         return counts
 
     @property
-    def reached(self) -> Reached:
+    def reached(self) -> CoverageReport:
         """Which rare branches how many of the runs came to."""
-        reached = Reached((CoverageMark,))
+        reached = CoverageReport((CoverageProbe,))
         for result in self.results:
             reached.add(result.marks)
         return reached
@@ -124,7 +124,7 @@ def run_seed(seed: int, soak: bool = False, watchers: Sequence[Watcher] = ()) ->
     fail that nobody hears of.
     """
     began_s = time.process_time()
-    tally, reach, complaints = Tally(), ReachWatcher(), _Complaints()
+    tally, reach, complaints = TraceCounters(), CoverageWatcher(), _Complaints()
     globalLogPublisher.addObserver(complaints)
     try:
         swarm = Swarm(seed, Options.draw(seed, soak), (tally, reach, *watchers))

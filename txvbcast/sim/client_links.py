@@ -9,7 +9,7 @@ from typing import Any, Protocol
 import attrs
 
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, PortFacts
+from txvbcast.api.native.session import OUTSTANDING_MAX, ClientConnection, PortInfo
 from txvbcast.sim.network import CLUSTER_ID
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
@@ -39,7 +39,7 @@ class ClientConditions:
     silent_death: float = 0.3
 
 
-class Caller(Protocol):
+class ClientEnd(Protocol):
     """The program at the client's end."""
 
     number: int
@@ -55,14 +55,14 @@ class Caller(Protocol):
 
 
 @attrs.define(eq=False)
-class Connection:
+class SimConnection:
     """One program's connection to one life of a node.
 
     :ivar up: it carries what is sent from now on; lost: what is under way does not arrive either.
     :ivar heard: the program wants to hear of it.
     """
 
-    caller: Caller
+    caller: ClientEnd
     link: int
     node: SimNode
     at_node: ClientConnection | None = None
@@ -82,7 +82,7 @@ class ClientLinks(Watcher):
         self.random = random
         self.conditions = conditions
         self.connections: dict[int, ClientConnections] = {}
-        self._connections: dict[tuple[int, int], Connection] = {}
+        self._connections: dict[tuple[int, int], SimConnection] = {}
 
     @property
     def addresses(self) -> list[str]:
@@ -101,7 +101,7 @@ class ClientLinks(Watcher):
                 for node_id, name in known.items()
             )
 
-        facts = PortFacts(
+        facts = PortInfo(
             cluster_id=CLUSTER_ID,
             cluster_name="simulated",
             node_id=node.node_id,
@@ -141,14 +141,14 @@ class ClientLinks(Watcher):
 
     # --- the program's end -------------------------------------------------------------------
 
-    def dial(self, caller: Caller, link: int, address: str) -> None:
+    def dial(self, caller: ClientEnd, link: int, address: str) -> None:
         """Connect; the kernel of a stopped process accepts, too."""
         node_id = 1 + self.addresses.index(address)
         self.world.clock.post(self._way_s(), self._accept, caller, link, node_id)
 
-    def _accept(self, caller: Caller, link: int, node_id: int) -> None:
+    def _accept(self, caller: ClientEnd, link: int, node_id: int) -> None:
         node = self.world.nodes[node_id]
-        connection = Connection(caller, link, node)
+        connection = SimConnection(caller, link, node)
         self._connections[caller.number, link] = connection
         if not node.running:
             self._end(connection, "nobody listens there")
@@ -156,25 +156,25 @@ class ClientLinks(Watcher):
         node.deliver(self._open, connection)
         self._carry(connection, False, self._opened, connection)
 
-    def _open(self, connection: Connection) -> None:
+    def _open(self, connection: SimConnection) -> None:
         def say(message: ClientMessage) -> None:
             self._say(connection, message)
 
         connections = self.connections[connection.node.node_id]
         connection.at_node = connections.open("192.0.2.1", say, lambda: self._end(connection, "the node hung up"))
 
-    def _opened(self, connection: Connection) -> None:
+    def _opened(self, connection: SimConnection) -> None:
         if connection.heard:
             connection.caller.opened(connection.link)
 
-    def send(self, caller: Caller, link: int, message: ClientMessage) -> None:
+    def send(self, caller: ClientEnd, link: int, message: ClientMessage) -> None:
         """A message to the node; one over a connection that is gone is lost, as its end is not heard of yet."""
         connection = self._connections.get((caller.number, link))
         if connection is not None and self._bears(connection):
             data = self._note(connection, True, message)
             self._carry(connection, True, self._to_node, connection, data)
 
-    def hang_up(self, caller: Caller, link: int) -> None:
+    def hang_up(self, caller: ClientEnd, link: int) -> None:
         """The program's end is closed; the node hears of it behind what was sent."""
         connection = self._connections.pop((caller.number, link), None)
         if connection is not None:
@@ -183,35 +183,35 @@ class ClientLinks(Watcher):
 
     # --- the node's end --------------------------------------------------------------------------
 
-    def _say(self, connection: Connection, message: ClientMessage) -> None:
+    def _say(self, connection: SimConnection, message: ClientMessage) -> None:
         if connection.node.running and self._bears(connection):
             data = self._note(connection, False, message)
             self._carry(connection, False, self._to_client, connection, data)
 
-    def _to_node(self, connection: Connection, data: bytes) -> None:
+    def _to_node(self, connection: SimConnection, data: bytes) -> None:
         connection.node.deliver(self._read, connection, data)
 
-    def _read(self, connection: Connection, data: bytes) -> None:
+    def _read(self, connection: SimConnection, data: bytes) -> None:
         assert connection.at_node is not None
         for message in connection.to_node.feed(data):
             connection.at_node.received(message)
 
-    def _to_client(self, connection: Connection, data: bytes) -> None:
+    def _to_client(self, connection: SimConnection, data: bytes) -> None:
         for message in connection.to_client.feed(data):
             if connection.heard:
                 connection.caller.received(connection.link, message)
 
-    def _gone(self, connection: Connection) -> None:
+    def _gone(self, connection: SimConnection) -> None:
         if connection.node.running:
             connection.node.deliver(self._close_connection, connection)
 
-    def _close_connection(self, connection: Connection) -> None:
+    def _close_connection(self, connection: SimConnection) -> None:
         if connection.at_node is not None:
             connection.at_node.gone()
 
     # --- what lies between ------------------------------------------------------------------------
 
-    def _bears(self, connection: Connection) -> bool:
+    def _bears(self, connection: SimConnection) -> bool:
         """Whether a connection carries a message; this is also where it may break or be clogged."""
         if not connection.up:
             return False
@@ -225,25 +225,25 @@ class ClientLinks(Watcher):
             connection.clogged_until_s = self.world.clock.seconds() + self.random.random() * conditions.clog_s
         return True
 
-    def _end(self, connection: Connection, reason: str) -> None:
+    def _end(self, connection: SimConnection, reason: str) -> None:
         """Nothing is carried any more; the program hears of it behind what is under way."""
         connection.up = False
         self._post(connection, False, self._ended, connection, reason)
 
-    def _ended(self, connection: Connection, reason: str) -> None:
+    def _ended(self, connection: SimConnection, reason: str) -> None:
         if connection.heard:
             connection.heard = False
             del self._connections[connection.caller.number, connection.link]
             connection.caller.closed(connection.link, reason)
 
-    def _carry(self, connection: Connection, to_node: bool, handle: Callable[..., None], *args: Any) -> None:
+    def _carry(self, connection: SimConnection, to_node: bool, handle: Callable[..., None], *args: Any) -> None:
         self._post(connection, to_node, self._arrive, connection, handle, args)
 
-    def _arrive(self, connection: Connection, handle: Callable[..., None], args: tuple[Any, ...]) -> None:
+    def _arrive(self, connection: SimConnection, handle: Callable[..., None], args: tuple[Any, ...]) -> None:
         if not connection.lost:
             handle(*args)
 
-    def _post(self, connection: Connection, to_node: bool, handle: Callable[..., None], *args: Any) -> None:
+    def _post(self, connection: SimConnection, to_node: bool, handle: Callable[..., None], *args: Any) -> None:
         """In order, each way."""
         now_s = self.world.clock.seconds()
         at_s = max(now_s + self._way_s(), connection.arrival_s[to_node], connection.clogged_until_s)
@@ -253,7 +253,7 @@ class ClientLinks(Watcher):
     def _way_s(self) -> float:
         return self.random.uniform(self.conditions.delay_min_s, self.conditions.delay_max_s)
 
-    def _note(self, connection: Connection, to_node: bool, message: ClientMessage) -> bytes:
+    def _note(self, connection: SimConnection, to_node: bool, message: ClientMessage) -> bytes:
         data = encode_frame(message)
         client, node_id = CLIENT_IDS + connection.caller.number, connection.node.node_id
         sender, to = (client, node_id) if to_node else (node_id, client)

@@ -15,11 +15,11 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.core import epochs
 from txvbcast.errors import Committed
 from txvbcast.interfaces import IResourceManager, Tx
-from txvbcast.sim.callbacks import Hooks
+from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.clock import SimClock
 from txvbcast.sim.network import Conditions, SimNetwork
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import Outcome, Read
+from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.violations import Violation
 from txvbcast.store.memory import Disk
 from txvbcast.wire.messages import NEW_DISK, ChangeMember, Entry, MemberChange, Mode, Standing, StandingEntry
@@ -46,7 +46,7 @@ class Cluster:
 
     def __init__(
         self,
-        watchers: Hooks,
+        watchers: Callbacks,
         seed: int,
         nodes: int,
         conditions: Conditions,
@@ -68,7 +68,7 @@ class Cluster:
         self.further_managers: Callable[[], Sequence[IResourceManager]] = tuple
         self.refuse: Callable[[int, Tx], str] = lambda node_id, tx: ""
         self.outcomes: list[Outcome] = []
-        self.reads: list[Read] = []
+        self.reads: list[ClientRead] = []
         self.events: list[tuple[float, int, dict[str, object]]] = []
         self.performed: list[Entry] = []
         self.disks = {member.id: _disk(member.id, upgraded) for member in members}
@@ -103,7 +103,7 @@ class Cluster:
         members = self._joined.get(node_id, self.config.members)
         return attrs.evolve(self.config, node_id=node_id, members=members, witness=node_id in self.witnesses)
 
-    def next_life(self) -> int:
+    def next_incarnation(self) -> int:
         """Counts the lives of all nodes."""
         return next(self._lives)
 
@@ -170,10 +170,10 @@ class Cluster:
         deferred.addBoth(heard)
         return outcome
 
-    def read(self, node_id: int, key: bytes, timeout_s: float = 5.0) -> Read:
+    def read(self, node_id: int, key: bytes, timeout_s: float = 5.0) -> ClientRead:
         """A client of ``node_id`` reads a register, linearizably."""
         node = self.nodes[node_id]
-        read = Read(key, node_id, self.clock.seconds())
+        read = ClientRead(key, node_id, self.clock.seconds())
         self.reads.append(read)
 
         def answered(seq: int) -> None:

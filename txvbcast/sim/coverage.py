@@ -13,34 +13,34 @@ from enum import Enum
 
 import attrs
 
-from txvbcast.core.coverage import CoverageMark
+from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 
 #: Every enum of marks, under the title that it has in docs/reach.md.
-KINDS: Mapping[str, type[Enum]] = {"Situations of the protocol": CoverageMark}
+KINDS: Mapping[str, type[Enum]] = {"Situations of the protocol": CoverageProbe}
 #: How many of the marks that the fewest runs have reached a report names.
 RAREST = 10
 
 
-class ReachWatcher(Watcher):
+class CoverageWatcher(Watcher):
     """Sees what the replicas of one run reach, in all lives of all nodes."""
 
     def __init__(self) -> None:
-        self._lives: list[Set[CoverageMark]] = []
+        self._lives: list[Set[CoverageProbe]] = []
 
     def on_life(self, node: SimNode) -> None:
         """Remember where this replica writes down what it reaches."""
         self._lives.append(node.driver.replica.context.reached)
 
     @property
-    def reached(self) -> frozenset[CoverageMark]:
+    def reached(self) -> frozenset[CoverageProbe]:
         """What the run has reached so far."""
         return frozenset().union(*self._lives)
 
 
 @attrs.define
-class Reached:
+class CoverageReport:
     """How many runs of a campaign have reached each mark.
 
     :ivar kinds: the enums whose members are the marks, in the order in which to report them.

@@ -18,7 +18,7 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.sim.formatting import message_text, short_text
 from txvbcast.sim.svg import Drawing, shortened, width_of
-from txvbcast.sim.trace import STANDINGS, Happening, Passage, Phase, Trace
+from txvbcast.sim.trace import STANDINGS, Phase, Trace, TracedMessage, TraceEvent
 from txvbcast.wire import messages
 
 #: So many messages are drawn at most, so many lines of text and so many small marks: the latest.
@@ -165,9 +165,9 @@ class _Part:
     from_s: float
     to_s: float
     omitted: bool
-    passages: Sequence[Passage]
-    rows: Sequence[Happening]
-    marks: Sequence[Happening]
+    passages: Sequence[TracedMessage]
+    rows: Sequence[TraceEvent]
+    marks: Sequence[TraceEvent]
 
     @classmethod
     def of(cls, trace: Trace) -> _Part:
@@ -195,7 +195,7 @@ def _latest_s(times: Iterable[float], count: int) -> float:
     return math.nextafter(ordered[-count - 1], math.inf) if len(ordered) > count else 0.0
 
 
-def _rows(happenings: Iterable[Happening]) -> Iterator[Happening]:
+def _rows(happenings: Iterable[TraceEvent]) -> Iterator[TraceEvent]:
     """What is said in words; of those who see the same standing of a member only the first."""
     seen: dict[int, str] = {}
     for each in happenings:
@@ -243,7 +243,7 @@ class _Diagram:
         for node_id in self.nodes:
             self.draw_ids(node_id)
         bottom = self.draw_violation()
-        return self.drawing.document(self.width, bottom, title, _STYLE + _colours(), _definitions())
+        return self.drawing.render(self.width, bottom, title, _STYLE + _colours(), _definitions())
 
     def _moments(self) -> Counter[float]:
         """When anything happens, and how many rows of text that takes."""
@@ -381,7 +381,7 @@ class _Diagram:
             self.drawing.text("id", self.x(node_id), y, str(node_id))
             y += 240.0
 
-    def draw_mark(self, mark: Happening) -> None:
+    def draw_mark(self, mark: TraceEvent) -> None:
         """An entry that takes effect, or a client's coming and going."""
         x, y = self.x(mark.node_id), self.scale.y(mark.at_s)
         told = f"{mark.at_s:.6f} s: node {mark.node_id}: {mark.text}"
@@ -400,7 +400,7 @@ class _Diagram:
 
     # --- messages -----------------------------------------------------------------------------
 
-    def _ends(self, passage: Passage) -> tuple[float, float, float, float]:
+    def _ends(self, passage: TracedMessage) -> tuple[float, float, float, float]:
         """Where a message begins and ends; a lost one ends before its receiver."""
         way = 1 if self.x(passage.to) > self.x(passage.sender) else -1
         edge = way * (_TERM / 2 + 1.0)
@@ -409,7 +409,7 @@ class _Diagram:
             return x1, y1, x2, self.scale.y(passage.received_s)
         return x1, y1, x2 - way * 0.25 * self.spacing, y1 + 10.0
 
-    def draw_passage(self, passage: Passage) -> None:
+    def draw_passage(self, passage: TracedMessage) -> None:
         """A message from where it was sent to where it was received, or to nowhere."""
         ends = self._ends(passage)
         _, _, x2, y2 = ends
@@ -434,7 +434,7 @@ class _Diagram:
         self.drawing.line("hit", ends)
         self.drawing.line(name, ends, arrow=arrow)
 
-    def draw_label(self, passage: Passage) -> None:
+    def draw_label(self, passage: TracedMessage) -> None:
         """A message's name, in the first gap between lanes that has room for it."""
         x1, y1, x2, y2 = self._ends(passage)
         text = short_text(passage.message)

@@ -12,8 +12,8 @@ from txvbcast.core.journal import RUNS_MAX
 from txvbcast.core.membership_table import is_same_disk
 from txvbcast.errors import NoQuorum, OutcomeUnknown, Unsafe
 from txvbcast.interfaces import Clearance
-from txvbcast.node.absence_records import Change
-from txvbcast.node.deferrable_changes import HeldChange, Notice
+from txvbcast.node.absence_records import ChangeReceipt
+from txvbcast.node.deferrable_changes import DeferrableChange, Notice
 from txvbcast.sim.network import SimNetwork
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
@@ -27,7 +27,7 @@ MOVES = 2 * RUNS_MAX
 #: No more are added.
 NODES_MAX = 7
 
-Fault = Callable[["Disturber", int], None]
+Fault = Callable[["FaultInjector", int], None]
 
 #: Every kind of fault, by name.
 FAULTS: dict[str, Fault] = {}
@@ -47,7 +47,7 @@ def _log_of(node: SimNode) -> tuple[int, int]:
     return (node.disk.log_epoch, len(node.disk.entries))
 
 
-class Performed(Watcher):
+class AppliedWatermark(Watcher):
     """The latest entry that any node has performed: all before it were, too."""
 
     def __init__(self) -> None:
@@ -59,18 +59,18 @@ class Performed(Watcher):
             self.last = entry
 
 
-class Disturber:
+class FaultInjector:
     """Does things to a world that end by themselves after a while."""
 
     def __init__(self, world: World, random: Random) -> None:
         self.world = world
         self.random = random
-        self.performed = Performed()
+        self.performed = AppliedWatermark()
         self.originals: dict[int, Disk] = {}
         self.disks = 0
         world.watchers.add(self.performed)
         self.stopping: set[SimNode] = set()
-        self.held: list[HeldChange] = []
+        self.held: list[DeferrableChange] = []
         self.restless = False
         self.peaceful = False
 
@@ -142,7 +142,7 @@ class Disturber:
         node_id: int,
         expected_s: float,
         holdable: bool,
-        then: Callable[[Change], None],
+        then: Callable[[ChangeReceipt], None],
         member: int | None = None,
     ) -> None:
         """A change begins on a node that is able, or it says so of ``member``; ``then`` hears the cluster's answer."""
@@ -257,26 +257,26 @@ class Disturber:
 
 
 @_fault
-def announced(disturber: Disturber, node_id: int) -> None:
+def announced(disturber: FaultInjector, node_id: int) -> None:
     """Announce, wait for the answer, be away about as long as announced, or much longer."""
     random = disturber.random
     expected_s = random.uniform(0.3, 4.0)
     actual_s = expected_s * random.choice([0.2, 0.9, 1.2, 3.0])
     clock_stands = random.random() < 0.3
 
-    def go(change: Change) -> None:
+    def go(change: ChangeReceipt) -> None:
         disturber.freeze(node_id, actual_s, lambda: disturber.end(node_id, change.change_id), clock_stands)
 
     disturber.announce(node_id, expected_s, holdable=True, then=go)
 
 
 @_fault
-def punctual(disturber: Disturber, node_id: int) -> None:
+def punctual(disturber: FaultInjector, node_id: int) -> None:
     """As it should be: announce when all are there, go only if the cluster can afford it, be back in time."""
     expected_s = disturber.random.uniform(0.3, 3.0)
     actual_s = expected_s * disturber.random.uniform(0.2, 0.9)
 
-    def go(change: Change) -> None:
+    def go(change: ChangeReceipt) -> None:
         if change.confirmed:
             disturber.freeze(node_id, actual_s, lambda: disturber.end(node_id, change.change_id))
         else:
@@ -287,10 +287,10 @@ def punctual(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def hasty(disturber: Disturber, node_id: int) -> None:
+def hasty(disturber: FaultInjector, node_id: int) -> None:
     """Announce and be gone within milliseconds."""
     expected_s = disturber.random.uniform(0.3, 3.0)
-    opened: list[Change] = []
+    opened: list[ChangeReceipt] = []
     disturber.announce(node_id, expected_s, holdable=False, then=opened.append)
 
     def end() -> None:
@@ -302,21 +302,21 @@ def hasty(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def late(disturber: Disturber, node_id: int) -> None:
+def late(disturber: FaultInjector, node_id: int) -> None:
     """Be gone first; the announcement is made only when the process goes on again."""
     random = disturber.random
 
     def announce() -> None:
         disturber.announce(node_id, 2.0, holdable=False, then=end_later)
 
-    def end_later(change: Change) -> None:
+    def end_later(change: ChangeReceipt) -> None:
         disturber.later(random.uniform(0.1, 2.0), disturber.end, node_id, change.change_id)
 
     disturber.freeze(node_id, random.uniform(0.2, 2.0), announce)
 
 
 @_fault
-def cancelled(disturber: Disturber, node_id: int) -> None:
+def cancelled(disturber: FaultInjector, node_id: int) -> None:
     """Announce an absence that never comes."""
     outcome = disturber.random.choice(["cancelled", "failed"])
     holdable = disturber.random.random() < 0.5
@@ -324,18 +324,18 @@ def cancelled(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def overlapping(disturber: Disturber, node_id: int) -> None:
+def overlapping(disturber: FaultInjector, node_id: int) -> None:
     """Two changes at a time, one of them with a new estimate, each ended by itself."""
     random = disturber.random
 
     def begin(expected_s: float) -> None:
         disturber.announce(node_id, expected_s, holdable=True, then=lambda change: opened(change, expected_s))
 
-    def opened(change: Change, expected_s: float) -> None:
+    def opened(change: ChangeReceipt, expected_s: float) -> None:
         disturber.later(expected_s * random.uniform(0.3, 1.5), disturber.end, node_id, change.change_id)
         disturber.later(expected_s * random.uniform(0.1, 1.0), estimate, change)
 
-    def estimate(change: Change) -> None:
+    def estimate(change: ChangeReceipt) -> None:
         driver = disturber.world.nodes[node_id].driver
         known = any(
             record["change_id"] == change.change_id and not record["outcome"] for record in driver.absences.documents()
@@ -349,7 +349,7 @@ def overlapping(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def together(disturber: Disturber, node_id: int) -> None:
+def together(disturber: FaultInjector, node_id: int) -> None:
     """Several nodes announce their absence at nearly the same time."""
     several = disturber.random.sample(
         list(disturber.world.nodes), disturber.random.randint(2, len(disturber.world.nodes))
@@ -359,18 +359,18 @@ def together(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def forgotten(disturber: Disturber, node_id: int) -> None:
+def forgotten(disturber: FaultInjector, node_id: int) -> None:
     """Announce, and never say that it is over: its time limit has to end it."""
     disturber.announce(node_id, disturber.random.uniform(0.2, 1.0), holdable=False, then=lambda change: None)
 
 
 @_fault
-def lingering(disturber: Disturber, node_id: int) -> None:
+def lingering(disturber: FaultInjector, node_id: int) -> None:
     """Announce long before the stop, and serve clients meanwhile; some of these absences never come."""
     random = disturber.random
     runs_s, away_s = random.uniform(0.5, 5.0), random.choice([0.0, 0.5, 2.0])
 
-    def go(change: Change) -> None:
+    def go(change: ChangeReceipt) -> None:
         disturber.later(runs_s, disturber.freeze, node_id, away_s)
         disturber.later(runs_s + away_s, disturber.end, node_id, change.change_id)
 
@@ -378,14 +378,14 @@ def lingering(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def in_turn(disturber: Disturber, node_id: int) -> None:
+def in_turn(disturber: FaultInjector, node_id: int) -> None:
     """Several nodes are to be away, each waits for its turn, and goes at its bound in any case."""
     random = disturber.random
     for each in random.sample(list(disturber.world.nodes), random.randint(2, len(disturber.world.nodes))):
         disturber.later(random.uniform(0.0, 0.05), _hold, disturber, each, random.uniform(0.2, 2.0))
 
 
-def _hold(disturber: Disturber, node_id: int, expected_s: float) -> None:
+def _hold(disturber: FaultInjector, node_id: int, expected_s: float) -> None:
     node = disturber.world.nodes[node_id]
     if not node.able or disturber.peaceful:
         return
@@ -405,14 +405,14 @@ def _hold(disturber: Disturber, node_id: int, expected_s: float) -> None:
 
 
 @_fault
-def told(disturber: Disturber, node_id: int) -> None:
+def told(disturber: FaultInjector, node_id: int) -> None:
     """Another node's operator says that this one will be away: it is or is not, and somebody ends it or nobody does."""
     random = disturber.random
     teller, expected_s = random.choice(disturber.others(node_id)), random.uniform(0.2, 3.0)
     away_s = expected_s * random.choice([0.0, 0.2, 0.9, 2.0])
     clock_stands, after_s = random.random() < 0.3, random.choice([0.0, 0.0, 0.05, 0.3])
 
-    def go(change: Change) -> None:
+    def go(change: ChangeReceipt) -> None:
         disturber.later(random.uniform(0.0, 0.1), disturber.freeze, node_id, away_s, None, clock_stands)
         if random.random() < 0.7:
             disturber.later(random.uniform(0.0, 2 * expected_s), disturber.end, teller, change.change_id)
@@ -426,19 +426,19 @@ def told(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def frozen(disturber: Disturber, node_id: int) -> None:
+def frozen(disturber: FaultInjector, node_id: int) -> None:
     """Stop a process."""
     disturber.freeze(node_id, disturber.random.choice([0.1, 0.3, 1.0, 3.0, 8.0]))
 
 
 @_fault
-def clock_stopped(disturber: Disturber, node_id: int) -> None:
+def clock_stopped(disturber: FaultInjector, node_id: int) -> None:
     """Stop a whole guest with its clock: it cannot know that it was away."""
     disturber.freeze(node_id, disturber.random.choice([0.1, 0.5, 1.5, 5.0]), clock_stands=True)
 
 
 @_fault
-def noticed(disturber: Disturber, node_id: int) -> None:
+def noticed(disturber: FaultInjector, node_id: int) -> None:
     """A guest is stopped with its clock, and learns of it from something outside of its clock."""
     seconds, node = disturber.random.choice([0.1, 0.5, 1.5]), disturber.world.nodes[node_id]
     notice = partial(_notice, node, seconds)
@@ -451,7 +451,7 @@ def _notice(node: SimNode, seconds: float) -> None:
 
 
 @_fault
-def stuttering(disturber: Disturber, node_id: int) -> None:
+def stuttering(disturber: FaultInjector, node_id: int) -> None:
     """A node that gets too little of its CPU: many short pauses."""
     at_s = 0.0
     for _ in range(10):
@@ -460,7 +460,7 @@ def stuttering(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def all_frozen(disturber: Disturber, node_id: int) -> None:
+def all_frozen(disturber: FaultInjector, node_id: int) -> None:
     """Every process stops, and they go on one after the other."""
     for each in disturber.world.nodes:
         disturber.freeze(each, disturber.random.uniform(0.5, 3.0))
@@ -470,27 +470,27 @@ def all_frozen(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def crashed(disturber: Disturber, node_id: int) -> None:
+def crashed(disturber: FaultInjector, node_id: int) -> None:
     """Kill, and start again later."""
     disturber.kill(node_id)
 
 
 @_fault
-def crashed_sending(disturber: Disturber, node_id: int) -> None:
+def crashed_sending(disturber: FaultInjector, node_id: int) -> None:
     """Kill between two effects of a step: some of its messages are sent, the others are not."""
     disturber.world.nodes[node_id].sends_left = disturber.random.randint(0, 12)
     disturber.later(0.5, disturber.revive, node_id)
 
 
 @_fault
-def all_crashed(disturber: Disturber, node_id: int) -> None:
+def all_crashed(disturber: FaultInjector, node_id: int) -> None:
     """The power fails everywhere."""
     for each in disturber.world.nodes:
         disturber.kill(each)
 
 
 @_fault
-def stopped(disturber: Disturber, node_id: int) -> None:
+def stopped(disturber: FaultInjector, node_id: int) -> None:
     """An operator stops a node in order, and starts it again."""
     if disturber.able(node_id):
         node = disturber.world.nodes[node_id]
@@ -504,21 +504,21 @@ def stopped(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def disk_failed(disturber: Disturber, node_id: int) -> None:
+def disk_failed(disturber: FaultInjector, node_id: int) -> None:
     """The next write of a disk fails: its node stops, and is started on the repaired disk."""
     disturber.world.disks[node_id].error = OSError("the disk has failed")
     disturber.later(0.5, disturber.revive, node_id)
 
 
 @_fault
-def disk_slow(disturber: Disturber, node_id: int) -> None:
+def disk_slow(disturber: FaultInjector, node_id: int) -> None:
     """A disk takes much longer for a while."""
     disturber.world.disk_factor[node_id] = disturber.random.choice([10.0, 100.0])
     disturber.later(2.0, disturber.world.disk_factor.update, {node_id: 1.0})
 
 
 @_fault
-def wiped(disturber: Disturber, node_id: int) -> None:
+def wiped(disturber: FaultInjector, node_id: int) -> None:
     """A node loses its disk, and is started on an empty one; its configuration names the members as they are then."""
     if disturber.is_expendable(node_id):
         disturber.world.configure(node_id, disturber.newest.node_id)
@@ -526,19 +526,19 @@ def wiped(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def set_back(disturber: Disturber, node_id: int) -> None:
+def set_back(disturber: FaultInjector, node_id: int) -> None:
     """A node's disk is set back to what it was a while ago, and the node sees that it is another one."""
     past = disturber.world.disks[node_id].copy(disturber.new_disk_id())
     disturber.later(disturber.random.choice([0.0, 0.5, 3.0]), _set_back, disturber, node_id, past)
 
 
-def _set_back(disturber: Disturber, node_id: int, past: Disk) -> None:
+def _set_back(disturber: FaultInjector, node_id: int, past: Disk) -> None:
     if disturber.is_expendable(node_id) and not disturber.peaceful:
         disturber.change_disk(node_id, past)
 
 
 @_fault
-def cloned(disturber: Disturber, node_id: int) -> None:
+def cloned(disturber: FaultInjector, node_id: int) -> None:
     """A copy of a node takes its place, is removed after a while, and the original goes on.
 
     The original does not see that it is older than what the copy has promised.  Nobody could know of two at a time, nor
@@ -552,14 +552,14 @@ def cloned(disturber: Disturber, node_id: int) -> None:
     disturber.later(disturber.random.choice([1.0, 4.0]), _remove_clone, disturber, node_id)
 
 
-def _remove_clone(disturber: Disturber, node_id: int) -> None:
+def _remove_clone(disturber: FaultInjector, node_id: int) -> None:
     original = disturber.originals.pop(node_id, None)
     if original is not None and disturber.are_named and disturber.is_expendable(node_id):
         disturber.change_disk(node_id, original)
 
 
 @_fault
-def rolled_back(disturber: Disturber, node_id: int) -> None:
+def rolled_back(disturber: FaultInjector, node_id: int) -> None:
     """Some disks silently lose their latest entries, committed or not.  Nothing tells their nodes.
 
     The other nodes are killed as well and start later, so they neither object nor supply the lost entries in time.
@@ -570,7 +570,7 @@ def rolled_back(disturber: Disturber, node_id: int) -> None:
     disturber.later(random.choice([0.2, 1.0, 3.0]), _roll_back, disturber, past)
 
 
-def _roll_back(disturber: Disturber, past: dict[int, Disk]) -> None:
+def _roll_back(disturber: FaultInjector, past: dict[int, Disk]) -> None:
     world, random = disturber.world, disturber.random
     if disturber.peaceful:
         return
@@ -591,13 +591,13 @@ def _roll_back(disturber: Disturber, past: dict[int, Disk]) -> None:
 
 
 @_fault
-def isolated(disturber: Disturber, node_id: int) -> None:
+def isolated(disturber: FaultInjector, node_id: int) -> None:
     """Cut a node off."""
     disturber.part([node_id], disturber.others(node_id))
 
 
 @_fault
-def firewalled(disturber: Disturber, node_id: int) -> None:
+def firewalled(disturber: FaultInjector, node_id: int) -> None:
     """A firewall breaks a node's connections, and answers for the others that nobody listens there."""
     pairs = {(node_id, other) for other in disturber.others(node_id)}
     disturber.world.network.refused |= pairs
@@ -606,7 +606,7 @@ def firewalled(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def split(disturber: Disturber, node_id: int) -> None:
+def split(disturber: FaultInjector, node_id: int) -> None:
     """Two halves that do not hear each other."""
     nodes = disturber.random.sample(list(disturber.world.nodes), len(disturber.world.nodes))
     middle = disturber.random.randint(1, len(nodes) - 1)
@@ -614,7 +614,7 @@ def split(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def bridged(disturber: Disturber, node_id: int) -> None:
+def bridged(disturber: FaultInjector, node_id: int) -> None:
     """Two halves that hear only this node, which hears both."""
     nodes = disturber.others(node_id)
     middle = disturber.random.randint(0, len(nodes))
@@ -622,7 +622,7 @@ def bridged(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def ringed(disturber: Disturber, node_id: int) -> None:
+def ringed(disturber: FaultInjector, node_id: int) -> None:
     """Every node hears only its two neighbours."""
     nodes = disturber.random.sample(list(disturber.world.nodes), len(disturber.world.nodes))
     for place, one in enumerate(nodes):
@@ -630,20 +630,20 @@ def ringed(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def one_way(disturber: Disturber, node_id: int) -> None:
+def one_way(disturber: FaultInjector, node_id: int) -> None:
     """Cut one direction of one pair."""
     disturber.cut([(node_id, disturber.random.choice(disturber.others(node_id)))])
 
 
 @_fault
-def deaf(disturber: Disturber, node_id: int) -> None:
+def deaf(disturber: FaultInjector, node_id: int) -> None:
     """A node is heard and hears nobody, or the other way round."""
     away = [(node_id, other) for other in disturber.others(node_id)]
     disturber.cut(away if disturber.random.random() < 0.5 else [(other, one) for one, other in away])
 
 
 @_fault
-def clogged(disturber: Disturber, node_id: int) -> None:
+def clogged(disturber: FaultInjector, node_id: int) -> None:
     """What some connections carry comes only later, each at its own time, and all of it at once."""
     now_s = disturber.world.clock.seconds()
     for other in disturber.others(node_id):
@@ -652,7 +652,7 @@ def clogged(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def slow_link(disturber: Disturber, node_id: int) -> None:
+def slow_link(disturber: FaultInjector, node_id: int) -> None:
     """One pair of nodes has a slow connection for a while."""
     network = disturber.world.network
     pair = (node_id, disturber.random.choice(disturber.others(node_id)))
@@ -666,7 +666,7 @@ def _quicken(network: SimNetwork, pair: tuple[int, int]) -> None:
 
 
 @_fault
-def flapping(disturber: Disturber, node_id: int) -> None:
+def flapping(disturber: FaultInjector, node_id: int) -> None:
     """One connection breaks again and again."""
     other = disturber.random.choice(disturber.others(node_id))
     for place in range(8):
@@ -674,7 +674,7 @@ def flapping(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def contested(disturber: Disturber, node_id: int) -> None:
+def contested(disturber: FaultInjector, node_id: int) -> None:
     """The master is silent, and the others hear of each other's claims at very different times."""
     world, random = disturber.world, disturber.random
     master = world.master() or node_id
@@ -689,7 +689,7 @@ def contested(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def joined(disturber: Disturber, node_id: int) -> None:
+def joined(disturber: FaultInjector, node_id: int) -> None:
     """An operator adds a node, some of them without a vote, and starts it."""
     world = disturber.world
     asked, member = disturber.random.choice(list(world.nodes)), max(world.nodes) + 1
@@ -700,7 +700,7 @@ def joined(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def left(disturber: Disturber, node_id: int) -> None:
+def left(disturber: FaultInjector, node_id: int) -> None:
     """An operator removes that node, or gives it a vote if it has none."""
     world = disturber.world
     asked = disturber.random.choice(list(world.nodes))
@@ -713,7 +713,7 @@ def left(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def moved(disturber: Disturber, node_id: int) -> None:
+def moved(disturber: FaultInjector, node_id: int) -> None:
     """An operator wants that node to be master."""
     asked = disturber.random.choice(list(disturber.world.nodes))
     if disturber.knows(asked, node_id):
@@ -722,7 +722,7 @@ def moved(disturber: Disturber, node_id: int) -> None:
 
 
 @_fault
-def restless(disturber: Disturber, node_id: int) -> None:
+def restless(disturber: FaultInjector, node_id: int) -> None:
     """While a node is away mastership goes round so often that no START names all epochs that it has missed."""
     if disturber.restless or not disturber.world.nodes[node_id].running:
         return
@@ -731,7 +731,7 @@ def restless(disturber: Disturber, node_id: int) -> None:
     _move_on(disturber, node_id, MOVES)
 
 
-def _move_on(disturber: Disturber, absent: int, moves: int) -> None:
+def _move_on(disturber: FaultInjector, absent: int, moves: int) -> None:
     if moves == 0 or not disturber.restless:
         disturber.restless = False
         disturber.revive(absent)

@@ -15,7 +15,7 @@ from typing import Final, Union
 
 import attrs
 
-from txvbcast.sim.linearizability import NEVER, Action, Operation, Read, Swap, Write
+from txvbcast.sim.linearizability import NEVER, Action, Operation, RegisterRead, RegisterSwap, RegisterWrite
 
 #: Where something is in the log: the seq of the entry, and the index in it.
 Place = tuple[int, int]
@@ -47,7 +47,7 @@ Request = Union[Get, Set]
 
 
 @attrs.frozen
-class Found:
+class GetResult:
     """The answer to a :class:`Get`: value and version, None and 0 if there is no such key."""
 
     value: bytes | None
@@ -55,7 +55,7 @@ class Found:
 
 
 @attrs.frozen
-class Done:
+class SetResult:
     """The answer to a :class:`Set`: whether it did it, the version afterwards and that before."""
 
     ok: bool
@@ -63,11 +63,11 @@ class Done:
     found_version: int
 
 
-Answer = Union[Found, Done]
+Answer = Union[GetResult, SetResult]
 
 
 @attrs.frozen
-class Asked:
+class ClientCall:
     """What one client asked and heard.
 
     :ivar name: tells it from all others; the log knows a write by it.
@@ -103,23 +103,23 @@ class Registers:
     def __init__(self) -> None:
         self.values: dict[str, tuple[bytes, int]] = {}
 
-    def get(self, key: str) -> Found:
+    def get(self, key: str) -> GetResult:
         """What a read of ``key`` hears now."""
-        return Found(*self.values.get(key, (None, 0)))
+        return GetResult(*self.values.get(key, (None, 0)))
 
-    def perform(self, request: Set, seq: int) -> Done:
+    def perform(self, request: Set, seq: int) -> SetResult:
         """What the writer hears; it is done, if it may be."""
         found = self.get(request.key).version
         if request.if_version not in (None, found):
-            return Done(False, found, found)
+            return SetResult(False, found, found)
         if request.value is None:
             self.values.pop(request.key, None)
         else:
             self.values[request.key] = (request.value, seq)
-        return Done(True, self.get(request.key).version, found)
+        return SetResult(True, self.get(request.key).version, found)
 
 
-def check(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]:
+def check(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
     """What does not fit: between history and log, between the model and the answers, between the log and the times.
 
     :param log: all that takes effect, in order; a request that a client repeated is there once.
@@ -150,7 +150,7 @@ def check_prefixes(delivered: Mapping[str, Sequence[object]]) -> list[str]:
     return _told("two nodes performed different things", complaints)
 
 
-def operations(history: Iterable[Asked]) -> list[Operation]:
+def operations(history: Iterable[ClientCall]) -> list[Operation]:
     """The same history without the log's part: for :func:`txvbcast.sim.linearizability.check`.
 
     What was refused is left out.  A version stands for the value that a client found with it.
@@ -161,7 +161,7 @@ def operations(history: Iterable[Asked]) -> list[Operation]:
     values: dict[tuple[str, int], bytes | None] = {
         (asked.request.key, asked.answer.version): asked.answer.value
         for asked in history
-        if isinstance(asked.answer, Found)
+        if isinstance(asked.answer, GetResult)
     }
     return [
         Operation(asked.name, asked.request.key, _action(asked, values), asked.called, asked.returned)
@@ -169,19 +169,19 @@ def operations(history: Iterable[Asked]) -> list[Operation]:
     ]
 
 
-def _action(asked: Asked, values: Mapping[tuple[str, int], bytes | None]) -> Action:
+def _action(asked: ClientCall, values: Mapping[tuple[str, int], bytes | None]) -> Action:
     request, answer = asked.request, asked.answer
     if isinstance(request, Get):
-        return Read(answer.value if isinstance(answer, Found) else None)
+        return RegisterRead(answer.value if isinstance(answer, GetResult) else None)
     if request.if_version is None:
-        return Write(request.value)
+        return RegisterWrite(request.value)
     if request.if_version == 0:
         expected = None
     elif (request.key, request.if_version) in values:
         expected = values[request.key, request.if_version]
     else:
         raise ValueError(f"{asked} expects a version that no client had found")
-    return Swap(expected, request.value, answer.ok if isinstance(answer, Done) else None)
+    return RegisterSwap(expected, request.value, answer.ok if isinstance(answer, SetResult) else None)
 
 
 def _told(what: str, cases: Sequence[str]) -> list[str]:
@@ -194,7 +194,7 @@ def _disorder(log: Sequence[Logged]) -> list[str]:
     return [f"{after} comes after {before}" for before, after in pairs if after.place <= before.place]
 
 
-def _differences(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]:
+def _differences(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
     asked = {operation.name: operation for operation in history if isinstance(operation.request, Set)}
     logged: dict[str, Logged] = {}
     cases = []
@@ -218,10 +218,10 @@ def _differences(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]:
     ]
 
 
-def _wrong_answers(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]:
+def _wrong_answers(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
     """Lead the model through the log; reads come after the whole entry that they name."""
     writers = {operation.name: operation for operation in history if isinstance(operation.request, Set)}
-    steps: list[tuple[Place, Logged | Asked]] = [(entry.place, entry) for entry in log]
+    steps: list[tuple[Place, Logged | ClientCall]] = [(entry.place, entry) for entry in log]
     steps += [
         (operation.place, operation)
         for operation in history
@@ -243,7 +243,7 @@ def _wrong_answers(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]
     return cases
 
 
-def _reversals(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]:
+def _reversals(history: Sequence[ClientCall], log: Sequence[Logged]) -> list[str]:
     """Operations that stand in the log before one that had returned before they were called.
 
     Two reads may share a place.  A write that was never answered counts too, if the log has it.
@@ -258,7 +258,7 @@ def _reversals(history: Sequence[Asked], log: Sequence[Logged]) -> list[str]:
     calls = sorted(placed, key=lambda pair: pair[0].called)
     cases = []
     number = 0
-    latest: tuple[Asked, Place] | None = None  # the one that stands last, of those that have returned
+    latest: tuple[ClientCall, Place] | None = None  # the one that stands last, of those that have returned
     for operation, place in calls:
         while number < len(returns) and returns[number][0].returned < operation.called:
             if latest is None or returns[number][1] > latest[1]:

@@ -15,13 +15,13 @@ import msgspec
 from twisted.python.failure import Failure
 
 from txvbcast.errors import Committed
-from txvbcast.kv.lessor import GIVEN_UP, LeaseClock
+from txvbcast.kv.lessor import GIVEN_UP, Lessor
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
-from txvbcast.wire.kv_operations import Command, Expire, Grant, SetKey, decode_outcome, encode_command
+from txvbcast.wire.kv_operations import Command, ExpireLeases, GrantLease, PutOp, decode_outcome, encode_command
 from txvbcast.wire.labels import labels_of
 from txvbcast.wire.messages import Entry, LeaseTime, Mode, Standing
 
@@ -66,12 +66,12 @@ class Holders(Watcher):
         if not node.managers:
             return
         (kv,) = node.managers
-        clock = LeaseClock(node.driver, kv, node.clock, node.send, node.node_id, HOLD_MAX_S)
+        clock = Lessor(node.driver, kv, node.clock, node.send, node.node_id, HOLD_MAX_S)
         node.driver.on_lease_message = clock.received
         clock.start()
         node.clock.callLater(1.0, self._begin, node, clock)
 
-    def _begin(self, node: SimNode, clock: LeaseClock) -> None:
+    def _begin(self, node: SimNode, clock: Lessor) -> None:
         """Ask for a lease."""
         holder = Holder(node, next(self._numbers))
         self._holders[holder.lease] = holder
@@ -82,14 +82,14 @@ class Holders(Watcher):
                 node.clock.callLater(1.0, self._begin, node, clock)
                 return
             holder.until_s = asked_s + FULL_S
-            key = encode_command(SetKey(b"%d" % holder.lease, b"", holder.lease))
+            key = encode_command(PutOp(b"%d" % holder.lease, b"", holder.lease))
             node.driver.submit("kv", key).addErrback(lambda failure: None)
             self._keep(holder, clock)
 
-        grant = encode_command(Grant(holder.lease, FULL_S))
+        grant = encode_command(GrantLease(holder.lease, FULL_S))
         node.driver.submit("kv", grant, Mode.BROADCAST, 1.0).addBoth(granted)
 
-    def _keep(self, holder: Holder, clock: LeaseClock) -> None:
+    def _keep(self, holder: Holder, clock: Lessor) -> None:
         asked_s = self.world.clock.seconds()
 
         def kept(answer: LeaseTime | Failure) -> None:
@@ -126,7 +126,7 @@ class Holders(Watcher):
             raise Violation(f"a lease runs out though its holder is away with node {holder.node.node_id}, as announced")
 
 
-def _expiries(entry: Entry) -> Iterator[Expire]:
+def _expiries(entry: Entry) -> Iterator[ExpireLeases]:
     """What an entry says of leases that have run out."""
     if entry.flight is None:
         return
@@ -134,5 +134,5 @@ def _expiries(entry: Entry) -> Iterator[Expire]:
     for rm, payload in zip(names, entry.flight.items, strict=False):
         if rm == "kv":
             command = _commands.decode(payload)
-            if isinstance(command, Expire):
+            if isinstance(command, ExpireLeases):
                 yield command

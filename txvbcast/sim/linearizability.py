@@ -27,21 +27,21 @@ STEPS_MAX: Final = 5_000_000
 
 
 @attrs.frozen
-class Read:
+class RegisterRead:
     """A client asked for the value and heard ``heard``."""
 
     heard: Value
 
 
 @attrs.frozen
-class Write:
+class RegisterWrite:
     """A client set the value; None removes the key."""
 
     value: Value
 
 
 @attrs.frozen
-class Swap:
+class RegisterSwap:
     """A client set the value if it was ``expected``.
 
     :ivar happened: what the client heard; None if it heard nothing.
@@ -52,7 +52,7 @@ class Swap:
     happened: bool | None = None
 
 
-Action = Union[Read, Write, Swap]
+Action = Union[RegisterRead, RegisterWrite, RegisterSwap]
 
 
 @attrs.frozen
@@ -71,7 +71,7 @@ class Operation:
     returned: float = NEVER
 
 
-class Verdict(Enum):
+class Linearizability(Enum):
     """What a search has come to."""
 
     LINEARIZABLE = "linearizable"
@@ -81,7 +81,7 @@ class Verdict(Enum):
 
 
 @attrs.frozen
-class Finding:
+class HistoryVerdict:
     """The verdict on a history.
 
     :ivar steps: how many steps the search took, over all keys.
@@ -89,20 +89,20 @@ class Finding:
     :ivar stuck: the operation that the longest order found could not take in.
     """
 
-    verdict: Verdict
+    verdict: Linearizability
     steps: int
     key: str = ""
     stuck: Operation | None = None
 
     def __str__(self) -> str:
-        if self.verdict is Verdict.LINEARIZABLE:
+        if self.verdict is Linearizability.LINEARIZABLE:
             return f"linearizable, found in {self.steps} steps"
-        if self.verdict is Verdict.NOT_DECIDED:
+        if self.verdict is Linearizability.NOT_DECIDED:
             return f"key {self.key!r}: not decided within {self.steps} steps; use more keys, or fewer unknown outcomes"
         return f"key {self.key!r}: not linearizable; no order has a place for {self.stuck}"
 
 
-def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> Finding:
+def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> HistoryVerdict:
     """Search an order of ``history`` that explains every answer and never puts A after B if A returned before B was
     called.
 
@@ -112,23 +112,23 @@ def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> Finding:
     """
     of_key: dict[str, list[Operation]] = defaultdict(list)
     for operation in history:
-        if operation.returned != NEVER or not isinstance(operation.action, Read):
+        if operation.returned != NEVER or not isinstance(operation.action, RegisterRead):
             of_key[operation.key].append(operation)
     steps = 0
     for key, operations in of_key.items():
         search = _Search(operations)
         verdict = search.run(steps_max - steps)
         steps += search.steps
-        if verdict is not Verdict.LINEARIZABLE:
-            return Finding(verdict, steps, key, search.stuck)
-    return Finding(Verdict.LINEARIZABLE, steps)
+        if verdict is not Linearizability.LINEARIZABLE:
+            return HistoryVerdict(verdict, steps, key, search.stuck)
+    return HistoryVerdict(Linearizability.LINEARIZABLE, steps)
 
 
 def perform(action: Action, value: Value) -> tuple[bool, Value]:
     """Whether a register of ``value`` would have answered ``action`` so, and its value afterwards."""
-    if isinstance(action, Read):
+    if isinstance(action, RegisterRead):
         return action.heard == value, value
-    if isinstance(action, Write):
+    if isinstance(action, RegisterWrite):
         return True, action.value
     matches = action.expected == value
     return action.happened in (None, matches), action.value if matches else value
@@ -164,7 +164,7 @@ class _Search:
         self._next = [*range(1, len(events) + 1), _HEAD]
         self._before = [len(events), *range(len(events))]
 
-    def run(self, steps_max: int) -> Verdict:
+    def run(self, steps_max: int) -> Linearizability:
         """Search; the verdict on this key."""
         value: Value = None
         placed = 0  # a set of numbers, as bits
@@ -173,13 +173,13 @@ class _Search:
         event = self._next[_HEAD]
         while self._unplaced:
             if self.steps >= steps_max:
-                return Verdict.NOT_DECIDED
+                return Linearizability.NOT_DECIDED
             self.steps += 1
             number = self._number[event]
             if self._is_return[event]:  # an operation is over that no order so far has taken in
                 self._note(number)
                 if not undo:
-                    return Verdict.NOT_LINEARIZABLE
+                    return Linearizability.NOT_LINEARIZABLE
                 event, value = undo.pop()
                 placed ^= 1 << self._number[event]
                 self._put_back(event)
@@ -194,7 +194,7 @@ class _Search:
                 event = self._next[_HEAD]
             else:
                 event = self._next[event]
-        return Verdict.LINEARIZABLE
+        return Linearizability.LINEARIZABLE
 
     def _note(self, number: int) -> None:
         if self._unplaced < self._fewest_unplaced:

@@ -13,11 +13,11 @@ from txvbcast.core.inputs import Identity, Input
 from txvbcast.errors import StateDiffers, StoreError
 from txvbcast.interfaces import IResourceManager, Tx
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.node.snapshot_format import Loaded
 from txvbcast.node.witness import Witness
-from txvbcast.runtime.clock import Turn
-from txvbcast.sim.callbacks import Hooks
+from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.clock import NodeClock, SimClock
 from txvbcast.sim.network import SimNetwork
 from txvbcast.sim.recorder import Recorder
@@ -36,7 +36,7 @@ class NodeWorld(Protocol):
 
     clock: SimClock
     network: SimNetwork
-    watchers: Hooks
+    watchers: Callbacks
     refuse: Callable[[int, Tx], str]
     vote_delay: Callable[[], float] | None
     performed: list[Entry]
@@ -47,7 +47,7 @@ class NodeWorld(Protocol):
     def config_of(self, node_id: int) -> ProtocolConfig:
         """A node's configuration."""
 
-    def next_life(self) -> int:
+    def next_incarnation(self) -> int:
         """Counts the lives of all nodes."""
 
     def retire(self, node_id: int) -> None:
@@ -69,7 +69,7 @@ class NodeWorld(Protocol):
         """Kill a process."""
 
 
-class WatchedApplications(Applications):
+class WatchedResourceManagers(ResourceManagers):
     """Applications whose every step somebody sees first."""
 
     #: The attempts at one request have payloads of their own in a simulation, so that the log shows which one counted.
@@ -90,7 +90,7 @@ class WatchedApplications(Applications):
         self._watch_restore(loaded.prefix.seq)
         super().restore(loaded)
 
-    def apply(self, entry: Entry, dead: bool) -> Performed:
+    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
         """Be seen, then perform."""
         self._watch(entry, dead)
         return super().apply(entry, dead)
@@ -108,7 +108,7 @@ class WatchedWitness(Witness):
         """Be seen."""
         self._watch_restore(loaded.prefix.seq)
 
-    def apply(self, entry: Entry, dead: bool) -> Performed:
+    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
         """Be seen."""
         self._watch(entry, dead)
         return super().apply(entry, dead)
@@ -134,10 +134,10 @@ class SimNode:
         self._inbox: list[tuple[bool, Callable[..., None], tuple[Any, ...]]] = []
         self.clock = NodeClock(world.clock)
         delay = world.disk_delay(node_id)
-        turn = Turn(self.clock)
+        turn = EndOfTurnQueue(self.clock)
         self.store, stored = MemoryStore.open(disk, self.clock, delay, self._disk_failed, turn)
         self.incarnation = stored.incarnation
-        self.life = world.next_life()
+        self.life = world.next_incarnation()
         stored = msgspec.structs.replace(stored, start=self.life)
         self.recorder = Recorder()
         self.recorder.refuse = lambda tx: world.refuse(node_id, tx)
@@ -147,14 +147,14 @@ class SimNode:
         config = world.config_of(node_id)
         self.managers: Sequence[Any] = () if config.witness else world.further_managers()
         managers = [self.recorder, *self.managers]
-        applications: Applications = WatchedApplications(managers, self._watch_apply, self._watch_restore)
+        resource_managers: ResourceManagers = WatchedResourceManagers(managers, self._watch_apply, self._watch_restore)
         if config.witness:
-            applications = WatchedWitness(self._watch_apply, self._watch_restore)
+            resource_managers = WatchedWitness(self._watch_apply, self._watch_restore)
         self._step_hooks = world.watchers.of("on_step")
         self._apply_hooks = world.watchers.of("on_apply")
         on_step = self._watch_step if self._step_hooks else None
         self.driver = Driver(
-            config, stored, self.store, self, applications, self.clock, world.clock.seconds, self._halted,
+            config, stored, self.store, self, resource_managers, self.clock, world.clock.seconds, self._halted,
             on_step=on_step, turn=turn,
         )  # fmt: skip
 
@@ -272,7 +272,7 @@ class SimNode:
 
     def refuses(self, peer: int, identity: Identity) -> bool:
         """Whether there is to be no link with that process."""
-        return bool(self.driver.farewell(peer) or self.driver.objection(peer, identity))
+        return bool(self.driver.removal_notice(peer) or self.driver.objection(peer, identity))
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return why the peer's log conflicts with this node's, or None."""
@@ -284,7 +284,7 @@ class SimNode:
 
     def dismisses(self, peer: int) -> bool:
         """Whether it says that the process of a peer is to end."""
-        return self.driver.farewell(peer) is not None
+        return self.driver.removal_notice(peer) is not None
 
     def on_dismissal(self) -> None:
         """It was removed from the cluster."""

@@ -32,7 +32,7 @@ class Outcome:
 
 
 @attrs.define(eq=False)
-class Read:
+class ClientRead:
     """A client's linearizable read of one register.
 
     :ivar seq: what its node had applied when it was answered; None while it waits, or if it failed.

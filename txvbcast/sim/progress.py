@@ -21,7 +21,7 @@ def rate_of(virtual_s: float, processor_s: float) -> float:
     return virtual_s / 60.0 / processor_s if processor_s else 0.0
 
 
-class Progress:
+class CampaignProgress:
     """Shows on stderr how far a campaign is, while it is entered."""
 
     def __init__(self, seeds: int, jobs: int) -> None:
@@ -38,7 +38,7 @@ class Progress:
         )  # fmt: skip
         self._task = self._bar.add_task(self._text(), total=seeds)
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> CampaignProgress:
         self._bar.start()
         return self
 

@@ -13,7 +13,7 @@ from typing import Any
 
 import attrs
 
-from txvbcast.client.effects import Dial, Effect, HangUp, Send, SetTimer, TellCommitted, TellFailed
+from txvbcast.client.effects import Close, DeliverCommitted, DeliverFailed, Dial, Effect, Send, SetTimer
 from txvbcast.client.session import Session
 from txvbcast.errors import Committed
 from txvbcast.sim.checks import Violation
@@ -33,7 +33,7 @@ AGAIN_MAX = 3
 STOPPED, STOPPED_S = 0.02, 2.0
 
 
-class Program:
+class RemoteClient:
     """One client program with its session.
 
     :ivar outcomes: by ticket, in the order of what was handed in.
@@ -116,15 +116,15 @@ class Program:
             match effect:
                 case Dial(link, address):
                     self._links.dial(self, link, address)
-                case HangUp(link):
+                case Close(link):
                     self._links.hang_up(self, link)
                 case Send(link, message):
                     self._links.send(self, link, message)
                 case SetTimer(at_s):
                     self._set_timer(at_s)
-                case TellCommitted():
+                case DeliverCommitted():
                     self._on_committed(effect)
-                case TellFailed():
+                case DeliverFailed():
                     self._on_failed(effect)
 
     def _set_timer(self, at_s: float) -> None:
@@ -135,12 +135,12 @@ class Program:
 
     # --- what the user hears --------------------------------------------------------------------------
 
-    def _on_committed(self, told: TellCommitted) -> None:
+    def _on_committed(self, told: DeliverCommitted) -> None:
         for offset, result in enumerate(told.results):
             outcome = self.outcomes[told.ticket][told.place + offset]
             self._answer(outcome, Committed(told.seq, told.index + offset, result))
 
-    def _on_failed(self, told: TellFailed) -> None:
+    def _on_failed(self, told: DeliverFailed) -> None:
         names: Sequence[str | None] = told.request_ids or [None] * len(told.places)
         for place, name in zip(told.places, names, strict=True):
             outcome = self.outcomes[told.ticket][place]
@@ -157,7 +157,7 @@ class Program:
 
 
 @attrs.frozen
-class Load:
+class RemoteLoad:
     """What programs hand in.
 
     :ivar rate: transactions a second, of all programs together; keys: registers that they write to.
@@ -172,11 +172,11 @@ class Load:
 class RemoteClients(Watcher):
     """Programs with a common load; :meth:`stop` ends it, and the faults of their connections."""
 
-    def __init__(self, load: Load, random: Random, conditions: ClientConditions) -> None:
+    def __init__(self, load: RemoteLoad, random: Random, conditions: ClientConditions) -> None:
         self.load = load
         self.random = random
         self.links = ClientLinks(random, conditions)
-        self.programs: list[Program] = []
+        self.programs: list[RemoteClient] = []
         self._number = 0
         self._again: dict[str, int] = {}
         self._stopped = False
@@ -185,7 +185,7 @@ class RemoteClients(Watcher):
         """Start the programs, after the nodes."""
         for number in range(1, self.load.programs + 1):
             addresses = self.random.sample(self.links.addresses, self.random.randint(1, len(self.links.addresses)))
-            program = Program(number, self.links, addresses, self.random.choice([0.3, None]))
+            program = RemoteClient(number, self.links, addresses, self.random.choice([0.3, None]))
             self.programs.append(program)
             program.start()
             self._later(program)
@@ -195,11 +195,11 @@ class RemoteClients(Watcher):
         self._stopped = True
         self.links.make_peace()
 
-    def _later(self, program: Program) -> None:
+    def _later(self, program: RemoteClient) -> None:
         mean_s = BATCH_MEAN * self.load.programs / self.load.rate
         self.world.clock.post(self.random.expovariate(1 / mean_s), self._submit, program)
 
-    def _submit(self, program: Program) -> None:
+    def _submit(self, program: RemoteClient) -> None:
         if self._stopped:
             return
         if program.able:
@@ -228,7 +228,7 @@ class RemoteClients(Watcher):
         program = self.programs[int(name.removeprefix("program")) - 1]
         self.world.clock.post(self.random.random(), self._ask_again, program, outcome)
 
-    def _ask_again(self, program: Program, outcome: Outcome) -> None:
+    def _ask_again(self, program: RemoteClient, outcome: Outcome) -> None:
         if program.able and not self._stopped and outcome.request_id is not None:
             program.submit([self._payload()], outcome.mode, self._timeout_s(), [outcome.request_id])
 

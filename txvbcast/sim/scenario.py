@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from txvbcast.config.units import parse_duration
 from txvbcast.errors import NoQuorum, Unsafe
-from txvbcast.node.absence_records import Change
+from txvbcast.node.absence_records import ChangeReceipt
 from txvbcast.sim.outcomes import Outcome
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -42,7 +42,7 @@ class Player:
         self.world = World()
         self._told = 0
         self._named: dict[str, Outcome] = {}
-        self._changes: dict[int, Change] = {}
+        self._changes: dict[int, ChangeReceipt] = {}
         self._said: list[str] = []
         self._number = 0
         self._loading: tuple[int, ...] = ()
@@ -175,7 +175,7 @@ class Player:
 
     def do_announce(self, node: str, expected: str = "4s", kind: str = "migrate_out", hasty: str = "no") -> None:
         """``announce 1 expected=4s``: node 1 announces and waits for the answer (not if ``hasty=yes``)."""
-        heard: list[Change] = []
+        heard: list[ChangeReceipt] = []
         begun = self.world.nodes[int(node)].driver.absences.begin(
             kind, parse_duration(expected), holdable=hasty == "no"
         )
@@ -187,7 +187,7 @@ class Player:
 
     def do_tell(self, node: str, member: str, expected: str = "4s", kind: str = "migrate_out") -> None:
         """``tell 2 3 expected=4s``: an operator of node 2 says that node 3 will be away."""
-        heard: list[Change] = []
+        heard: list[ChangeReceipt] = []
         begun = self.world.nodes[int(node)].driver.absences.begin(kind, parse_duration(expected), member=int(member))
         begun.addCallback(heard.append)
         self.world.run_until(lambda: bool(heard), TIMEOUT_S, "an answer to the third party's word")

@@ -73,7 +73,7 @@ class Drawing:
         body = f"><title>{plain(title)}</title></{kind}>" if title else "/>"
         self._elements.append(f'<{kind} class="{name}" {attributes}{body}')
 
-    def document(self, width: float, height: float, title: str, style: str, definitions: str) -> str:
+    def render(self, width: float, height: float, title: str, style: str, definitions: str) -> str:
         """The whole picture."""
         head = (
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{width:.0f}" height="{height:.0f}" '

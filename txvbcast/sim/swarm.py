@@ -14,10 +14,10 @@ from txvbcast.interfaces import Tx
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.client_links import ClientConditions
 from txvbcast.sim.clients import Clients
-from txvbcast.sim.faults import Disturber
+from txvbcast.sim.faults import FaultInjector
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.options import MEMBER_FAULTS, Options
-from txvbcast.sim.remote import Load, RemoteClients
+from txvbcast.sim.remote import RemoteClients, RemoteLoad
 from txvbcast.sim.watch import Watcher
 from txvbcast.sim.world import World
 from txvbcast.wire.messages import Mode
@@ -68,7 +68,7 @@ class Swarm:
         self._random = Random(f"applications {seed}")
         self._clients = Clients(options, Random(f"clients {seed}"))
         self._windows = _Windows(options.window)
-        load = Load(options.programs, options.rate, options.keys, options.modes)
+        load = RemoteLoad(options.programs, options.rate, options.keys, options.modes)
         self._remote = RemoteClients(load, Random(f"remote clients {seed}"), CLIENT_CONDITIONS)
         remote = (self._remote, self._remote.links) if options.programs else ()
         self.world = World(
@@ -84,7 +84,7 @@ class Swarm:
             lossy=options.lossy,
         )
         self.world.refuse = self._refuse
-        self._disturber = Disturber(self.world, Random(f"faults {seed}"))
+        self._disturber = FaultInjector(self.world, Random(f"faults {seed}"))
         self._peace = False
 
     def run(self) -> World:

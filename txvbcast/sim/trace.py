@@ -14,7 +14,7 @@ from txvbcast.core.effects import Effect, Notify, Send, SendDatagram
 from txvbcast.core.inputs import Input
 from txvbcast.sim.formatting import entry_text, message_text
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import Outcome, Read
+from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Entry, Heartbeat, HeartbeatReply, Message
 
@@ -26,7 +26,7 @@ KEPT_MAX = 100_000
 _HEARTBEATS = (Heartbeat, HeartbeatReply)
 
 
-class Tally(Watcher):
+class TraceCounters(Watcher):
     """Counts what happened in a run.
 
     :ivar faults: how often each kind of fault began.
@@ -57,7 +57,7 @@ class Tally(Watcher):
 
 
 @attrs.define(eq=False)
-class Passage:
+class TracedMessage:
     """A message on its way.
 
     :ivar received_s: None if it has not arrived; order: of its latest end among all that is kept.
@@ -73,7 +73,7 @@ class Passage:
 
 
 @attrs.frozen
-class Happening:
+class TraceEvent:
     """Something that happened at a node, or to the world (``node_id`` 0).
 
     :ivar kind: fault, cut, life, death, frozen, thawed, applied, submitted, answered, read, or the kind of a
@@ -119,22 +119,22 @@ class Trace(Watcher):
         self.from_s = from_s
         self.to_s = to_s
         self.heartbeats = heartbeats
-        self.passages: deque[Passage] = deque()
-        self.happenings: deque[Happening] = deque(maxlen=KEPT_MAX)
+        self.passages: deque[TracedMessage] = deque()
+        self.happenings: deque[TraceEvent] = deque(maxlen=KEPT_MAX)
         self.phases: dict[int, deque[Phase]] = {}
         self.cuts: deque[tuple[float, frozenset[tuple[int, int]]]] = deque([(0.0, frozenset())], maxlen=KEPT_MAX)
-        self._under_way: dict[tuple[int, int, float, bool, Message], list[Passage]] = {}
+        self._in_progress: dict[tuple[int, int, float, bool, Message], list[TracedMessage]] = {}
         self._order = itertools.count()
 
     def lines(self, count: int) -> list[str]:
         """The last ``count`` events: time, node, what; without heartbeats."""
         passages = (each for each in self.passages if not isinstance(each.message, _HEARTBEATS))
-        events: list[Happening | Passage] = [*self.happenings, *passages]
+        events: list[TraceEvent | TracedMessage] = [*self.happenings, *passages]
         events.sort(key=lambda event: event.order)
         return [self._line(event) for event in events[max(0, len(events) - count) :]]
 
-    def _line(self, event: Happening | Passage) -> str:
-        if isinstance(event, Happening):
+    def _line(self, event: TraceEvent | TracedMessage) -> str:
+        if isinstance(event, TraceEvent):
             at_s, node_id, text = event.at_s, event.node_id, event.text
         elif event.received_s is not None:
             at_s, node_id, text = event.received_s, event.to, f"<- {event.sender} {message_text(event.message)}"
@@ -179,7 +179,7 @@ class Trace(Watcher):
         """A message has arrived, for the first time or as a copy."""
         if not self._wanted(message):
             return
-        waiting = self._under_way.get((sender, to, sent_s, by_link, message))
+        waiting = self._in_progress.get((sender, to, sent_s, by_link, message))
         if waiting:
             passage = waiting.pop(0)  # also if the window has ended meanwhile
         elif self._open:
@@ -204,7 +204,7 @@ class Trace(Watcher):
         text = f"the client of {outcome.payload.decode(errors='replace')} hears {outcome.kind}"
         self._happen(outcome.node_id, "answered", text, label=outcome.kind)
 
-    def on_read(self, read: Read) -> None:
+    def on_read(self, read: ClientRead) -> None:
         """A client's read is over."""
         found = "fails" if read.failed else f"finds {read.value!r} at {read.seq}"
         self._happen(
@@ -215,7 +215,7 @@ class Trace(Watcher):
         """Something is done to the world."""
         self._happen(0, "fault", what)
 
-    def lost(self, passage: Passage) -> bool:
+    def lost(self, passage: TracedMessage) -> bool:
         """Whether a message can never arrive, as far as is known when the run has ended."""
         if passage.received_s is not None:
             return False
@@ -239,7 +239,7 @@ class Trace(Watcher):
     def _happen(self, node_id: int, kind: str, text: str, about: int = 0, label: str = "") -> None:
         if self._open:
             now_s = self.world.clock.seconds()
-            self.happenings.append(Happening(next(self._order), now_s, node_id, kind, text, about, label))
+            self.happenings.append(TraceEvent(next(self._order), now_s, node_id, kind, text, about, label))
 
     def _tell(self, node_id: int, notice: Notify) -> None:
         facts, reason = notice.facts, notice.reason
@@ -262,17 +262,17 @@ class Trace(Watcher):
     def _send(self, sender: int, to: int, message: Message, by_link: bool) -> None:
         if self._open and self._wanted(message):
             passage = self._keep(sender, to, self.world.clock.seconds(), message, by_link)
-            self._under_way.setdefault(self._key(passage), []).append(passage)
+            self._in_progress.setdefault(self._key(passage), []).append(passage)
 
-    def _keep(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> Passage:
-        passage = Passage(next(self._order), sender, to, sent_s, message, by_link)
+    def _keep(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> TracedMessage:
+        passage = TracedMessage(next(self._order), sender, to, sent_s, message, by_link)
         self.passages.append(passage)
         if len(self.passages) > KEPT_MAX:
-            self._under_way.pop(self._key(self.passages.popleft()), None)
+            self._in_progress.pop(self._key(self.passages.popleft()), None)
         return passage
 
     @staticmethod
-    def _key(passage: Passage) -> tuple[int, int, float, bool, Message]:
+    def _key(passage: TracedMessage) -> tuple[int, int, float, bool, Message]:
         return passage.sender, passage.to, passage.sent_s, passage.by_link, passage.message
 
     def _look_at(self, node: SimNode) -> None:

@@ -11,7 +11,7 @@ from txvbcast.core.effects import Effect
 from txvbcast.core.inputs import Input
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
-from txvbcast.sim.outcomes import Outcome, Read
+from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.wire.messages import Entry, Message
 
 
@@ -51,7 +51,7 @@ class Watcher:
     def on_answer(self, outcome: Outcome) -> None:
         """A client hears what became of it."""
 
-    def on_read(self, read: Read) -> None:
+    def on_read(self, read: ClientRead) -> None:
         """A client's read is answered, or has failed."""
 
     def on_freeze(self, node: SimNode) -> None:

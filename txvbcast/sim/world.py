@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from txvbcast.config import ProtocolConfig
-from txvbcast.sim.callbacks import Hooks
+from txvbcast.sim.callbacks import Callbacks
 from txvbcast.sim.checks import Violation, all_checks, check_outcomes
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.network import Conditions
@@ -35,7 +35,7 @@ class World(Cluster):
         lossy: bool = False,
     ) -> None:
         conditions = conditions or Conditions()
-        super().__init__(Hooks(Watcher), seed, nodes, conditions, disk_s, config, vote_delay, upgraded, witnesses)
+        super().__init__(Callbacks(Watcher), seed, nodes, conditions, disk_s, config, vote_delay, upgraded, witnesses)
         self.lossy = lossy
         for watcher in (*all_checks(lossy), *watchers):
             self.watchers.add(watcher)

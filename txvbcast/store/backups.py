@@ -18,23 +18,23 @@ from twisted.internet.defer import Deferred
 
 from txvbcast.config import Config
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import Title, pack
+from txvbcast.node.backup_format import BackupHeader, pack
 from txvbcast.node.driver import Driver
-from txvbcast.node.snapshot_storage import Stored
+from txvbcast.node.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import database, database_open
 from txvbcast.store.entries import read_lent
 from txvbcast.store.snapshot_files import DIRECTORY_NAME, read_verified
-from txvbcast.store.sqlite import Reactor, SqliteStore
+from txvbcast.store.sqlite import SqliteStore, StoreReactor
 
 #: So much is read at a time, and so many entries of the log.
-PIECE_BYTES: Final = 128 << 10
+CHUNK_BYTES: Final = 128 << 10
 PIECE_ENTRIES: Final = 256
 #: After each piece the disk and the processors are the node's for so long.
 PAUSE_S: Final = 0.001
 #: Entries that are performed may still be on their way to the disk; so long they are waited for, looking so often.
 WRITTEN_S_MAX: Final = 30.0
-LOOK_S: Final = 0.01
+POLL_INTERVAL_S: Final = 0.01
 
 
 class Backup:
@@ -43,7 +43,7 @@ class Backup:
     :ivar over: fires when nothing on disk is needed any more.
     """
 
-    def __init__(self, pieces: Generator[bytes, None, None], reactor: Reactor) -> None:
+    def __init__(self, pieces: Generator[bytes, None, None], reactor: StoreReactor) -> None:
         self.over: Deferred[None] = Deferred()
         self._pieces = pieces
         self._reactor = reactor
@@ -82,7 +82,7 @@ class Backup:
 class Backups:
     """Makes those of one node."""
 
-    def __init__(self, config: Config, driver: Driver, store: SqliteStore, reactor: Reactor) -> None:
+    def __init__(self, config: Config, driver: Driver, store: SqliteStore, reactor: StoreReactor) -> None:
         self._config = config
         self._driver = driver
         self._store = store
@@ -100,21 +100,21 @@ class Backups:
         members = tuple(member.id for member in config.members)
         origin = (config.cluster_name, config.cluster_id, config.node_id, members)
         level = self._driver.replica.journal.table.level
-        title = Title(seq, *origin, time.time(), state.size, without_quorum, level)
-        snapshot = read_verified(config.data_dir / DIRECTORY_NAME, state, PIECE_BYTES)
+        title = BackupHeader(seq, *origin, time.time(), state.size, without_quorum, level)
+        snapshot = read_verified(config.data_dir / DIRECTORY_NAME, state, CHUNK_BYTES)
         parts = pack(title, snapshot, _log(config.data_dir, after, seq))
         backup = Backup(_cut(parts), self._reactor)
         backup.over.addCallback(lambda _: self._give_back(state, after))
         return backup
 
-    def _give_back(self, state: Stored, after: int) -> None:
+    def _give_back(self, state: StoredSnapshot, after: int) -> None:
         self._driver.states.take_back(state)
         self._store.take_back_log(after)
 
 
 def _cut(parts: Iterable[bytes]) -> Generator[bytes, None, None]:
     """The same in pieces that cost nobody more than a moment."""
-    return (part[at : at + PIECE_BYTES] for part in parts for at in range(0, len(part), PIECE_BYTES))
+    return (part[at : at + CHUNK_BYTES] for part in parts for at in range(0, len(part), CHUNK_BYTES))
 
 
 def _log(data_dir: Path, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:
@@ -125,11 +125,11 @@ def _log(data_dir: Path, after: int, upto: int) -> Iterator[tuple[bytes, ...]]:
     with contextlib.closing(connection), database.refusals(path):
         first, until_s = after + 1, time.monotonic() + WRITTEN_S_MAX
         while first <= upto:
-            entries = read_lent(connection, path, first, min(upto, first + PIECE_ENTRIES - 1), PIECE_BYTES)
+            entries = read_lent(connection, path, first, min(upto, first + PIECE_ENTRIES - 1), CHUNK_BYTES)
             if entries:
                 yield entries
                 first += len(entries)
             elif time.monotonic() < until_s:
-                time.sleep(LOOK_S)
+                time.sleep(POLL_INTERVAL_S)
             else:
                 raise StoreError(f"{path}: entry {first} of the log is not on disk after {WRITTEN_S_MAX:.0f} s")

@@ -24,7 +24,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.errors import CorruptStore, LocalProtocolError
 from txvbcast.node.absence_records import ABSENCES_KEPT
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.wire.messages import Entry
 
 log = Logger()
@@ -37,14 +37,14 @@ OPERATIONS_MAX = 16384
 Answer = Callable[[], None]
 
 
-class Write(msgspec.Struct, frozen=True):
+class QueuedWrite(msgspec.Struct, frozen=True):
     """A queued :meth:`StoreFront.persist`."""
 
     persist: Persist
     done: Callable[[int], None]
 
 
-class Read(msgspec.Struct, frozen=True):
+class QueuedRead(msgspec.Struct, frozen=True):
     """A queued :meth:`StoreFront.read`."""
 
     first: int
@@ -60,7 +60,7 @@ class Remember(msgspec.Struct, frozen=True):
     record: PastAbsence
 
 
-Operation = Union[Write, Read, Remember]
+Operation = Union[QueuedWrite, QueuedRead, Remember]
 
 #: The numbers of a Persist that may only rise.
 RISING = ("promised_epoch", "log_epoch", "committed", "incarnation", "begin")
@@ -106,7 +106,7 @@ class LogRules:
         return write.truncate_from - 1
 
 
-class StoreFront(abc.ABC):
+class BaseStore(abc.ABC):
     """What a driver talks to; the subclasses write.
 
     :param turn: the turns of the reactor or simulated clock in whose thread this is used.
@@ -115,7 +115,7 @@ class StoreFront(abc.ABC):
         answered, and the node has to stop.
     """
 
-    def __init__(self, turn: Turn, state: StoredState, on_failure: Callable[[Exception], None]) -> None:
+    def __init__(self, turn: EndOfTurnQueue, state: StoredState, on_failure: Callable[[Exception], None]) -> None:
         self._turn = turn
         self._rules = LogRules(state)
         self._on_failure = on_failure
@@ -142,7 +142,7 @@ class StoreFront(abc.ABC):
         except LocalProtocolError as error:
             self._refuse(error)
         else:
-            self._queue(Write(write, done))
+            self._queue(QueuedWrite(write, done))
 
     def read(
         self,
@@ -161,7 +161,7 @@ class StoreFront(abc.ABC):
         :param on_corrupt: called instead of ``done`` if the entries are corrupt.  Without it, the store fails.
         """
         if self._taking:
-            self._queue(Read(first, last, bytes_max, done, on_corrupt))
+            self._queue(QueuedRead(first, last, bytes_max, done, on_corrupt))
 
     def remember(self, record: PastAbsence) -> None:
         """Keep the record of an absence for the next lives, among the last ABSENCES_KEPT.
@@ -207,7 +207,7 @@ class StoreFront(abc.ABC):
 
     def _hand_over(self) -> None:
         batch, self._asked = self._asked, []
-        if self._records and any(isinstance(operation, Write) for operation in batch):
+        if self._records and any(isinstance(operation, QueuedWrite) for operation in batch):
             batch += self._take_records()
         if batch:
             self._begin(batch)

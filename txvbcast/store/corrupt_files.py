@@ -20,7 +20,7 @@ from txvbcast.errors import StoreError
 from txvbcast.store import progress, segments, snapshot_files
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, refusals
 from txvbcast.store.directory import DirectoryLock, make_directory, sync_directory, sync_file
-from txvbcast.store.quarantine import CONDEMNED_NAME
+from txvbcast.store.quarantine import QUARANTINE_NAME
 
 DIRECTORY_NAME: Final = "damaged"
 #: The folder that files are being moved into.
@@ -92,8 +92,8 @@ def check_repairable(data_dir: Path) -> None:
 
     :raises StoreError: the directory is quarantined, or has been repaired too often.
     """
-    if os.path.lexists(data_dir / CONDEMNED_NAME):
-        raise StoreError(f"{data_dir / CONDEMNED_NAME} marks the data as diverged from the cluster's")
+    if os.path.lexists(data_dir / QUARANTINE_NAME):
+        raise StoreError(f"{data_dir / QUARANTINE_NAME} marks the data as diverged from the cluster's")
     count = len(list_set_aside(data_dir))
     if count >= FOLDERS_MAX:
         raise StoreError(

@@ -26,7 +26,7 @@ from zlib_ng.zlib_ng import crc32
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore, DiskFull, StoreError
 from txvbcast.store import absence_history, segments
-from txvbcast.store.directory import START_ANEW, Files, sync_directory
+from txvbcast.store.directory import START_ANEW, OpenFiles, sync_directory
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import (
@@ -196,7 +196,7 @@ def last_seq(connection: apsw.Connection, meta: Meta) -> int:
     return max(int(connection.execute("SELECT coalesce(max(seq), 0) FROM log").get), meta.begin, *lasts)
 
 
-def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], segments.Head]) -> Meta:
+def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], segments.RecordHeader]) -> Meta:
     """Return ``meta`` with its open segment closed at the record that ``find`` returns.
 
     :raises StoreError: the segment is corrupt.
@@ -233,13 +233,13 @@ def open_beside(path: Path) -> apsw.Connection:
     return connection
 
 
-def files_of(path: Path) -> Files:
+def files_of(path: Path) -> OpenFiles:
     """Return the files of the open database at ``path``.
 
     :raises StoreError: one of them is missing.
     """
     with refusals(path):
-        return Files(path.with_name(path.name + end) for end in ("", "-wal", "-shm"))
+        return OpenFiles(path.with_name(path.name + end) for end in ("", "-wal", "-shm"))
 
 
 def open_file(path: Path) -> int:

@@ -16,7 +16,7 @@ from typing import Final
 from txvbcast.runtime.threads import start_thread
 
 #: So much is freed at a time, and then the disk is everybody else's for so long.
-PIECE_BYTES: Final = 1 << 20
+CHUNK_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.008
 #: So many files may wait; further ones go at once.
 WAITING_MAX: Final = 16
@@ -64,8 +64,8 @@ class Deleter:
     def _shorten(self, descriptor: int) -> None:
         found = os.fstat(descriptor)
         size = 0 if found.st_nlink else found.st_size  # under another name it is somebody else's, too
-        while size > PIECE_BYTES and not self._stopping.wait(PAUSE_S):
-            size -= PIECE_BYTES
+        while size > CHUNK_BYTES and not self._stopping.wait(PAUSE_S):
+            size -= CHUNK_BYTES
             os.ftruncate(descriptor, size)
 
 

@@ -21,7 +21,7 @@ BUFFER_BYTES: Final = 4 << 20
 SMALL_BYTES: Final = 64 << 10
 AHEAD_BYTES: Final = 256 << 10
 #: So much is written at a time to a file for which no commit waits.
-PIECE_BYTES: Final = 256 << 10
+CHUNK_BYTES: Final = 256 << 10
 #: So much is read at a time, at least.
 READ_BYTES: Final = 32 << 10
 
@@ -43,14 +43,14 @@ class Writer:
     """Writes anywhere in files; only whole blocks go past the cache."""
 
     def __init__(self) -> None:
-        self._buffer = memoryview(mmap.mmap(-1, PIECE_BYTES))
+        self._buffer = memoryview(mmap.mmap(-1, CHUNK_BYTES))
 
     def write(self, descriptor: int, data: bytes | bytearray, offset: int) -> None:
         """Write to a file that is opened for this alone."""
         if offset % BLOCK_BYTES == len(data) % BLOCK_BYTES == 0:
             _pass_cache(descriptor)
-        for begin in range(0, len(data), PIECE_BYTES):
-            piece = memoryview(data)[begin : begin + PIECE_BYTES]
+        for begin in range(0, len(data), CHUNK_BYTES):
+            piece = memoryview(data)[begin : begin + CHUNK_BYTES]
             self._buffer[: len(piece)] = piece
             write_fully(descriptor, self._buffer[: len(piece)], offset + begin)
 
@@ -114,7 +114,7 @@ class Appender:
         os.close(self._descriptor)
 
 
-class Window:
+class FileWindow:
     """Reads a file, to which somebody may be adding.
 
     :ivar size: of the file when it was opened.

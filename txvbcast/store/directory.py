@@ -117,7 +117,7 @@ def doubt_about(known: Mapping[str, str], file: Mapping[str, str], machine: Mapp
     return ""
 
 
-class Files:
+class OpenFiles:
     """The files of an open database, by which it is noticed that somebody deletes, moves or replaces them.
 
     The kernel lets a process go on with files that have no name any more; they are gone when it ends.

@@ -18,7 +18,7 @@ from typing import Protocol
 import apsw
 from twisted.logger import Logger
 
-from txvbcast.node.deferrable_changes import HeldChange, Notice
+from txvbcast.node.deferrable_changes import DeferrableChange, Notice
 from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.threads import start_thread
@@ -28,12 +28,12 @@ from txvbcast.store.space import Filling, Space
 log = Logger()
 
 #: Between two looks at the files and the space.
-LOOK_S = 1.0
+POLL_INTERVAL_S = 1.0
 #: For so many heartbeat timeouts a node waits for its disk before it leaves.  People are told after one.
 LEAVES_AFTER_TIMEOUTS = 3
 
 
-class Reactor(Clock, Protocol):
+class MonitorReactor(Clock, Protocol):
     """What is needed of a Twisted reactor."""
 
     def callFromThread(self, call: Callable[..., object], /, *args: object) -> object:
@@ -51,13 +51,13 @@ class WatchedStore(Protocol):
         """Which of its files is another one by now, or none, and what to do; empty if all are there."""
 
 
-class DiskWatch:
+class DiskMonitor:
     """Looks from the thread of the reactor at what the disk is at, and from one of its own at what is on it.
 
     :param driver: the node, which works on ``store``.
     """
 
-    def __init__(self, data_dir: Path, store: WatchedStore, driver: Driver, reactor: Reactor) -> None:
+    def __init__(self, data_dir: Path, store: WatchedStore, driver: Driver, reactor: MonitorReactor) -> None:
         self._data_dir = data_dir
         self._store = store
         self._driver = driver
@@ -69,7 +69,7 @@ class DiskWatch:
         self._work = 0
         self._beats = 0
         self._leaves_at_s = LEAVES_AFTER_TIMEOUTS * self._heartbeat.timeout_s
-        self._absence: HeldChange | None = None
+        self._absence: DeferrableChange | None = None
         self._stopped = threading.Event()
         self._timer: Timer | None = None
 
@@ -84,7 +84,7 @@ class DiskWatch:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """What ``status`` says of the disk: bytes, and milliseconds."""
         full_in_s = self._filling.full_in_s
         return {
@@ -152,7 +152,7 @@ class DiskWatch:
                 space = Space.at(self._data_dir)
                 self._reactor.callFromThread(self._on_space, time.monotonic(), space)
             self._set_aside = list_set_aside(self._data_dir, self._set_aside)
-            self._stopped.wait(LOOK_S)
+            self._stopped.wait(POLL_INTERVAL_S)
 
     def _on_lost(self, lost: str) -> None:
         if not self._stopped.is_set():

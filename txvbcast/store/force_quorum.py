@@ -15,7 +15,7 @@ from txvbcast.errors import StoreError
 from txvbcast.store import database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME
 from txvbcast.store.directory import DirectoryLock
-from txvbcast.store.mutator import Changer, Step
+from txvbcast.store.mutator import StoreMutator, WriteBatch
 from txvbcast.store.verify import check_store
 from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, Standing
 
@@ -69,8 +69,8 @@ def force_quorum(config: Config, reason: str) -> None:
         )
         entries = (Entry(seq + 1, epoch, members=members),)
         database.replace_meta(connection, meta)
-        with contextlib.closing(Changer(connection, path)) as changer:
-            step = Step(values={"cluster_id": config.cluster_id})
+        with contextlib.closing(StoreMutator(connection, path)) as changer:
+            step = WriteBatch(values={"cluster_id": config.cluster_id})
             changer.add(step, Persist(0, entries=entries, promised_epoch=epoch, log_epoch=epoch, level=LEVEL))
             changer.take(step)
 

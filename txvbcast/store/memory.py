@@ -16,8 +16,8 @@ from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.core.membership_table import renamed
 from txvbcast.errors import StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
-from txvbcast.runtime.clock import Clock, Timer, Turn
-from txvbcast.store.base import KEPT, Answer, Operation, Read, Remember, StoreFront, Write
+from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
+from txvbcast.store.base import KEPT, Answer, BaseStore, Operation, QueuedRead, QueuedWrite, Remember
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry
 
@@ -132,7 +132,7 @@ def _raise(error: Exception) -> None:
 
 
 def _is_writing(batch: list[Operation]) -> bool:
-    return any(not isinstance(operation, Read) for operation in batch)
+    return any(not isinstance(operation, QueuedRead) for operation in batch)
 
 
 class MemoryFiles:
@@ -187,7 +187,7 @@ class MemoryFiles:
             self._timer.cancel()
 
 
-class MemoryStore(StoreFront):
+class MemoryStore(BaseStore):
     """The Store of a simulated node; made by :meth:`open`."""
 
     @classmethod
@@ -197,7 +197,7 @@ class MemoryStore(StoreFront):
         clock: Clock,
         delay: Callable[[], float],
         on_failure: Callable[[Exception], None] = _raise,
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
     ) -> tuple[MemoryStore, StoredState]:
         """Begin another life of the node whose disk this is.
 
@@ -211,13 +211,13 @@ class MemoryStore(StoreFront):
         disk.held = True
         disk.incarnation += 1
         state, disk.doubt = disk.stored(), ""
-        return cls(disk, clock, turn or Turn(clock), delay, state, on_failure), state
+        return cls(disk, clock, turn or EndOfTurnQueue(clock), delay, state, on_failure), state
 
     def __init__(
         self,
         disk: Disk,
         clock: Clock,
-        turn: Turn,
+        turn: EndOfTurnQueue,
         delay: Callable[[], float],
         state: StoredState,
         on_failure: Callable[[Exception], None],
@@ -263,7 +263,7 @@ class MemoryStore(StoreFront):
         self._disk.held = False
 
     def _tear(self, keep: float) -> None:
-        writes = [operation.persist for operation in self._syncing if isinstance(operation, Write)]
+        writes = [operation.persist for operation in self._syncing if isinstance(operation, QueuedWrite)]
         whole, part = divmod(keep * len(writes), 1.0)
         for persist in writes[: int(whole)]:
             self._disk.write(persist)
@@ -295,21 +295,21 @@ class MemoryStore(StoreFront):
     def _perform(self, batch: list[Operation]) -> list[Answer]:
         answers: list[Answer] = []
         for item in batch:
-            if isinstance(item, Write):
+            if isinstance(item, QueuedWrite):
                 answers.append(self._write(item))
             elif isinstance(item, Remember):
                 self._disk.remember(item.record)
         # As with a real disk, a read may see what was written behind it.
-        answers += [self._read(item) for item in batch if isinstance(item, Read)]
+        answers += [self._read(item) for item in batch if isinstance(item, QueuedRead)]
         if _is_writing(batch):
             self._disk.transactions += 1
         return answers
 
-    def _write(self, item: Write) -> Answer:
+    def _write(self, item: QueuedWrite) -> Answer:
         self._disk.write(item.persist)
         return partial(item.done, item.persist.token)
 
-    def _read(self, item: Read) -> Answer:
+    def _read(self, item: QueuedRead) -> Answer:
         return partial(item.done, self._disk.read(item.first, item.last, item.bytes_max))
 
     def _stop(self) -> None:

@@ -44,7 +44,7 @@ _binding = attrgetter(*_BINDING)
 _NONE_BINDING: Final = _binding(Persist(0))
 
 
-class Step(msgspec.Struct):
+class WriteBatch(msgspec.Struct):
     """What is written together.
 
     :ivar truncate_from: entries on disk from this one on go, before ``entries`` are added.
@@ -57,7 +57,7 @@ class Step(msgspec.Struct):
     absences: list[PastAbsence] = []
 
 
-class Changer:
+class StoreMutator:
     """The one that writes to a data directory, from one thread.  After an error it must only be closed.
 
     :param connection: to the database at ``path``, which names no open segment.
@@ -104,7 +104,7 @@ class Changer:
         if self.progress_file is not None:
             self.progress_file.record(self._durable)
 
-    def add(self, step: Step, write: Persist) -> None:
+    def add(self, step: WriteBatch, write: Persist) -> None:
         """Let the next step do what ``write`` says, too."""
         if write.truncate_from is not None:
             step.entries = [entry for entry in step.entries if entry.seq < write.truncate_from]
@@ -118,13 +118,13 @@ class Changer:
         if self._meta.format < database.FORMAT:
             self._note(step, [("format", max(self._meta.format, database.needed_format(write)))])
 
-    def _note(self, step: Step, values: Iterable[tuple[str, int | str | None]]) -> None:
+    def _note(self, step: WriteBatch, values: Iterable[tuple[str, int | str | None]]) -> None:
         for name, value in values:
             if value is not None and value != getattr(self._meta, name):
                 step.values[name] = value
                 setattr(self._meta, name, value)
 
-    def take(self, step: Step) -> int:
+    def take(self, step: WriteBatch) -> int:
         """Make a step durable; returns about how many pages of the database that has written.
 
         :raises apsw.Error, OSError: the disk has failed.
@@ -152,7 +152,7 @@ class Changer:
             self.open.sync_name()
         return self._name_segments(step)
 
-    def _name_segments(self, step: Step) -> int:
+    def _name_segments(self, step: WriteBatch) -> int:
         before = {segment.name for segment in self._closed}
         self._closed = list(_between(self._closed, self._unneeded, step.truncate_from))
         named = self._closed if self.open is None else [*self._closed, self.open.segment]
@@ -174,7 +174,7 @@ class Changer:
         """Nobody reads the entries up to this one any more."""
         return min([self._meta.begin, *self.lent])
 
-    def _transact(self, step: Step, rows: Sequence[Entry] = ()) -> int:
+    def _transact(self, step: WriteBatch, rows: Sequence[Entry] = ()) -> int:
         connection = self._connection
         connection.execute("BEGIN IMMEDIATE")
         size = database.write_log(connection, Persist(0, step.truncate_from, tuple(rows)))
@@ -196,7 +196,7 @@ class Changer:
         """
         if self.open is not None:
             self._close_segment()
-            self._name_segments(Step())
+            self._name_segments(WriteBatch())
 
     def close(self) -> None:
         """Close the files without writing anything."""

@@ -20,7 +20,7 @@ T = TypeVar("T")
 _READ_BYTES: Final = 256
 
 
-class Mailbox(Generic[T]):
+class PipeQueue(Generic[T]):
     """Any thread puts in, one takes out.  Its users bound what waits."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Mailbox(Generic[T]):
         os.close(self._out)
 
 
-class ReactorMailbox(Mailbox[Callable[[], object]]):
+class ReactorPipeQueue(PipeQueue[Callable[[], object]]):
     """Calls that the reactor makes in their order, in the turn in which it reads its sockets.
 
     :param reactor: provides IReactorFDSet.

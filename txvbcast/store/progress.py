@@ -18,7 +18,7 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.direct_io import BLOCK_BYTES, write_fully
-from txvbcast.store.directory import Files, sync_directory
+from txvbcast.store.directory import OpenFiles, sync_directory
 
 FILE_NAME: Final = "progress"
 #: The end of the log is recorded once no entry has been appended for this long.
@@ -78,7 +78,7 @@ class ProgressFile:
             # A valid slot is rewritten too: after a failed write it may exist only in the page cache.
             self._write(_encode(self.recorded) * (1 if latest else _SLOTS), self._slot)
             sync_directory(data_dir)
-            self.files = Files([self._path])
+            self.files = OpenFiles([self._path])
         except OSError:
             self.close()
             raise

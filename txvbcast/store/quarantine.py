@@ -9,17 +9,17 @@ from txvbcast.store.database import refusals
 from txvbcast.store.directory import sync_directory, sync_file
 
 #: The marker file in a quarantined data directory.  It holds the reason.
-CONDEMNED_NAME = "condemned"
+QUARANTINE_NAME = "condemned"
 
 _AFTER_QUARANTINE = "move the data directory away and keep it, then start the node: it gets everything from the others"
 
 
-def condemn(directory: Path, reason: str) -> None:
+def quarantine(directory: Path, reason: str) -> None:
     """Quarantine the data directory ``directory``.
 
     :raises StoreError: the marker cannot be written.
     """
-    path = directory / CONDEMNED_NAME
+    path = directory / QUARANTINE_NAME
     with refusals(path):
         path.touch(mode=0o600)
         path.write_text(f"{reason}\n", "utf-8")
@@ -27,9 +27,9 @@ def condemn(directory: Path, reason: str) -> None:
         sync_directory(directory)
 
 
-def refuse_condemned(directory: Path) -> None:
-    """Raise StoreError if :func:`condemn` has quarantined ``directory``."""
-    path = directory / CONDEMNED_NAME
+def refuse_quarantined(directory: Path) -> None:
+    """Raise StoreError if :func:`quarantine` has quarantined ``directory``."""
+    path = directory / QUARANTINE_NAME
     if path.exists():
         with refusals(path):
             reason = path.read_text("utf-8", "replace").strip()

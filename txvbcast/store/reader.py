@@ -12,7 +12,7 @@ import apsw
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.runtime.threads import start_thread
-from txvbcast.store.base import Answer, Read
+from txvbcast.store.base import Answer, QueuedRead
 from txvbcast.store.database import refusals
 from txvbcast.store.entries import read_log
 
@@ -35,11 +35,11 @@ class Reader:
         self._connection = connection
         self._answer = answer
         self._fail = fail
-        self._asked: queue.SimpleQueue[Read | None] = queue.SimpleQueue()
+        self._asked: queue.SimpleQueue[QueuedRead | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-reader", daemon=True)
         start_thread(self._thread)
 
-    def read(self, wanted: Read) -> None:
+    def read(self, wanted: QueuedRead) -> None:
         """Answer ``wanted`` when what was asked before is answered, from what is committed by then."""
         self._asked.put(wanted)
 

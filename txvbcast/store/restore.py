@@ -19,9 +19,9 @@ from txvbcast.config import Config
 from txvbcast.core.effects import Persist
 from txvbcast.core.journal import payload_bytes
 from txvbcast.errors import StoreError
-from txvbcast.node.backup_format import Complete, Content, Title, unpack
+from txvbcast.node.backup_format import BackupHeader, Complete, Content, unpack
 from txvbcast.node.restored_log import RestoredLog
-from txvbcast.node.snapshot_format import End, Frame, Head, Packer
+from txvbcast.node.snapshot_format import DeltaHeader, End, Frame, Packer
 from txvbcast.store import database, database_open
 from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME
 from txvbcast.store.directory import LOCK_NAME, DirectoryLock, make_directory, sync_directory, sync_file
@@ -51,7 +51,7 @@ def refuse_used(config: Config) -> None:
         )
 
 
-def restore(pieces: Iterable[bytes], config: Config) -> Title:
+def restore(pieces: Iterable[bytes], config: Config) -> BackupHeader:
     """Write what a backup holds into the data directory of the node that ``config`` describes.
 
     :param pieces: the backup.
@@ -92,9 +92,9 @@ def _put_in_place(draft: Path, data_dir: Path) -> None:
     sync_directory(data_dir)
 
 
-def _write(contents: Iterator[Content], draft: Path, config: Config) -> Title:
+def _write(contents: Iterator[Content], draft: Path, config: Config) -> BackupHeader:
     title = next(contents)
-    assert isinstance(title, Title)
+    assert isinstance(title, BackupHeader)
     if title.cluster_id == config.cluster_id:
         raise StoreError(
             f"the backup is of this very cluster, {config.cluster_name}: restore it to a new one, which 'vbcast init' "
@@ -112,7 +112,7 @@ def _write(contents: Iterator[Content], draft: Path, config: Config) -> Title:
 class _Restoring:
     """One backup on its way into ``draft``."""
 
-    def __init__(self, title: Title, draft: Path, config: Config, connection: apsw.Connection) -> None:
+    def __init__(self, title: BackupHeader, draft: Path, config: Config, connection: apsw.Connection) -> None:
         self._connection = connection
         self._log = RestoredLog(title, [member.id for member in config.members])
         self._seq = title.seq
@@ -129,11 +129,11 @@ class _Restoring:
             self._add(self._log.follow(content))
         elif isinstance(content, Complete):
             self._finish()
-        elif not isinstance(content, Title):
+        elif not isinstance(content, BackupHeader):
             self._write_frame(content)
 
     def _write_frame(self, frame: Frame) -> None:
-        if isinstance(frame, Head):
+        if isinstance(frame, DeltaHeader):
             self._packer = Packer()
             frame = msgspec.structs.replace(frame, prefix=self._log.begin_with(frame.prefix))
             self._begin = frame.prefix.seq

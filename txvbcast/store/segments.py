@@ -23,7 +23,7 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore
 from txvbcast.store import direct_io
-from txvbcast.store.directory import START_ANEW, Files, sync_directory
+from txvbcast.store.directory import START_ANEW, OpenFiles, sync_directory
 from txvbcast.wire.codec import encode_entry, is_whole_entry
 from txvbcast.wire.messages import Entry
 
@@ -91,7 +91,7 @@ class OpenSegment:
         if spare is not None:
             spare.rename(self.path)
         self._file = direct_io.Appender(self.path)
-        self.files = Files([self.path])
+        self.files = OpenFiles([self.path])
 
     def takes(self, seq: int) -> bool:
         """Whether that entry may come next."""
@@ -134,7 +134,7 @@ def _checksum(fields: bytes, offset: int) -> bytes:
     return crc32(fields, offset & 0xFFFFFFFF).to_bytes(4, "big")
 
 
-class Head(msgspec.Struct, frozen=True):
+class RecordHeader(msgspec.Struct, frozen=True):
     """What stands before an entry.
 
     :ivar offset: in the file; length: of the entry.
@@ -155,17 +155,17 @@ class Head(msgspec.Struct, frozen=True):
         return self.offset + _HEAD_BYTES + self.length
 
 
-def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[Head, bytes], None, None]:
+def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[RecordHeader, bytes], None, None]:
     """The encoded entries from ``first`` on.
 
     :raises CorruptStore: one was damaged, or is missing.
     """
     path = segment.path(data_dir)
-    with contextlib.closing(direct_io.Window(path)) as file:
+    with contextlib.closing(direct_io.FileWindow(path)) as file:
         yield from _Reading(segment, path, file).records(first)
 
 
-def last_record(data_dir: Path, segment: Segment) -> Head:
+def last_record(data_dir: Path, segment: Segment) -> RecordHeader:
     """The last one that counts of an open segment.
 
     :raises CorruptStore: the segment was damaged.
@@ -173,7 +173,7 @@ def last_record(data_dir: Path, segment: Segment) -> Head:
     return _last_write(data_dir, segment)[1]
 
 
-def _last_write(data_dir: Path, segment: Segment) -> tuple[Head, Head]:
+def _last_write(data_dir: Path, segment: Segment) -> tuple[RecordHeader, RecordHeader]:
     """The first and the last record of the last write that is whole."""
     found = None
     for head, _ in read(data_dir, segment, segment.first):
@@ -186,7 +186,7 @@ def _last_write(data_dir: Path, segment: Segment) -> tuple[Head, Head]:
     return found
 
 
-def recover(data_dir: Path, segment: Segment) -> Head:
+def recover(data_dir: Path, segment: Segment) -> RecordHeader:
     """The last record that counts of a segment that was left open; it is durable afterwards.
 
     :raises CorruptStore: the segment was damaged.
@@ -204,7 +204,7 @@ def recover(data_dir: Path, segment: Segment) -> Head:
 
 
 @lru_cache(16)
-def _read_last(mark: bytes) -> deque[Head]:
+def _read_last(mark: bytes) -> deque[RecordHeader]:
     """In the segment with that mark.  Most readers go on where they were, and need not search."""
     return deque(maxlen=2)
 
@@ -215,9 +215,9 @@ class _Reading:
 
     segment: Segment
     path: Path
-    file: direct_io.Window
+    file: direct_io.FileWindow
 
-    def records(self, first: int) -> Iterator[tuple[Head, bytes]]:
+    def records(self, first: int) -> Iterator[tuple[RecordHeader, bytes]]:
         """From that entry on."""
         offset, seq = self._before(first)
         last, latest = self.segment.last, _read_last(self.segment.mark)
@@ -230,7 +230,7 @@ class _Reading:
                 yield record
             offset, seq = record[0].end, seq + 1
 
-    def _look_again(self, offset: int, seq: int) -> tuple[Head, bytes] | None:
+    def _look_again(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
         """For a record that may just have been on its way; None: the segment ends before it.
 
         :raises CorruptStore: it was whole once, since the database says so, or another write was begun behind it.
@@ -260,23 +260,23 @@ class _Reading:
             low, seq = head.end, seq + 1
         return low, seq
 
-    def _record(self, offset: int, seq: int) -> tuple[Head, bytes] | None:
+    def _record(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
         head = self._head(offset)
         if head is None or head.seq != seq:
             return None
         body = self.file.read(offset + _HEAD_BYTES, head.length)
         return (head, body) if is_whole_entry(body) else None
 
-    def _heads(self, begin: int, end: int) -> Iterator[Head]:
+    def _heads(self, begin: int, end: int) -> Iterator[RecordHeader]:
         """Those that begin between the two, whatever else is there."""
         while (offset := self.file.find(self.segment.mark, begin, end)) >= 0:
             if (head := self._head(offset)) is not None:
                 yield head
             begin = offset + 1
 
-    def _head(self, offset: int) -> Head | None:
+    def _head(self, offset: int) -> RecordHeader | None:
         data = self.file.read(offset, _HEAD_BYTES)
         fields = data[: _FIELDS.size]
         if not data.startswith(self.segment.mark) or data[_FIELDS.size :] != _checksum(fields, offset):
             return None
-        return Head(offset, *_FIELDS.unpack(fields)[1:])
+        return RecordHeader(offset, *_FIELDS.unpack(fields)[1:])

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.snapshot_storage import Stored
+from txvbcast.node.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import direct_io
 from txvbcast.store.base import Answer
@@ -35,7 +35,7 @@ SPARE_BYTES = range(1 << 20, 64 << 20)
 _DATA_LOST = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 
 
-class StateFiles:
+class SnapshotFiles:
     """Does what it is asked for one after the other.
 
     :param directory: where they are; made when it is needed.
@@ -159,7 +159,7 @@ def read_all(directory: Path, names: Collection[str]) -> Iterator[tuple[str, Ite
     return ((name, _pieces(directory / name)) for name in names)
 
 
-def read_verified(directory: Path, snapshot: Stored, chunk_bytes: int) -> Iterator[bytes]:
+def read_verified(directory: Path, snapshot: StoredSnapshot, chunk_bytes: int) -> Iterator[bytes]:
     """Read a snapshot of a running node in chunks, and verify each.
 
     :raises CorruptStore: a chunk differs from what was written.

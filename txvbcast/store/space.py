@@ -14,7 +14,7 @@ from txvbcast.config.units import format_duration
 #: A disk with less than this is short of space, however slowly it fills.
 FREE_BYTES_MIN = 1 << 30
 #: A node that a full disk has stopped goes on when so much is free, or a tenth of a disk that is small.
-ROOM_BYTES: Final = 64 << 20
+BUDGET_BYTES: Final = 64 << 20
 #: How fast it fills is seen from so long ago on.
 SEEN_S = 3600.0
 #: And counts for so many times as long ahead: what an hour has shown, for a day.
@@ -42,7 +42,7 @@ class Space:
     @property
     def missing(self) -> int:
         """How much more must be free before a node that a full disk has stopped may go on."""
-        return max(0, min(ROOM_BYTES, self.size // 10) - self.free)
+        return max(0, min(BUDGET_BYTES, self.size // 10) - self.free)
 
 
 class Filling:

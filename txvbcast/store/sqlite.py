@@ -22,19 +22,19 @@ from twisted.logger import Logger
 
 from txvbcast.core.inputs import PastAbsence, StoredState
 from txvbcast.runtime import machine_id
-from txvbcast.runtime.clock import Clock, Turn
+from txvbcast.runtime.clock import Clock, EndOfTurnQueue
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import absence_history, database, database_open, disk_identity, quarantine
-from txvbcast.store.base import Answer, Operation, Read, StoreFront, Write
+from txvbcast.store.base import Answer, BaseStore, Operation, QueuedRead, QueuedWrite
 from txvbcast.store.checkpoints import Checkpoints
 from txvbcast.store.deleter import Deleter
-from txvbcast.store.directory import DirectoryLock, Files, make_directory
+from txvbcast.store.directory import DirectoryLock, OpenFiles, make_directory
 from txvbcast.store.entries import read_log_in_pieces
-from txvbcast.store.mutator import Changer, Step
-from txvbcast.store.pipe_queue import Mailbox, ReactorMailbox
+from txvbcast.store.mutator import StoreMutator, WriteBatch
+from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 from txvbcast.store.progress import ProgressRecorder
 from txvbcast.store.reader import Reader
-from txvbcast.store.snapshot_files import DIRECTORY_NAME, StateFiles, read_all
+from txvbcast.store.snapshot_files import DIRECTORY_NAME, SnapshotFiles, read_all
 from txvbcast.store.verify import check_store
 from txvbcast.wire.messages import Entry
 
@@ -49,7 +49,7 @@ CLOSE_S_MAX = 30.0
 _DUMP_BYTES = 1024 * 1024
 
 
-class Reactor(Clock, Protocol):
+class StoreReactor(Clock, Protocol):
     """What the store needs of a Twisted reactor."""
 
     def callFromThread(self, call: Callable[..., object], /, *args: object) -> object:
@@ -74,10 +74,10 @@ class _Connections:
     reading: apsw.Connection
     copying: apsw.Connection
     descriptor: int
-    files: Files
+    files: OpenFiles
 
 
-class SqliteStore(StoreFront):
+class SqliteStore(BaseStore):
     """The Store of a real node; made by :meth:`open`.
 
     :ivar states: writes and reads the files that hold the state on disk.
@@ -89,9 +89,9 @@ class SqliteStore(StoreFront):
         data_dir: Path,
         node_id: int,
         cluster_id: str,
-        reactor: Reactor,
+        reactor: StoreReactor,
         on_failure: Callable[[Exception], None],
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
         signs: Callable[[], Mapping[str, str]] = machine_id.signs,
     ) -> tuple[SqliteStore, StoredState]:
         """Open the store in ``data_dir``, or make it, and begin a new incarnation.
@@ -109,7 +109,7 @@ class SqliteStore(StoreFront):
         with contextlib.ExitStack() as undo:
             lock = DirectoryLock.take(data_dir)
             undo.callback(lock.release)
-            quarantine.refuse_condemned(data_dir)
+            quarantine.refuse_quarantined(data_dir)
             check_store(data_dir, owner=(node_id, cluster_id))
             writing, state = database_open.open_for_writing(data_dir, node_id, cluster_id, signs())
             undo.callback(writing.close)
@@ -123,13 +123,13 @@ class SqliteStore(StoreFront):
             connections = _Connections(writing, reading, copying, database.open_file(path), files)
             undo.pop_all()
         log.info("{path} is open, with SQLite {version}", path=str(path), version=apsw.sqlite_lib_version())
-        store = cls(reactor, turn or Turn(reactor), state, on_failure, lock, connections, path, node_id)
+        store = cls(reactor, turn or EndOfTurnQueue(reactor), state, on_failure, lock, connections, path, node_id)
         return store, msgspec.structs.replace(state, absences=store._recall())
 
     def __init__(
         self,
-        reactor: Reactor,
-        turn: Turn,
+        reactor: StoreReactor,
+        turn: EndOfTurnQueue,
         state: StoredState,
         on_failure: Callable[[Exception], None],
         lock: DirectoryLock,
@@ -143,7 +143,7 @@ class SqliteStore(StoreFront):
         self._reading = connections.reading
         self._path = path
         self._files = connections.files
-        self._answers = ReactorMailbox(reactor)
+        self._answers = ReactorPipeQueue(reactor)
         self._writer = _Writer(
             path,
             connections,
@@ -256,7 +256,7 @@ class _Writer:
         forget: Callable[[str], object],
         stopped: Callable[[], object],
     ) -> None:
-        self.batches: Mailbox[list[Operation] | None] = Mailbox()
+        self.batches: PipeQueue[list[Operation] | None] = PipeQueue()
         self.transactions = 0
         self.work = 0
         self._path = path
@@ -264,8 +264,8 @@ class _Writer:
         self._writing = connections.writing
         self._reader = Reader(path, connections.reading, answer, self._break)
         self._deleter = Deleter(self._break)
-        self.states = StateFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, tell, self._break)
-        self.changer = Changer(connections.writing, path, self._deleter.delete, forget)
+        self.states = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, tell, self._break)
+        self.changer = StoreMutator(connections.writing, path, self._deleter.delete, forget)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
         self._answer = answer
         self._fail = fail
@@ -296,17 +296,17 @@ class _Writer:
         return waiting
 
     def _perform(self, waiting: list[Operation]) -> None:
-        step = Step()
+        step = WriteBatch()
         answers: list[Answer] = []
-        reads: list[Read] = []
+        reads: list[QueuedRead] = []
         for item in waiting:
-            if isinstance(item, Write):
+            if isinstance(item, QueuedWrite):
                 if answers and bool(step.entries) != bool(item.persist.entries) and self.changer.open is not None:
                     self._take(step, answers)  # together they would leave the open segment half used
-                    step, answers = Step(), []
+                    step, answers = WriteBatch(), []
                 self.changer.add(step, item.persist)
                 answers.append(partial(item.done, item.persist.token))
-            elif isinstance(item, Read):
+            elif isinstance(item, QueuedRead):
                 reads.append(item)
             else:
                 step.absences.append(item.record)
@@ -315,7 +315,7 @@ class _Writer:
         for item in reads:
             self._reader.read(item)
 
-    def _take(self, step: Step, answers: list[Answer]) -> None:
+    def _take(self, step: WriteBatch, answers: list[Answer]) -> None:
         self.work = self.transactions + 1
         pages = self.changer.take(step)
         self.transactions += 1

@@ -14,7 +14,7 @@ import apsw
 import attrs
 
 from txvbcast.errors import CorruptStore, StoreError
-from txvbcast.node.snapshot_format import FRAMES, Head, Unpacker, check_order
+from txvbcast.node.snapshot_format import FRAMES, DeltaHeader, Unpacker, check_order
 from txvbcast.store import absence_history, database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME, Meta
 from txvbcast.store.directory import START_ANEW
@@ -198,7 +198,7 @@ def _read_state(directory: Path, names: list[str]) -> int:
         try:
             for piece in pieces:
                 for frame in unpacker.feed(piece):
-                    if isinstance(frame, Head):
+                    if isinstance(frame, DeltaHeader):
                         check_order(frame, seq)
                         seq = frame.prefix.seq
             unpacker.finish()

@@ -12,7 +12,7 @@ from typing import Final, Union
 
 import msgspec
 
-from txvbcast.wire.external_messages import ProgramTx
+from txvbcast.wire.external_messages import ExternalTx
 from txvbcast.wire.messages import U64_MAX, Count, Mode, NodeId, Positive, Signed
 
 
@@ -416,8 +416,8 @@ class Work(msgspec.Struct, frozen=True):
     state_seq: Count = 0
     pieces: tuple[bytes, ...] = ()
     more: bool = False
-    performed: tuple[ProgramTx, ...] = ()
-    asked: tuple[ProgramTx, ...] = ()
+    performed: tuple[ExternalTx, ...] = ()
+    asked: tuple[ExternalTx, ...] = ()
     state_above: Count = 0
 
 

@@ -9,12 +9,12 @@ import msgspec
 from txvbcast.wire.messages import Count, Mode, Positive
 
 #: A piece of a state, which has to fit into a transaction of any cluster.
-PIECE_BYTES: Final = 256 << 10
+CHUNK_BYTES: Final = 256 << 10
 #: A state may have so many bytes: every node keeps it in memory.
 STATE_BYTES_MAX: Final = 256 << 20
 
 
-class ProgramTx(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ExternalTx(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A transaction that a program votes on, or performs.
 
     :ivar flight, index: name it, as in :class:`txvbcast.interfaces.Tx`.
@@ -40,7 +40,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
     keep_bytes: Count
 
 
-class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
+class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """A part of a state; the result is empty if nobody wants it any more.
 
     :ivar place: from 0 on, without a gap.
@@ -54,7 +54,7 @@ class Piece(msgspec.Struct, frozen=True, array_like=True, tag=2):
     is_last: bool
 
 
-StateMessage = Union[Offer, Piece]
+StateMessage = Union[Offer, Chunk]
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder: msgspec.msgpack.Decoder[StateMessage] = msgspec.msgpack.Decoder(StateMessage)

@@ -60,12 +60,12 @@ def first_text(key: bytes) -> str | None:
     return stem + chr(low) if low <= sys.maxunicode else behind(stem)
 
 
-def span_of(key: bytes) -> tuple[bytes, bytes]:
+def range_of(key: bytes) -> tuple[bytes, bytes]:
     """That of a single key."""
     return key, key + b"\0"
 
 
-def span_of_prefix(prefix: bytes) -> tuple[bytes, bytes | None]:
+def range_of_prefix(prefix: bytes) -> tuple[bytes, bytes | None]:
     """The first key that can start with ``prefix``, and the first behind all that do; None: there is none."""
     stem = prefix.rstrip(b"\xff")
     return prefix or b"\0", stem[:-1] + bytes([stem[-1] + 1]) if stem else None

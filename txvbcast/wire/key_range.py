@@ -6,11 +6,11 @@ from typing import Final
 
 import attrs
 
-from txvbcast.wire.key_names import span_of_prefix
+from txvbcast.wire.key_names import range_of_prefix
 
 
 @attrs.frozen
-class Span:
+class KeyRange:
     """The keys from ``key`` to before ``end``; None: all that follow."""
 
     key: bytes
@@ -28,13 +28,13 @@ class Span:
     @property
     def is_prefix(self) -> bool:
         """Whether it is all keys that begin with ``key``."""
-        return self.end == span_of_prefix(self.key)[1]
+        return self.end == range_of_prefix(self.key)[1]
 
 
 #: All keys; none is empty.
-EVERYTHING: Final = Span(b"\0", None)
+EVERYTHING: Final = KeyRange(b"\0", None)
 
 
-def with_prefix(prefix: bytes) -> Span:
+def with_prefix(prefix: bytes) -> KeyRange:
     """All keys that begin with ``prefix``."""
-    return Span(*span_of_prefix(prefix))
+    return KeyRange(*range_of_prefix(prefix))

@@ -68,7 +68,7 @@ class Compare(_Operation, frozen=True):
             raise ValueError(f"the {self.target.value} of a key is compared with {self.operand!r}")
 
 
-class SetKey(_Operation, frozen=True, tag="set"):
+class PutOp(_Operation, frozen=True, tag="set"):
     """Writes a key.
 
     :ivar value: None: it stays as it is; lease: the id of one, 0 for none, None: it stays.
@@ -79,7 +79,7 @@ class SetKey(_Operation, frozen=True, tag="set"):
     lease: Signed | None = 0
 
 
-class ReadKeys(_Operation, frozen=True, tag="read"):
+class RangeOp(_Operation, frozen=True, tag="read"):
     """Looks at a span of keys.
 
     :ivar revision: as they were then; 0: as they are.
@@ -90,14 +90,14 @@ class ReadKeys(_Operation, frozen=True, tag="read"):
     revision: Signed = 0
 
 
-class RemoveKeys(_Operation, frozen=True, tag="remove"):
+class DeleteRangeOp(_Operation, frozen=True, tag="remove"):
     """Deletes a span of keys."""
 
     key: bytes
     end: bytes | None
 
 
-class Choose(_Operation, frozen=True, tag="if"):
+class Txn(_Operation, frozen=True, tag="if"):
     """Does one thing or another, which follow it.
 
     :ivar then: so many steps are done if all compares hold; otherwise: if not, so many behind those.
@@ -108,10 +108,10 @@ class Choose(_Operation, frozen=True, tag="if"):
     otherwise: Count = 0
 
 
-Step = Union[SetKey, ReadKeys, RemoveKeys, Choose]
+Step = Union[PutOp, RangeOp, DeleteRangeOp, Txn]
 
 
-class Transaction(_Operation, frozen=True, tag="txn"):
+class TxnCommand(_Operation, frozen=True, tag="txn"):
     """Steps that are one change.  All compares are made before anything is written."""
 
     steps: tuple[Step, ...]
@@ -119,12 +119,12 @@ class Transaction(_Operation, frozen=True, tag="txn"):
     @property
     def changes_nothing(self) -> bool:
         """Whether it only looks."""
-        return not any(isinstance(step, (SetKey, RemoveKeys)) for step in self.steps)
+        return not any(isinstance(step, (PutOp, DeleteRangeOp)) for step in self.steps)
 
     def chosen(self, succeeded: bool) -> tuple[Step, ...]:
         """The steps that the first choice leads to, if it has all others."""
         choice, *steps = self.steps
-        assert isinstance(choice, Choose)
+        assert isinstance(choice, Txn)
         return tuple(steps[: choice.then] if succeeded else steps[choice.then :])
 
     def check(self) -> None:
@@ -136,7 +136,7 @@ class Transaction(_Operation, frozen=True, tag="txn"):
         for place, step in enumerate(self.steps, start=1):
             while place > ends[-1]:
                 ends.pop()
-            if isinstance(step, Choose):
+            if isinstance(step, Txn):
                 for compare in step.compares:
                     compare.check()
                 end = place + step.then + step.otherwise
@@ -153,20 +153,20 @@ class Compact(_Operation, frozen=True, tag="compact"):
     revision: Signed
 
 
-class Grant(_Operation, frozen=True, tag="grant"):
+class GrantLease(_Operation, frozen=True, tag="grant"):
     """Begins a lease."""
 
     lease: Signed
     ttl_s: Annotated[int, msgspec.Meta(ge=1)]
 
 
-class Revoke(_Operation, frozen=True, tag="revoke"):
+class RevokeLease(_Operation, frozen=True, tag="revoke"):
     """Ends a lease: its keys go with it."""
 
     lease: Signed
 
 
-class Expire(_Operation, frozen=True, tag="expire"):
+class ExpireLeases(_Operation, frozen=True, tag="expire"):
     """Ends leases that have run out by the clock of a master: only if that one has ordered it, too.
 
     Another master has given every lease its full time anew.
@@ -176,10 +176,10 @@ class Expire(_Operation, frozen=True, tag="expire"):
     leases: tuple[Signed, ...]
 
 
-Command = Union[SetKey, RemoveKeys, Transaction, Compact, Grant, Revoke, Expire]
+Command = Union[PutOp, DeleteRangeOp, TxnCommand, Compact, GrantLease, RevokeLease, ExpireLeases]
 
 
-class Failure(StrEnum):
+class CommandFailure(StrEnum):
     """Why a command has changed nothing."""
 
     NONE = ""
@@ -192,18 +192,18 @@ class Failure(StrEnum):
 
 
 _REASONS = {
-    Failure.NO_SUCH_KEY: "there is no such key",
-    Failure.NO_SUCH_LEASE: "there is no such lease: it has run out, was revoked, or never was",
-    Failure.LEASE_EXISTS: "there is a lease of that id: leave the id out to be given a free one",
+    CommandFailure.NO_SUCH_KEY: "there is no such key",
+    CommandFailure.NO_SUCH_LEASE: "there is no such lease: it has run out, was revoked, or never was",
+    CommandFailure.LEASE_EXISTS: "there is a lease of that id: leave the id out to be given a free one",
 }
 
 
-def why(failure: Failure) -> str:
+def why(failure: CommandFailure) -> str:
     """Why a command has changed nothing, for people."""
     return _REASONS.get(failure, f"the store refuses this: {failure.value}")
 
 
-class Done(msgspec.Struct, frozen=True, array_like=True):
+class OpResponse(msgspec.Struct, frozen=True, array_like=True):
     """What a step has led to.
 
     :ivar place: how many changes there had ever been before it; revision: that of the store after it.
@@ -215,18 +215,18 @@ class Done(msgspec.Struct, frozen=True, array_like=True):
     revision: Count
     count: Count = 0
     succeeded: bool = False
-    steps: tuple[Done, ...] = ()
+    steps: tuple[OpResponse, ...] = ()
 
 
-class Result(msgspec.Struct, frozen=True, array_like=True):
+class CommandResult(msgspec.Struct, frozen=True, array_like=True):
     """What came of a command.
 
     :ivar revision: that of the store after it.
     """
 
     revision: Count
-    failure: Failure = Failure.NONE
-    done: Done | None = None
+    failure: CommandFailure = CommandFailure.NONE
+    done: OpResponse | None = None
 
 
 def not_yet(what: str) -> str:
@@ -238,7 +238,7 @@ def not_yet(what: str) -> str:
 
 
 _encoder = msgspec.msgpack.Encoder()
-_results = msgspec.msgpack.Decoder(Result)
+_results = msgspec.msgpack.Decoder(CommandResult)
 
 
 def encode_command(command: Command) -> bytes:
@@ -246,12 +246,12 @@ def encode_command(command: Command) -> bytes:
     return _encoder.encode(command)
 
 
-def encode_outcome(result: Result) -> bytes:
+def encode_outcome(result: CommandResult) -> bytes:
     """As bytes, for the client."""
     return _encoder.encode(result)
 
 
-def decode_outcome(result: bytes) -> Result:
+def decode_outcome(result: bytes) -> CommandResult:
     """What a command has led to.
 
     :raises ValueError: the bytes are not the result of one.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 
-class Value(msgspec.Struct, array_like=True, gc=False):
+class StoredValue(msgspec.Struct, array_like=True, gc=False):
     """What is kept of a key, or was; nothing in it is changed, since others may hold it.
 
     :ivar version: the seq of the entry that wrote it.
@@ -22,9 +22,9 @@ class Value(msgspec.Struct, array_like=True, gc=False):
     lease: int = 0
 
 
-class Change(msgspec.Struct, frozen=True):
+class KeyEvent(msgspec.Struct, frozen=True):
     """A key and what became of it; ``before`` is None where it was not there."""
 
     name: str
-    after: Value
-    before: Value | None
+    after: StoredValue
+    before: StoredValue | None

@@ -22,7 +22,7 @@ NEW_DISK = "new-"
 #: The highest set of log entries that this program understands, see "Levels" in ``docs/disks.md``.
 LEVEL = 8
 #: From this level on a member may be sent a state, so entries need not be kept for ever.
-STATES_LEVEL = 3
+SNAPSHOTS_LEVEL = 3
 #: From this level on the log says who the members are, and they may change.
 MEMBERS_LEVEL = 4
 #: From this level on the log may change who the users are, and what they may do.
@@ -658,7 +658,7 @@ class FetchRefused(msgspec.Struct, frozen=True):
     corrupt: bool | UnsetType = UNSET
 
 
-class FetchState(msgspec.Struct, frozen=True):
+class FetchSnapshot(msgspec.Struct, frozen=True):
     """Asks for the next piece of a state.
 
     :ivar epoch, log_epoch: as in the :class:`Fetch` that it was the answer to.
@@ -671,8 +671,8 @@ class FetchState(msgspec.Struct, frozen=True):
     offset: Count
 
 
-class StatePiece(msgspec.Struct, frozen=True):
-    """The answer to a :class:`Fetch` of entries that are not kept any more, and to :class:`FetchState`.
+class SnapshotChunk(msgspec.Struct, frozen=True):
+    """The answer to a :class:`Fetch` of entries that are not kept any more, and to :class:`FetchSnapshot`.
 
     :ivar epoch, log_epoch: as there.
     :ivar name: of the state that it is from: where the one that was asked for is gone, another from its beginning.
@@ -810,7 +810,7 @@ class Normal(msgspec.Struct, frozen=True):
 # --- liveness and reads ----------------------------------------------------------------
 
 
-class StateSum(msgspec.Struct, frozen=True):
+class SnapshotChecksum(msgspec.Struct, frozen=True):
     """A checksum of all that has changed in the state behind ``since``, up to ``seq``: the same on every node.
 
     :ivar rows: a checksum of what rows are made of: programs that keep other things of a key cannot be compared.
@@ -827,10 +827,10 @@ class StateSum(msgspec.Struct, frozen=True):
         return self.seq, self.since, self.rows
 
 
-class SumGroup(msgspec.Struct, frozen=True):
+class ChecksumGroup(msgspec.Struct, frozen=True):
     """A checksum from a corruption check, and the members that computed it."""
 
-    state_sum: StateSum
+    state_sum: SnapshotChecksum
     members: tuple[NodeId, ...]
 
 
@@ -857,8 +857,8 @@ class Heartbeat(msgspec.Struct, frozen=True):
     change_id: Count
     table_digest: str
     urgent: bool = False
-    state_sum: StateSum | UnsetType = UNSET
-    check_sums: tuple[SumGroup, ...] | UnsetType = UNSET
+    state_sum: SnapshotChecksum | UnsetType = UNSET
+    check_sums: tuple[ChecksumGroup, ...] | UnsetType = UNSET
     chain: Positive | UnsetType = UNSET
 
 
@@ -877,8 +877,8 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
     standing: Standing
     incarnation: Positive
     disk_id: str
-    state_sum: StateSum | UnsetType = UNSET
-    check_sum: StateSum | UnsetType = UNSET
+    state_sum: SnapshotChecksum | UnsetType = UNSET
+    check_sum: SnapshotChecksum | UnsetType = UNSET
 
 
 class QuorumCheck(msgspec.Struct, frozen=True):
@@ -946,7 +946,7 @@ Message = Union[
     Propose, Vote, Decide, Order, Stored, Committed, Withdraw, AskFlight, Suspect,
     Forward, ForwardRefused, ForwardCommitted, ForwardFailed,
     Probe, ProbeReply, Claim, Grant, Refuse, Start, WantStart, Fetch, Entries, FetchRefused, Handoff,
-    MoveMaster, MoveRefused, Doubt, FetchState, StatePiece, ChangeMember, ChangeRefused,
+    MoveMaster, MoveRefused, Doubt, FetchSnapshot, SnapshotChunk, ChangeMember, ChangeRefused,
     Inactive, Confirmed, Unsafe, Resumed, Normal, AbsenceOver, Heartbeat, HeartbeatReply,
     QuorumCheck, QuorumCheckReply, Read, ReadAt, KeepLeases, LeasesKept,
 ]  # fmt: skip
@@ -959,7 +959,7 @@ OPCODES: dict[int, type[Message]] = {
     20: Forward, 21: ForwardRefused, 22: ForwardCommitted, 23: ForwardFailed,
     30: Probe, 31: ProbeReply, 32: Claim, 33: Grant, 34: Refuse, 35: Start, 36: WantStart,
     37: Fetch, 38: Entries, 39: FetchRefused, 40: Handoff, 41: MoveMaster, 42: MoveRefused,
-    43: Doubt, 44: FetchState, 45: StatePiece, 46: ChangeMember, 47: ChangeRefused,
+    43: Doubt, 44: FetchSnapshot, 45: SnapshotChunk, 46: ChangeMember, 47: ChangeRefused,
     50: Inactive, 51: Confirmed, 52: Unsafe, 53: Resumed, 54: Normal, 55: AbsenceOver,
     60: Heartbeat, 61: HeartbeatReply, 62: QuorumCheck, 63: QuorumCheckReply, 64: Read, 65: ReadAt,
     70: KeepLeases, 71: LeasesKept,

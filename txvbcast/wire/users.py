@@ -118,7 +118,7 @@ class RemoveRole(_Message, frozen=True, tag="role-"):
 Command = Union[AddUser, ChangeUser, RemoveUser, AddToken, RemoveToken, AddRole, ChangeRole, RemoveRole]
 
 
-class Failure(StrEnum):
+class UserFailure(StrEnum):
     """Why a command has changed nothing."""
 
     NONE = ""
@@ -135,31 +135,32 @@ class Failure(StrEnum):
     MALFORMED = "malformed"
 
 
-class Outcome(_Message, frozen=True):
+class UserOutcome(_Message, frozen=True):
     """What came of a command.
 
     :ivar name: the user, role or token that the failure speaks of.
     """
 
-    failure: Failure = Failure.NONE
+    failure: UserFailure = UserFailure.NONE
     name: str = ""
 
 
 _REASONS: Final = {
-    Failure.USER_EXISTS: "there is a user {name} already",
-    Failure.NO_SUCH_USER: "there is no user {name}: 'vbcast user list' shows them all",
-    Failure.NO_SUCH_TOKEN: "there is no token {name}: 'vbcast user list' shows them all",
-    Failure.ROLE_EXISTS: "there is a role {name} already",
-    Failure.NO_SUCH_ROLE: "there is no role {name}: 'vbcast role list' shows them all",
-    Failure.BUILT_IN: "the role {name} is always there as it is: add one of your own with 'vbcast role add'",
-    Failure.NOT_GRANTED: "the user does not have the role {name}: 'vbcast user list' shows who has which",
-    Failure.NOT_ALLOWED: "the role {name} does not allow anything for just these keys: 'vbcast role list' shows what",
-    Failure.LAST_ADMIN: "user {name} is the last one with the role admin: give it to another one first",
-    Failure.TOO_MANY: "{name}, and there cannot be more",
+    UserFailure.USER_EXISTS: "there is a user {name} already",
+    UserFailure.NO_SUCH_USER: "there is no user {name}: 'vbcast user list' shows them all",
+    UserFailure.NO_SUCH_TOKEN: "there is no token {name}: 'vbcast user list' shows them all",
+    UserFailure.ROLE_EXISTS: "there is a role {name} already",
+    UserFailure.NO_SUCH_ROLE: "there is no role {name}: 'vbcast role list' shows them all",
+    UserFailure.BUILT_IN: "the role {name} is always there as it is: add one of your own with 'vbcast role add'",
+    UserFailure.NOT_GRANTED: "the user does not have the role {name}: 'vbcast user list' shows who has which",
+    UserFailure.NOT_ALLOWED: "the role {name} does not allow anything for just these keys: 'vbcast role list' shows "
+    "what",
+    UserFailure.LAST_ADMIN: "user {name} is the last one with the role admin: give it to another one first",
+    UserFailure.TOO_MANY: "{name}, and there cannot be more",
 }
 
 
-def why(outcome: Outcome) -> str:
+def why(outcome: UserOutcome) -> str:
     """Why a command has changed nothing, for people."""
     reason = _REASONS.get(outcome.failure, f"the command makes no sense: {outcome.failure.value}")
     return reason.format(name=outcome.name)
@@ -167,7 +168,7 @@ def why(outcome: Outcome) -> str:
 
 _encoder = msgspec.msgpack.Encoder()
 _commands: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
-_outcomes = msgspec.msgpack.Decoder(Outcome)
+_outcomes = msgspec.msgpack.Decoder(UserOutcome)
 
 
 def encode_command(command: Command) -> bytes:
@@ -183,11 +184,11 @@ def decode_command(payload: bytes) -> Command | None:
         return None
 
 
-def encode_outcome(outcome: Outcome) -> bytes:
+def encode_outcome(outcome: UserOutcome) -> bytes:
     """As bytes, for the node that has asked."""
     return _encoder.encode(outcome)
 
 
-def decode_outcome(result: bytes) -> Outcome:
+def decode_outcome(result: bytes) -> UserOutcome:
     """What a command has led to."""
     return _outcomes.decode(result)

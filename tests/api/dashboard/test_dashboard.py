@@ -18,12 +18,12 @@ from tests.api.http.test_users import UsersCase, allow
 from tests.cluster.browser import chromium
 from tests.tiers import extended
 from txvbcast.api.dashboard import live, timeline
-from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http import dashboard_stream
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.interfaces import HttpLimits
-from txvbcast.node.metrics import BOUNDS_S, Figures
-from txvbcast.security.access import NOBODY, Trust, Visitor
+from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
+from txvbcast.security.access import NOBODY, AuthContext, Trust
 from txvbcast.wire.messages import Mode
 
 OTHER_KEY = "key of node 2"
@@ -46,7 +46,7 @@ class PageCase(HttpCase):
         self.api.start()
 
     def make(self) -> HttpApi:
-        pages = Pages("own key", lambda: self.others)
+        pages = ViewerTokens("own key", lambda: self.others)
         return HttpApi(self.node, 1, self.clock, self.node.kv, limits=self.limits, leases=self.node.leases, pages=pages)
 
     async def watch(self, query: str = "") -> Raw:
@@ -206,7 +206,7 @@ class PassesTests(UsersCase):
     """A viewer of another node."""
 
     def make(self) -> HttpApi:
-        self.pages = Pages("own key")
+        self.pages = ViewerTokens("own key")
         return HttpApi(
             self.node,
             1,
@@ -218,15 +218,15 @@ class PassesTests(UsersCase):
             pages=self.pages,
         )
 
-    async def ask_with(self, key: str, visitor: Visitor) -> tuple[int, Any, Any]:
+    async def ask_with(self, key: str, auth: AuthContext) -> tuple[int, Any, Any]:
         """The stream's beginning, with a pass that a node which has that key gives ``visitor``."""
-        (told,) = Pages("", lambda: {1: ("h:1", key)}).passes(visitor)
+        (told,) = ViewerTokens("", lambda: {1: ("h:1", key)}).passes(auth)
         return await self.ask("GET", f"/page/live?follow=0&pass={told['pass']}")
 
     async def test_a_user(self) -> None:
         """He is let in as whoever he was there, has the rights that he has now, and his browser may read it."""
         self.come(NOBODY)
-        eve = Visitor(Trust.NAMED, "eve")
+        eve = AuthContext(Trust.NAMED, "eve")
         allow(self.node, "read")
         code, body, headers = await self.ask_with("own key", eve)
         self.assertEqual((code, headers.getRawHeaders("access-control-allow-origin")), (200, ["*"]))
@@ -238,7 +238,7 @@ class PassesTests(UsersCase):
         """A pass with another key, or that has ended, and one of a node that lets in everybody."""
         self.come(NOBODY)
         allow(self.node, "read")
-        eve = Visitor(Trust.NAMED, "eve")
+        eve = AuthContext(Trust.NAMED, "eve")
         self.assertEqual((await self.ask_with("another", eve))[0], 403)
         self.assertEqual((await self.ask_with("own key", NOBODY))[0], 401)
         self.assertEqual((await self.ask("GET", "/page/live?follow=0&pass=x"))[0], 403)
@@ -255,7 +255,7 @@ class BoundsTests(PageCase):
 
     async def test_bounds(self) -> None:
         status = self.node.status()
-        standings, work = timeline.Standings(), timeline.Work(Figures())
+        standings, work = timeline.StandingTimeline(), timeline.WorkSamples(NodeMetrics())
         for moment in range(3 * timeline.PERIODS_MAX):
             status["members"][1].update(standing=("normal", "inactive")[moment % 2])
             standings.look(status, moment, 0.0)
@@ -267,7 +267,7 @@ class BoundsTests(PageCase):
 
     def test_an_absence_that_is_late(self) -> None:
         """The moment at which it should have been over stays, although the status says no more than that it is late."""
-        status, standings = self.node.status(), timeline.Standings()
+        status, standings = self.node.status(), timeline.StandingTimeline()
         for now_ms, remaining_ms in ((0, 2500), (1000, 1500), (3000, 0), (9000, 0)):
             status["members"][1].update(remaining_ms=remaining_ms)
             standings.look(status, now_ms, 0.0)
@@ -275,7 +275,7 @@ class BoundsTests(PageCase):
 
     def test_who_was_stopped(self) -> None:
         """Has not failed."""
-        status, standings = {**self.node.status(), "stopped": [2]}, timeline.Standings()
+        status, standings = {**self.node.status(), "stopped": [2]}, timeline.StandingTimeline()
         for member in status["members"]:
             member.update(standing="failed")
         standings.look(status, 0, 0.0)
@@ -290,8 +290,8 @@ class BoundsTests(PageCase):
 
     def test_the_slowest(self) -> None:
         """It is told by the bound under which it was; above all of them, by twice the last."""
-        figures = Figures()
-        work = timeline.Work(figures)
+        figures = NodeMetrics()
+        work = timeline.WorkSamples(figures)
         figures.committed[Mode.BROADCAST].observe(0.0001, 1)
         work.sample(1)
         figures.committed[Mode.BROADCAST].observe(100.0, 1)
@@ -355,7 +355,7 @@ class BrowserTests(PageCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.second = HttpApi(Second(), 2, reactor, pages=Pages(OTHER_KEY))
+        self.second = HttpApi(Second(), 2, reactor, pages=ViewerTokens(OTHER_KEY))
         port = reactor.listenTCP(0, self.second.site, interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         self.addCleanup(self.second.close)

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.api.fake_node import FakeNode
 from tests.api.grpc.in_memory_port import Client, Side
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.etcd.server import methods
 from txvbcast.wire.messages import MEMBERS_LEVEL
@@ -29,7 +29,7 @@ class StoredSide(Side):
     def methods(self) -> Any:
         """What is served."""
         driver = self.driver
-        node = Node(driver=driver, kv=driver.kv, leases=driver.leases, cluster_id=5, node_id=1, addresses=dict)
+        node = Backend(driver=driver, kv=driver.kv, leases=driver.leases, cluster_id=5, node_id=1, addresses=dict)
         return methods(node, self.clock)
 
 

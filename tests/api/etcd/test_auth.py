@@ -17,21 +17,21 @@ from twisted.trial.unittest import SynchronousTestCase
 from tests.api.etcd.servers import etcd
 from tests.api.fake_node import FakeNode
 from tests.tiers import extended
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.proto.messages import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 from txvbcast.api.etcd.server import methods
 from txvbcast.api.grpc import json_codec
-from txvbcast.api.grpc.calls import CallError, Method, Spread
-from txvbcast.api.listeners.caller import Caller
-from txvbcast.node.user_admin import UserChanges
-from txvbcast.security.access import NOBODY, OPEN, Trust, Visitor
+from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Method
+from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.node.user_admin import UserAdmin
+from txvbcast.security.access import NOBODY, OPEN, AuthContext, Trust
 from txvbcast.security.requirements import NOTHING
-from txvbcast.wire.kv_operations import Grant, SetKey, encode_command
+from txvbcast.wire.kv_operations import GrantLease, PutOp, encode_command
 from txvbcast.wire.messages import MEMBERS_LEVEL
 
-EVE = Visitor(Trust.NAMED, "eve")
-ROOT = Visitor(Trust.NAMED, "root")
+EVE = AuthContext(Trust.NAMED, "eve")
+ROOT = AuthContext(Trust.NAMED, "root")
 DENIED = (7, "etcdserver: permission denied")
 UNNAMED = (3, "etcdserver: user name is empty")
 LEASE = 7
@@ -52,8 +52,8 @@ class Ours:
         )
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)
         users = self.driver.users
-        changes = UserChanges(self.driver, users)
-        node = Node(
+        changes = UserAdmin(self.driver, users)
+        node = Backend(
             driver=self.driver,
             kv=self.driver.kv,
             leases=self.driver.leases,
@@ -67,11 +67,11 @@ class Ours:
         self.methods = {method.path: method for method in methods(node, self.clock)}
         self.by_json = {method.json_path: method for method in self.methods.values()}
 
-    def call(self, method: Method, request: Any, visitor: Visitor) -> Any:
+    def call(self, method: Method, request: Any, auth: AuthContext) -> Any:
         """The answer, or code and words of what is wrong."""
         try:
-            answer = method.call(request, Caller({}, "", visitor))
-            if not isinstance(answer, (method.response, Spread)):
+            answer = method.call(request, CallInfo({}, "", auth))
+            if not isinstance(answer, (method.response, ChunkedResponse)):
                 coming = answer if isinstance(answer, Deferred) else Deferred.fromCoroutine(answer)
                 coming.addErrback(lambda failure: failure.value)
                 self.clock.pump([0.0] * 20)
@@ -80,17 +80,17 @@ class Ours:
             answer = error
         if isinstance(answer, CallError):
             return int(answer.code), answer.message
-        if isinstance(answer, Spread):
+        if isinstance(answer, ChunkedResponse):
             first, *rest = answer.parts
             for part in rest:
                 first.MergeFrom(part)
             return first
         return answer
 
-    def ask(self, path: str, body: Mapping[str, Any], visitor: Visitor) -> Any:
+    def ask(self, path: str, body: Mapping[str, Any], auth: AuthContext) -> Any:
         """The same over JSON."""
         method = self.by_json[f"/v3/{path}"]
-        answer = self.call(method, next(json_codec.decode_all(method.request, json.dumps(body).encode())), visitor)
+        answer = self.call(method, next(json_codec.decode_all(method.request, json.dumps(body).encode())), auth)
         return answer if isinstance(answer, tuple) else json.loads(json_codec.encode(answer))
 
 
@@ -101,14 +101,14 @@ class Theirs:
         self.address = address
         self.tokens: dict[str, str] = {}
 
-    def ask(self, path: str, body: Mapping[str, Any], visitor: Visitor) -> Any:
+    def ask(self, path: str, body: Mapping[str, Any], auth: AuthContext) -> Any:
         """As :meth:`Ours.ask`; whoever has a name logs in first."""
         request = urllib.request.Request(f"http://{self.address}/v3/{path}", json.dumps(body).encode())
-        if visitor.user:
-            if visitor.user not in self.tokens:
-                login = {"name": visitor.user, "password": visitor.user}
-                self.tokens[visitor.user] = self.ask("auth/authenticate", login, NOBODY)["token"]
-            request.add_header("Authorization", self.tokens[visitor.user])
+        if auth.user:
+            if auth.user not in self.tokens:
+                login = {"name": auth.user, "password": auth.user}
+                self.tokens[auth.user] = self.ask("auth/authenticate", login, NOBODY)["token"]
+            request.add_header("Authorization", self.tokens[auth.user])
         try:
             with urllib.request.urlopen(request, timeout=30) as answer:
                 return json.loads(answer.read())
@@ -228,16 +228,18 @@ class BesideEtcdTests(SynchronousTestCase):
             ours.ask("auth/user/delete", {"name": "admin"}, OPEN)
             self.compare(ours, theirs, BEFORE, OPEN)
             theirs.ask("auth/enable", {}, OPEN)
-            for visitor in (NOBODY, EVE, ROOT):
-                self.compare(ours, theirs, AFTER if visitor is ROOT else AFTER + LOCKS, visitor)
+            for auth in (NOBODY, EVE, ROOT):
+                self.compare(ours, theirs, AFTER if auth is ROOT else AFTER + LOCKS, auth)
             self.compare(ours, theirs, AS_ROOT, ROOT)
 
-    def compare(self, ours: Ours, theirs: Theirs, requests: list[tuple[str, dict[str, Any]]], visitor: Visitor) -> None:
+    def compare(
+        self, ours: Ours, theirs: Theirs, requests: list[tuple[str, dict[str, Any]]], auth: AuthContext
+    ) -> None:
         differences = []
         for path, body in requests:
-            one, other = (common(side.ask(path, body, visitor)) for side in (ours, theirs))
+            one, other = (common(side.ask(path, body, auth)) for side in (ours, theirs))
             if one != other:
-                differences.append(f"{visitor}: {path} {body}\n  ours: {one}\n  etcd: {other}")
+                differences.append(f"{auth}: {path} {body}\n  ours: {one}\n  etcd: {other}")
         self.assertEqual(differences, [], "\n".join(differences))
 
 
@@ -247,8 +249,8 @@ class RightsTests(SynchronousTestCase):
     def setUp(self) -> None:
         self.ours = Ours(self)
         self.ours.ask("auth/user/add", {"name": "eve"}, OPEN)
-        self.ours.driver.submit("kv", encode_command(Grant(LEASE, 60)))
-        self.ours.driver.submit("kv", encode_command(SetKey(b"k", b"", LEASE)))
+        self.ours.driver.submit("kv", encode_command(GrantLease(LEASE, 60)))
+        self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"", LEASE)))
 
     def test_every_call(self) -> None:
         """It is denied, but for those that need nothing."""
@@ -260,9 +262,9 @@ class RightsTests(SynchronousTestCase):
             method = self.ours.methods[path]
             fields = method.request.DESCRIPTOR.fields_by_name
             request = method.request(**({"key": b"k"} if "key" in fields else {}))
-            for visitor, said in ((EVE, DENIED), (NOBODY, UNNAMED)):
+            for auth, said in ((EVE, DENIED), (NOBODY, UNNAMED)):
                 code = 2 if path.startswith("/v3") else said[0]
-                self.assertEqual(self.ours.call(method, request, visitor), (code, said[1]), path)
+                self.assertEqual(self.ours.call(method, request, auth), (code, said[1]), path)
 
     def test_transaction_in_a_transaction(self) -> None:
         """It is looked into, too, which etcd 3.4 does not do."""
@@ -273,10 +275,10 @@ class RightsTests(SynchronousTestCase):
             inner = {"request_txn": {"failure": [{"request_range": {"key": b64(key)}}]}}
             self.assertEqual(self.ours.ask("kv/txn", {"success": [inner]}, EVE) == DENIED, is_denied)
 
-    def stream(self, path: str, message: Any, visitor: Visitor) -> list[Any]:
+    def stream(self, path: str, message: Any, auth: AuthContext) -> list[Any]:
         """What comes of a message on a stream: answers, and how it ends."""
         said: list[Any] = []
-        stream = SimpleNamespace(caller=Caller({}, "", visitor), is_full=False, send=said.append, end=said.append)
+        stream = SimpleNamespace(caller=CallInfo({}, "", auth), is_full=False, send=said.append, end=said.append)
         try:
             receiver = self.ours.methods[path].open(stream)
             self.addCleanup(receiver.lost)
@@ -315,9 +317,9 @@ class RightsTests(SynchronousTestCase):
         observed = self.stream("/v3electionpb.Election/Observe", LeaderRequest(name=b"k"), EVE)
         self.ours.ask("auth/user/grant", {"user": "eve", "role": "write"}, OPEN)
         self.ours.ask("auth/user/revoke", {"name": "eve", "role": "read"}, OPEN)
-        self.ours.driver.submit("kv", encode_command(SetKey(b"k", b"")))
+        self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"")))
         self.ours.ask("auth/user/revoke", {"name": "eve", "role": "write"}, OPEN)
-        self.ours.driver.submit("kv", encode_command(SetKey(b"k", b"")))
+        self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"")))
         self.assertEqual([(each.canceled, len(each.events)) for each in said], [(False, 0), (False, 1), (True, 0)])
         self.assertEqual([each.message for each in observed], [DENIED[1]])
 
@@ -325,7 +327,7 @@ class RightsTests(SynchronousTestCase):
         """Whether users are asked who they are is in the configuration."""
         self.assertIn("'security:' in the configuration", self.ours.ask("auth/enable", {}, OPEN)[1])
         self.assertIn(
-            "'security:' in the configuration", self.ours.ask("auth/disable", {}, Visitor(Trust.NAMED, "admin"))[1]
+            "'security:' in the configuration", self.ours.ask("auth/disable", {}, AuthContext(Trust.NAMED, "admin"))[1]
         )
         self.assertNotIn("enabled", self.ours.ask("auth/status", {}, OPEN))
         self.assertTrue(self.ours.ask("auth/status", {}, NOBODY)["enabled"])

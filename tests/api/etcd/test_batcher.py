@@ -5,7 +5,7 @@ from __future__ import annotations
 from twisted.internet.defer import CancelledError
 from twisted.trial import unittest
 
-from txvbcast.api.etcd.batcher import Commands
+from txvbcast.api.etcd.batcher import CommandBatcher
 from txvbcast.config import LimitsConfig, ProtocolConfig
 from txvbcast.errors import Overloaded
 from txvbcast.wire.messages import Label
@@ -18,9 +18,9 @@ class CommandsTests(unittest.SynchronousTestCase):
 
     def setUp(self) -> None:
         self.later, self.handed_in, self.sinks = [], [], []
-        self.commands = Commands(self, "kv", 7.0, self.later.append)
+        self.commands = CommandBatcher(self, "kv", 7.0, self.later.append)
 
-    def hand_in(self, payloads, labels, mode, timeout_s, sink) -> int:
+    def submit_validated(self, payloads, labels, mode, timeout_s, sink) -> int:
         self.assertEqual(labels, (Label(len(payloads), "kv"),))
         self.handed_in.append(payloads)
         self.sinks.append(sink)

@@ -20,9 +20,9 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import writer
 from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S
-from txvbcast.api.http2.frames import Reason
+from txvbcast.api.http2.frames import ErrorCode
 from txvbcast.api.listeners.http_channel import BESIDE_MAX
-from txvbcast.api.listeners.receive_budget import ROOM_BYTES, STILL_S
+from txvbcast.api.listeners.receive_budget import BUDGET_BYTES, STILL_S
 
 
 class ConnectionsTests(TestCase):
@@ -107,7 +107,7 @@ class SlowClientsTests(TestCase):
         held = slow.call(in_memory_port.PUT, put(bytes(size)))
         slow.side.connect()
         other = Client(slow.side)
-        streams = [other.begin(in_memory_port.PUT) for _ in range(ROOM_BYTES // size)]
+        streams = [other.begin(in_memory_port.PUT) for _ in range(BUDGET_BYTES // size)]
         for stream in streams:
             other.h2.send_data(stream, b"\0" + size.to_bytes(4) + bytes(1000))
         other.pump()
@@ -164,7 +164,7 @@ class SlowClientsTests(TestCase):
         size = 2_000_000
         client = Client(Side())
         start = b"\0" + size.to_bytes(4)
-        inside = [client.begin(in_memory_port.PUT) for _ in range(ROOM_BYTES // size)]
+        inside = [client.begin(in_memory_port.PUT) for _ in range(BUDGET_BYTES // size)]
         for stream in inside:
             client.h2.send_data(stream, start + bytes(1000))
         client.pump()
@@ -175,7 +175,7 @@ class SlowClientsTests(TestCase):
         self.assertLess(client.h2.local_flow_control_window(outside), 16_384)
         client.side.clock.advance(STILL_S)
         client.pump()
-        self.assertEqual({client.reset_code(stream) for stream in inside}, {Reason.ENHANCE_YOUR_CALM})
+        self.assertEqual({client.reset_code(stream) for stream in inside}, {ErrorCode.ENHANCE_YOUR_CALM})
         self.assertGreater(client.h2.local_flow_control_window(outside), size - 2000)
         client.side.protocol.connectionLost()
         self.assertEqual(client.side.clock.getDelayedCalls(), [])

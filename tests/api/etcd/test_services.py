@@ -14,11 +14,11 @@ from tests.api.grpc import in_memory_port
 from txvbcast.api.etcd import lease, watch
 from txvbcast.api.etcd.backend import REQUEST_S
 from txvbcast.api.etcd.proto.messages import LeaseKeepAliveRequest, LockRequest, WatchRequest
-from txvbcast.api.etcd.require_leader import LOOK_S, LOOKS_IN_VAIN_MAX
+from txvbcast.api.etcd.require_leader import LOOKS_IN_VAIN_MAX, POLL_INTERVAL_S
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.interfaces import Tx
-from txvbcast.wire.kv_operations import SetKey, encode_command
+from txvbcast.wire.kv_operations import PutOp, encode_command
 from txvbcast.wire.messages import MEMBERS_LEVEL, LeaseTime, Mode
 
 LOCK = "/v3lockpb.Lock/Lock"
@@ -86,7 +86,7 @@ class MasterTests(ServicesCase):
         """While a node is away others hand in what its clients want: it answers when it has what came of that."""
         others, late = FakeNode(), []
         others.kv.on_level(MEMBERS_LEVEL, 1)
-        others.submit("kv", encode_command(SetKey(b"a", b"", 0)))
+        others.submit("kv", encode_command(PutOp(b"a", b"", 0)))
 
         def submit(rm: str, payload: bytes, *options: Any) -> Any:
             late.append(payload)
@@ -133,15 +133,15 @@ class MasterTests(ServicesCase):
         other = self.client.begin(in_memory_port.WATCH)
         for master in [0] * (LOOKS_IN_VAIN_MAX - 1) + [2] + [0] * (LOOKS_IN_VAIN_MAX - 1):
             self.driver.replica.master = master
-            self.side.clock.advance(LOOK_S)
+            self.side.clock.advance(POLL_INTERVAL_S)
         self.client.pump()
         self.assertEqual([self.client.status(stream) for stream in streams], [None, None])
-        self.side.clock.advance(LOOK_S)
+        self.side.clock.advance(POLL_INTERVAL_S)
         self.client.pump()
         self.assertEqual([self.client.status(stream) for stream in (*streams, other)], [NO_LEADER, NO_LEADER, None])
         self.client.h2.reset_stream(other)
         self.client.pump()
-        self.side.clock.advance(LOOK_S)
+        self.side.clock.advance(POLL_INTERVAL_S)
         self.assertEqual(self.side.clock.getDelayedCalls(), [])
 
 

@@ -24,8 +24,8 @@ from tests.tiers import extended
 from txvbcast.api.etcd.port import EtcdPort
 from txvbcast.api.etcd.proto.services import UNARY
 from txvbcast.api.listeners.authentication import FAILURES_MAX, Authenticator
-from txvbcast.api.listeners.listener_set import Doors
-from txvbcast.security.access import NOBODY, OPEN, Trust, Visitor
+from txvbcast.api.listeners.listener_set import ListenerSet
+from txvbcast.security.access import NOBODY, OPEN, AuthContext, Trust
 
 reactor: Any = _reactor
 TIMEOUT_S = 30
@@ -57,8 +57,8 @@ class TlsCase(unittest.TestCase):
         by_token = Authenticator(Users(), Clock()).by_token  # all in one moment
         port = EtcdPort(self.services.methods(), documents, reactor, by_token=by_token)
         credentials = shown(self.there) if has_tls else None
-        doors = Doors(reactor, credentials, is_open, "127.0.0.1", lambda node_id: True)
-        listening = reactor.listenTCP(0, doors.of_etcd(port), interface="127.0.0.1")
+        listeners = ListenerSet(reactor, credentials, is_open, "127.0.0.1", lambda node_id: True)
+        listening = reactor.listenTCP(0, listeners.of_etcd(port), interface="127.0.0.1")
         self.addCleanup(port.close)
         self.addCleanup(listening.stopListening)
         return f"127.0.0.1:{listening.getHost().port}"
@@ -96,7 +96,7 @@ class EtcdctlTests(TlsCase):
         tls = (f"--cacert={ca}", f"--cert={certificate}", f"--key={key}")
         self.assertEqual(await self.put(f"https://{self.address}", *tls), (0, "OK\n"))
         self.assertEqual(await self.put(f"https://{self.address}", tls[0]), (0, "OK\n"))
-        self.assertEqual([each.visitor for each in self.services.callers], [Visitor(Trust.NAMED, "admin"), NOBODY])
+        self.assertEqual([each.auth for each in self.services.callers], [AuthContext(Trust.NAMED, "admin"), NOBODY])
 
     async def test_plain(self) -> None:
         """It says what to type instead."""
@@ -104,7 +104,7 @@ class EtcdctlTests(TlsCase):
         self.assertNotEqual(code, 0)
         self.assertIn("this port speaks TLS alone: use https://", said)
         self.assertEqual(await self.put(self.listen(is_open=True)), (0, "OK\n"))
-        self.assertEqual([each.visitor for each in self.services.callers], [OPEN])
+        self.assertEqual([each.auth for each in self.services.callers], [OPEN])
 
 
 class GrpcTests(TlsCase):
@@ -132,7 +132,7 @@ class GrpcTests(TlsCase):
         """Each call may have another one."""
         for metadata in (("token", TOKEN), ("authorization", TOKEN), ("authorization", f"Bearer {TOKEN}")):
             self.assertEqual(await self.call(metadata), grpc.StatusCode.OK)
-        self.assertEqual({each.visitor for each in self.services.callers}, {Visitor(Trust.NAMED, "bob")})
+        self.assertEqual({each.auth for each in self.services.callers}, {AuthContext(Trust.NAMED, "bob")})
         for _ in range(FAILURES_MAX + 1):
             self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.UNAUTHENTICATED)
             self.assertEqual(self.said, "etcdserver: invalid auth token")
@@ -158,7 +158,7 @@ class CurlTests(TlsCase):
             code, said = await self.ask(f"https://{self.address}/v3/kv/put", *version, *tls)
             self.assertEqual(code, 0, said)
             self.assertIn("revision", json.loads(said)["header"])
-        self.assertEqual([each.visitor.user for each in self.services.callers], ["admin"] * 3)
+        self.assertEqual([each.auth.user for each in self.services.callers], ["admin"] * 3)
 
     async def test_wrong_way(self) -> None:
         for path in ("/version", "/v3/kv/put"):

@@ -14,7 +14,7 @@ from txvbcast.api.etcd.proto.enums import EventType
 from txvbcast.api.etcd.proto.messages import LeaderRequest, LockRequest, WatchRequest
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.kv import history
-from txvbcast.wire.kv_operations import Command, Compact, Grant, RemoveKeys, SetKey, encode_command
+from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, GrantLease, PutOp, encode_command
 
 OBSERVE = "/v3electionpb.Election/Observe"
 #: The client's flow-control window, and a value that fills the stream when the client stops reading.
@@ -23,11 +23,11 @@ LARGE = bytes(150_000)
 
 
 def put(key: bytes, value: bytes = b"", lease: int = 0) -> Command:
-    return SetKey(key, value, lease)
+    return PutOp(key, value, lease)
 
 
 def delete(key: bytes) -> Command:
-    return RemoveKeys(key, key + b"\0")
+    return DeleteRangeOp(key, key + b"\0")
 
 
 class DeliveryCase(ServicesCase):
@@ -208,7 +208,7 @@ class SnapshotTests(DeliveryCase):
 
     def wait_for_lock(self) -> int:
         """Queue for a lock that lease 1 holds, with lease 2. Return the stream of the call."""
-        self.apply(Grant(1, 60), Grant(2, 60), put(b"n/1", lease=1), put(b"n/2", lease=2))
+        self.apply(GrantLease(1, 60), GrantLease(2, 60), put(b"n/1", lease=1), put(b"n/2", lease=2))
         stream = self.client.call(LOCK, LockRequest(name=b"n", lease=2))
         self.master.applied = self.driver.applied
         self.assertIsNone(self.client.status(stream))

@@ -38,9 +38,9 @@ from txvbcast.api.etcd.proto.messages import (
     TxnResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.listeners.caller import CallInfo
 
 PUT = "/etcdserverpb.KV/Put"
 RANGE = "/etcdserverpb.KV/Range"
@@ -56,7 +56,7 @@ SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 class Receiver:
     """A service's side of a stream, which writes down what it hears."""
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: CallStream) -> None:
         self.stream = stream
         self.got: list[Any] = []
 
@@ -91,7 +91,7 @@ class Snapshot(Receiver):
     PIECES = 1000
     BLOB = bytes(1000)
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: CallStream) -> None:
         super().__init__(stream)
         self.left = self.PIECES
         self.ready()
@@ -114,7 +114,7 @@ class Services:
     """
 
     def __init__(self) -> None:
-        self.callers: list[Caller] = []
+        self.callers: list[CallInfo] = []
         self.puts: list[Any] = []
         self.pending: list[Deferred[Any]] = []
         self.given_up: list[Deferred[Any]] = []
@@ -133,29 +133,29 @@ class Services:
             streaming(SNAPSHOT, Snapshot),
         ]
 
-    def put(self, request: Any, caller: Caller) -> Any:
+    def put(self, request: Any, caller: CallInfo) -> Any:
         self.puts.append(request)
         self.callers.append(caller)
         return PutResponse(header=ResponseHeader(revision=len(self.puts)))
 
-    def delete(self, request: Any, caller: Caller) -> Any:
+    def delete(self, request: Any, caller: CallInfo) -> Any:
         self.pending.append(Deferred(self.given_up.append))
         return self.pending[-1]
 
-    def fail(self, request: Any, caller: Caller) -> Any:
+    def fail(self, request: Any, caller: CallInfo) -> Any:
         if request.success:
             raise CallError(Code.NOT_FOUND, "etcdserver: 100 % \u2026 not found")
         if request.failure:
             raise ValueError("planted")
         return TxnResponse()
 
-    async def compact(self, request: Any, caller: Caller) -> Any:
+    async def compact(self, request: Any, caller: CallInfo) -> Any:
         if request.revision < 0:
             raise CallError(Code.OUT_OF_RANGE, "too low")
         await self.delete(request, caller)
         return CompactionResponse()
 
-    def watch(self, stream: Stream) -> Receiver:
+    def watch(self, stream: CallStream) -> Receiver:
         if "refused" in stream.caller.metadata:
             raise CallError(Code.UNAVAILABLE, "etcdserver: no leader")
         self.streams.append(Receiver(stream))

@@ -28,7 +28,7 @@ from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 
 reactor: Any = _reactor
 TIMEOUT_S = 60
-LOOK_S = 0.001
+POLL_INTERVAL_S = 0.001
 
 
 class GrpcioTests(TestCase):
@@ -57,7 +57,7 @@ class GrpcioTests(TestCase):
         """Wait for a condition."""
         while not holds():
             waiting: Deferred[None] = Deferred()
-            reactor.callLater(LOOK_S, waiting.callback, None)
+            reactor.callLater(POLL_INTERVAL_S, waiting.callback, None)
             await waiting
 
     async def test_unary(self) -> None:

@@ -25,13 +25,13 @@ from tests.api.fake_node import FakeEvents, FakeNode
 from tests.store.samples import absence
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.events import EventStream
-from txvbcast.api.http.kv_list import PIECE_BYTES, pieces
+from txvbcast.api.http.kv_list import CHUNK_BYTES, pieces
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import ApiRequest, problem_body
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.http_channel import BESIDE_MAX, REQUEST_S
 from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
-from txvbcast.api.listeners.receive_budget import STILL_S, Room
+from txvbcast.api.listeners.receive_budget import STILL_S, ReceiveBudget
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.kv import sorted_keys
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
@@ -424,9 +424,9 @@ class Connections(HttpCase):
 
     async def waiting(self) -> Raw:
         """A connection whose request is not answered."""
-        under_way = len(self.node.holding)
+        in_progress = len(self.node.holding)
         client = await self.raw(b"GET /v1/kv/a HTTP/1.1\r\nHost: n\r\n\r\n")
-        await until(lambda: len(self.node.holding) > under_way)
+        await until(lambda: len(self.node.holding) > in_progress)
         return client
 
     async def test_idle(self) -> None:
@@ -484,7 +484,7 @@ class Connections(HttpCase):
     async def test_half_bodies(self) -> None:
         """They take no more than there is room for, all together; each comes in its turn."""
         size = self.limits.payload_bytes_max - 1024
-        self.api.site.room = Room(self.clock, 3 * size)
+        self.api.site.room = ReceiveBudget(self.clock, 3 * size)
         head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
         clients = [await self.raw(head + bytes(size - 1)) for _ in range(12)]
         held = [0]
@@ -500,7 +500,7 @@ class Connections(HttpCase):
     async def test_half_bodies_that_stand_still(self) -> None:
         """They give way to another one after seconds, unless more of them comes."""
         size = self.limits.payload_bytes_max - 1024
-        self.api.site.room = Room(self.clock, 2 * size)
+        self.api.site.room = ReceiveBudget(self.clock, 2 * size)
         head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
         still, slow = [await self.raw(head + b"a") for _ in range(2)]
         await until(lambda: len(self.api.site.room._inside) == 2)
@@ -603,8 +603,8 @@ class Keys(HttpCase):
         for key in "edcba":
             self.node.submit("kv", self.node.kv.put_payload(key, b""))
         steps: list[int] = []
-        arrange, items = self.node.kv.arrange, self.node.kv.items
-        self.patch(self.node.kv, "items", lambda *asked: steps.append(len(list(arrange()))) or items(*asked))
+        sort_keys, items = self.node.kv.sort_keys, self.node.kv.items
+        self.patch(self.node.kv, "items", lambda *asked: steps.append(len(list(sort_keys()))) or items(*asked))
         self.assertEqual(len((await self.ask("GET", "/v1/kv"))[1]["items"]), 5)
         self.assertEqual(steps, [0])
 
@@ -612,7 +612,7 @@ class Keys(HttpCase):
         items = [(str(number), b"x" * 1000, number) for number in range(200)]
         parts = list(pieces(items, 9))
         self.assertGreater(len(parts), 2)
-        self.assertLess(max(map(len, parts)), PIECE_BYTES + 2000)
+        self.assertLess(max(map(len, parts)), CHUNK_BYTES + 2000)
         document = json.loads(b"".join(parts))
         self.assertEqual([item["version"] for item in document["items"]], list(range(200)))
 

@@ -19,7 +19,7 @@ from txvbcast.api.interfaces import HttpLimits
 from txvbcast.errors import NoQuorum
 from txvbcast.kv import change_feed, history
 from txvbcast.wire.kv import delete_payload, put_payload
-from txvbcast.wire.kv_operations import Command, Compact, RemoveKeys, SetKey, encode_command
+from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, encode_command
 
 
 def documents(stream: bytes) -> list[Any]:
@@ -50,7 +50,7 @@ class Watches(Revisions, HttpCase):
         self.put("b")
         self.put("a/1", b"\xff")
         self.node.submit("kv", delete_payload("a/1"))
-        self.node.submit("kv", encode_command(SetKey(b"a/\xff", b"v")))
+        self.node.submit("kv", encode_command(PutOp(b"a/\xff", b"v")))
         await until(lambda: seqs(client.got) == [4, 5, 6])
         common = {"create_revision": 2, "writes": 2}
         self.assertEqual(
@@ -160,7 +160,7 @@ class Watches(Revisions, HttpCase):
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         for number in range(35):
             self.put(f"{number:02}")
-        self.node.submit("kv", encode_command(RemoveKeys(b"0", None)))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
         for prefix, counts in (("", [10, 10, 10, 5]), ("0", [10, 0]), ("15", [1, 0]), ("34", [1]), ("x", [])):
             _, content, _ = await self.ask("GET", f"/v1/kv?watch=1&from=37&follow=0&prefix={prefix}")
             told = documents(content)
@@ -249,10 +249,10 @@ class Apart(unittest.TestCase):
         return [(event["kind"], event.get("seq", event.get("oldest"))) for event in documents(self.written())]
 
     def test_snapshot_delivers_the_missed_changes(self) -> None:
-        self.assertEqual(self.install(SetKey(b"a", b""), RemoveKeys(b"a", None)), [("change", 2), ("change", 3)])
+        self.assertEqual(self.install(PutOp(b"a", b""), DeleteRangeOp(b"a", None)), [("change", 2), ("change", 3)])
 
     def test_compacted_snapshot_gives_a_gap_and_the_delete_at_the_compaction_revision(self) -> None:
-        events = self.install(SetKey(b"a", b""), RemoveKeys(b"a", None), Compact(3))
+        events = self.install(PutOp(b"a", b""), DeleteRangeOp(b"a", None), Compact(3))
         self.assertEqual(events, [("gap", 3), ("change", 3)])
 
     def test_forgotten_half_way(self) -> None:
@@ -264,7 +264,7 @@ class Apart(unittest.TestCase):
         for number in range(15):
             self.node.submit("kv", put_payload(f"{number}", ""))
         watch = self.watch("")
-        self.node.submit("kv", encode_command(RemoveKeys(b"", None)))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"", None)))
         write = self.channel.transport.write
         self.patch(self.channel.transport, "write", lambda data: (write(data), watch.pauseProducing()))
         self.clock.advance(0)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tests.api.http.test_app import HttpCase
 from tests.api.http.test_kv_txn import KeyCase
 from txvbcast.api.http import leases
-from txvbcast.wire.kv_operations import Revoke, encode_command
+from txvbcast.wire.kv_operations import RevokeLease, encode_command
 
 
 class Leases(KeyCase):
@@ -40,7 +40,7 @@ class Leases(KeyCase):
     async def test_gone(self) -> None:
         """It says so, whatever somebody wants of it."""
         lease = await self.grant()
-        self.node.submit("kv", encode_command(Revoke(lease)))
+        self.node.submit("kv", encode_command(RevokeLease(lease)))
         for method, path in (("GET", ""), ("POST", "/keep"), ("DELETE", "")):
             document = await self.refused(404, "not-found", method, f"/v1/leases/{lease}{path}")
             self.assertEqual((document["lease"], "it has run out" in document["detail"]), (lease, True))

@@ -22,9 +22,9 @@ from twisted.trial import unittest
 from tests import ROOT
 from tests.cluster.prometheus import need_prometheus
 from tests.tiers import extended
-from txvbcast.api.http.metrics import FIGURES, Metrics
+from txvbcast.api.http.metrics import METRICS, Metrics
 from txvbcast.core.absence_stats import OTHERS
-from txvbcast.node.metrics import FAILURES, Figures
+from txvbcast.node.metrics import FAILURES, NodeMetrics
 from txvbcast.wire.messages import Mode
 
 PAGE = ROOT / "docs" / "metrics.md"
@@ -42,7 +42,7 @@ ODD = '<script>alert("1")</script>\\ {x="y"} ü\u2028'
 def table() -> str:
     """The metrics of today."""
     lines = ["| metric | labels | kind | |", "| --- | --- | --- | --- |"]
-    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.told} |" for each in FIGURES]
+    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.told} |" for each in METRICS]
     return "\n".join(lines)
 
 
@@ -65,7 +65,7 @@ class Node:
     """One whose status is given."""
 
     def __init__(self) -> None:
-        self.figures = Figures()
+        self.figures = NodeMetrics()
         self.document = real_status()
 
     def status(self) -> dict[str, Any]:
@@ -112,8 +112,8 @@ class MetricsTests(unittest.SynchronousTestCase):
     def test_all(self) -> None:
         """Each has samples but those for which nothing has happened, or that this node does not know."""
         names = {name for name, *_ in self.samples()}
-        lacking = {each.name for each in FIGURES if not {each.name, f"{each.name}_bucket"} & names}
-        told = {each.name for each in FIGURES if "absences" in each.name}
+        lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
+        told = {each.name for each in METRICS if "absences" in each.name}
         told |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
         self.assertEqual(lacking, told | {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining")})
 

@@ -12,7 +12,7 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 
 from txvbcast.api.http.site import ApiSite
-from txvbcast.security.access import NOBODY, OPEN, Unknown, Visitor
+from txvbcast.security.access import NOBODY, OPEN, AuthContext, Unauthenticated
 
 
 class Slow(Resource):
@@ -31,13 +31,13 @@ class SlowAuthenticationTests(unittest.TestCase):
 
     def setUp(self) -> None:
         self.resource = Slow()
-        self.checked: Deferred[Visitor] = Deferred()
+        self.checked: Deferred[AuthContext] = Deferred()
         site = ApiSite(self.resource, 1000, 10, Clock())
         site.by_authorization = lambda field, address: self.checked
         self.transport = StringTransport()
         channel = site.buildProtocol(None)
         channel.makeConnection(self.transport)
-        channel.visitor = NOBODY
+        channel.auth = NOBODY
         channel.dataReceived(b"GET / HTTP/1.1\r\nHost: node\r\nAuthorization: Basic YTpi\r\n\r\n")
         channel.connectionLost(Failure(ConnectionDone()))
 
@@ -46,7 +46,7 @@ class SlowAuthenticationTests(unittest.TestCase):
         self.assertFalse(hasattr(self.resource, "request"))
 
     def test_rejected_request_gets_no_response(self) -> None:
-        self.checked.errback(Unknown("wrong password"))
+        self.checked.errback(Unauthenticated("wrong password"))
         self.assertEqual(self.transport.value(), b"")
 
 

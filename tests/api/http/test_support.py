@@ -49,7 +49,7 @@ class RedactorTests(unittest.SynchronousTestCase):
     def test_words(self) -> None:
         """Longer ones first, short ones not at all; names of fields stay."""
         redactor = Redactor(["-c", SECRET, f"{SECRET}-and-more"])
-        found = redactor.document({SECRET: [f"a -c {SECRET}-and-more", 3, None, {"b": (SECRET, True)}]})
+        found = redactor.redact_json({SECRET: [f"a -c {SECRET}-and-more", 3, None, {"b": (SECRET, True)}]})
         self.assertEqual(found, {SECRET: ["a -c (left out)", 3, None, {"b": ["(left out)", True]}]})
 
 

@@ -16,18 +16,18 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.site import ApiRequest
 from txvbcast.api.native.permissions import NEEDS
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.node.user_admin import UserChanges
-from txvbcast.security.access import NOBODY, Trust, Visitor
+from txvbcast.node.user_admin import UserAdmin
+from txvbcast.security.access import NOBODY, AuthContext, Trust
 from txvbcast.security.requirements import KEEP, KEYS, NOTHING, READ_KEYS, TRANSACTION, WRITE_KEYS
 from txvbcast.security.users import User
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
-from txvbcast.wire.kv_operations import Choose, Grant, ReadKeys, Revoke, SetKey, Transaction, encode_command
+from txvbcast.wire.kv_operations import GrantLease, PutOp, RangeOp, RevokeLease, Txn, TxnCommand, encode_command
 from txvbcast.wire.users import USERS_MANAGER, Allowed, ChangeUser, Permission
 from txvbcast.wire.users import encode_command as encode_users
 
-EVE = Visitor(Trust.NAMED, "eve")
+EVE = AuthContext(Trust.NAMED, "eve")
 LEASE = 7
 
 #: A request for every path, all about the key or the lease that eve may not touch unless she is told to be allowed.
@@ -96,14 +96,14 @@ class UsersCase(Revisions, HttpCase):
 
     def make(self) -> HttpApi:
         node = self.node
-        changes = UserChanges(node, node.users)
+        changes = UserAdmin(node, node.users)
         return HttpApi(
             node, 1, self.clock, node.kv, limits=self.limits, leases=node.leases, access=node.users, users=changes
         )
 
-    def come(self, visitor: Visitor) -> None:
+    def come(self, auth: AuthContext) -> None:
         """Requests are this one's from now on, whatever their connection says."""
-        self.patch(ApiRequest, "visitor", property(lambda request: visitor, lambda request, told: None))
+        self.patch(ApiRequest, "auth", property(lambda request: auth, lambda request, told: None))
 
 
 class RightsTests(UsersCase):
@@ -126,7 +126,7 @@ class RightsTests(UsersCase):
         found = {}
         for place, (path, body) in REQUESTS.items():
             allow(self.node, *roles)
-            self.node.submit("kv", encode_command(SetKey(b"k", b"", LEASE)))
+            self.node.submit("kv", encode_command(PutOp(b"k", b"", LEASE)))
             found[place], _, _ = await self.ask(place[0], path, body)
         return found
 
@@ -145,8 +145,8 @@ class RightsTests(UsersCase):
 
     async def test_rights(self) -> None:
         """Somebody has no rights, then some for other keys, then for these, then others, then all."""
-        self.node.submit("kv", encode_command(SetKey(b"k", b"")))
-        self.node.submit("kv", encode_command(Grant(LEASE, 60)))
+        self.node.submit("kv", encode_command(PutOp(b"k", b"")))
+        self.node.submit("kv", encode_command(GrantLease(LEASE, 60)))
         self.come(EVE)
         needs = HttpApi.route.needs
         of_keys, free = (
@@ -189,8 +189,8 @@ class RightsTests(UsersCase):
 
     async def test_lease_of_another(self) -> None:
         """Whoever could not delete its keys can neither have his own go with it nor keep it."""
-        self.node.submit("kv", encode_command(Grant(LEASE, 60)))
-        self.node.submit("kv", encode_command(SetKey(b"j", b"", LEASE)))
+        self.node.submit("kv", encode_command(GrantLease(LEASE, 60)))
+        self.node.submit("kv", encode_command(PutOp(b"j", b"", LEASE)))
         self.come(EVE)
         allow(self.node, "k")
         for method, path in (("PUT", "/v1/kv/k?lease=7"), ("POST", "/v1/leases/7/keep"), ("DELETE", "/v1/leases/7")):
@@ -307,8 +307,8 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.node = FakeNode()
         super().setUp()
-        self.node.submit("kv", encode_command(Grant(LEASE, 60)))
-        self.node.submit("kv", encode_command(SetKey(b"k", b"1", LEASE)))
+        self.node.submit("kv", encode_command(GrantLease(LEASE, 60)))
+        self.node.submit("kv", encode_command(PutOp(b"k", b"1", LEASE)))
         self.connect()
 
     def connect(self) -> None:
@@ -316,7 +316,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
         connections = ClientConnections(self.node, [self.node.kv], FACTS, self.node.leases, access=self.node.users)
         self.connection = connections.open("", self.told.append, lambda: None)
         self.connection.received(HELLO)
-        self.connection.visitor = EVE
+        self.connection.auth = EVE
         self.told.clear()
 
     def failures(self, queries: Iterable[Any], *roles: str) -> set[type]:
@@ -344,7 +344,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
     def test_transaction_that_looks(self) -> None:
         allow(self.node, "k")
         for key, kind in ((b"k", m.Spans), (b"j", m.QueryFailed)):
-            looking = encode_command(Transaction((Choose((), 1), ReadKeys(key, key + b"\0"))))
+            looking = encode_command(TxnCommand((Txn((), 1), RangeOp(key, key + b"\0"))))
             self.connect()
             self.connection.received(m.ReadSpans(1, "kv", (), 5000, looking))
             self.assertEqual([type(told) for told in self.told], [kind])
@@ -353,7 +353,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
         """Of many in one message only those are refused that touch other keys; the others keep their places."""
         allow(self.node, "k")
         payloads = [put_payload(key, b"2") for key in ("k1", "j", "k2", "k3", "i")]
-        payloads.append(encode_command(Revoke(LEASE)))
+        payloads.append(encode_command(RevokeLease(LEASE)))
         self.connection.received(submit(1, *payloads, rm="kv"))
         refused = [(told.places, told.kind) for told in self.told if isinstance(told, m.Failed)]
         self.assertEqual(refused, [((1,), FailureKind.FORBIDDEN), ((4,), FailureKind.FORBIDDEN)])

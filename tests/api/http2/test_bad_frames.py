@@ -35,9 +35,9 @@ from txvbcast.api.http2.frames import (
     RST_STREAM,
     SETTINGS,
     WINDOW_UPDATE,
-    ConnectionFault,
+    ErrorCode,
     FrameReader,
-    Reason,
+    H2ConnectionError,
     frame,
 )
 from txvbcast.api.http2.headers import block_of
@@ -69,26 +69,26 @@ def said(data: bytes) -> list[Frame]:
 class FaultTests(TestCase):
     """One fault each."""
 
-    def ended_by(self, data: bytes) -> tuple[Reason, str] | None:
+    def ended_by(self, data: bytes) -> tuple[ErrorCode, str] | None:
         """Why the connection ended that brought ``data`` behind a greeting; None: it did not."""
         return self.ended_from_the_start(GREETING + data)
 
-    def ended_from_the_start(self, data: bytes) -> tuple[Reason, str] | None:
+    def ended_from_the_start(self, data: bytes) -> tuple[ErrorCode, str] | None:
         side = Side()
         ends = [each for each in said(side.feed(data)) if isinstance(each, GoAwayFrame)]
         self.assertEqual(side.transport.ended, bool(ends))
         self.assertEqual(side.feed(OPENING + frame(DATA, END_STREAM, 1, MESSAGE)) == b"", bool(ends))
         side.protocol.connectionLost()
         self.assertEqual(side.clock.getDelayedCalls(), [])
-        return (Reason(ends[0].error_code), ends[0].additional_data.decode()) if ends else None
+        return (ErrorCode(ends[0].error_code), ends[0].additional_data.decode()) if ends else None
 
-    def check_ends(self, reason: Reason, *inputs: bytes) -> None:
+    def check_ends(self, reason: ErrorCode, *inputs: bytes) -> None:
         for data in inputs:
             ended = self.ended_by(data)
             assert ended is not None, data
             self.assertEqual(ended[0], reason, (data, ended))
 
-    def reset_by(self, data: bytes) -> Reason | None:
+    def reset_by(self, data: bytes) -> ErrorCode | None:
         """Why stream 1 was broken off, and nothing else; None: it was not."""
         side = Side()
         answers = said(side.feed(GREETING + data))
@@ -98,21 +98,21 @@ class FaultTests(TestCase):
             self.assertEqual(each.stream_id, 1)
         after = said(side.feed(frame(HEADERS, END_HEADERS, 3, BLOCK) + frame(DATA, END_STREAM, 3, MESSAGE)))
         self.assertEqual([each.stream_id for each in after], [3, 3, 3], "other streams go on")
-        return Reason(resets[0].error_code) if resets else None
+        return ErrorCode(resets[0].error_code) if resets else None
 
     def test_no_http_2(self) -> None:
         self.assertEqual(
             self.ended_from_the_start(b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n"),
-            (Reason.PROTOCOL_ERROR, "the connection does not begin with the preface of HTTP/2"),
+            (ErrorCode.PROTOCOL_ERROR, "the connection does not begin with the preface of HTTP/2"),
         )
         for data in (frame(PING, 0, 0, bytes(8)), OPENING, frame(WINDOW_UPDATE, 0, 0, b"\0\0\0\1")):
             self.assertEqual(
-                self.ended_from_the_start(PREFACE + data), (Reason.PROTOCOL_ERROR, "the first frame is not SETTINGS")
+                self.ended_from_the_start(PREFACE + data), (ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
             )
 
     def test_sizes(self) -> None:
         self.check_ends(
-            Reason.FRAME_SIZE_ERROR,
+            ErrorCode.FRAME_SIZE_ERROR,
             struct.pack(">HBBBI", 64, 1, DATA, 0, 1),  # told before any of it has come
             frame(SETTINGS, 0, 0, b"12345"),
             frame(SETTINGS, ACK, 0, b"123456"),
@@ -125,7 +125,7 @@ class FaultTests(TestCase):
 
     def test_wrong_stream(self) -> None:
         self.check_ends(
-            Reason.PROTOCOL_ERROR,
+            ErrorCode.PROTOCOL_ERROR,
             frame(SETTINGS, 0, 1),
             frame(PING, 0, 1, bytes(8)),
             frame(GOAWAY, 0, 1, bytes(8)),
@@ -144,7 +144,7 @@ class FaultTests(TestCase):
 
     def test_header_blocks(self) -> None:
         self.check_ends(
-            Reason.PROTOCOL_ERROR,
+            ErrorCode.PROTOCOL_ERROR,
             frame(CONTINUATION, END_HEADERS, 1, BLOCK),
             frame(HEADERS, 0, 1, BLOCK) + frame(PING, 0, 0, bytes(8)),
             frame(HEADERS, 0, 1, BLOCK) + frame(CONTINUATION, END_HEADERS, 3, b""),
@@ -154,7 +154,7 @@ class FaultTests(TestCase):
             frame(PUSH_PROMISE, END_HEADERS, 1, b"\0\0\0\2" + BLOCK),
         )
         self.check_ends(
-            Reason.COMPRESSION_ERROR,
+            ErrorCode.COMPRESSION_ERROR,
             *(frame(HEADERS, END_HEADERS, 1, block) for block in (b"\x80", b"\xfe", b"\xff" * 9, b"@")),
             frame(HEADERS, END_HEADERS, 1, b"\x3f\xff\xff\x7f"),  # a larger header table than we offer
             frame(HEADERS, END_HEADERS, 1, BLOCK[:-1]),
@@ -162,17 +162,17 @@ class FaultTests(TestCase):
 
     def test_windows(self) -> None:
         self.check_ends(
-            Reason.FLOW_CONTROL_ERROR,
+            ErrorCode.FLOW_CONTROL_ERROR,
             frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"),
             frames.settings({frames.INITIAL_WINDOW_SIZE: 1 << 31}),
             OPENING
             + frame(WINDOW_UPDATE, 0, 1, b"\x7f\xff\x00\x00")
             + frames.settings({frames.INITIAL_WINDOW_SIZE: 1 << 30}),
         )
-        self.check_ends(Reason.PROTOCOL_ERROR, frame(WINDOW_UPDATE, 0, 0, bytes(4)))
-        self.assertEqual(self.reset_by(OPENING + frame(WINDOW_UPDATE, 0, 1, bytes(4))), Reason.PROTOCOL_ERROR)
+        self.check_ends(ErrorCode.PROTOCOL_ERROR, frame(WINDOW_UPDATE, 0, 0, bytes(4)))
+        self.assertEqual(self.reset_by(OPENING + frame(WINDOW_UPDATE, 0, 1, bytes(4))), ErrorCode.PROTOCOL_ERROR)
         self.assertEqual(
-            self.reset_by(OPENING + frame(WINDOW_UPDATE, 0, 1, b"\x7f\xff\xff\xff")), Reason.FLOW_CONTROL_ERROR
+            self.reset_by(OPENING + frame(WINDOW_UPDATE, 0, 1, b"\x7f\xff\xff\xff")), ErrorCode.FLOW_CONTROL_ERROR
         )
 
     def test_more_than_the_window(self) -> None:
@@ -182,15 +182,18 @@ class FaultTests(TestCase):
         side = Side()
         answers = [said(side.feed(data)) for data in (GREETING + OPENING, start, *[more] * 20)]
         resets = [each for each in sum(answers, []) if isinstance(each, RstStreamFrame)]
-        self.assertEqual([each.error_code for each in resets], [Reason.FLOW_CONTROL_ERROR])
+        self.assertEqual([each.error_code for each in resets], [ErrorCode.FLOW_CONTROL_ERROR])
 
     def test_streams(self) -> None:
         """Faults that concern one stream only."""
         whole = OPENING + frame(DATA, END_STREAM, 1, MESSAGE)
         unanswered = frame(HEADERS, END_HEADERS, 1, block_of([*HEAD[:2], (":path", in_memory_port.DELETE), *HEAD[3:]]))
         for reason, data in (
-            (Reason.STREAM_CLOSED, unanswered + frame(DATA, END_STREAM, 1, with_prefix(b"")) + frame(DATA, 0, 1, b"x")),
-            (Reason.PROTOCOL_ERROR, OPENING + frame(HEADERS, END_HEADERS, 1, BLOCK)),
+            (
+                ErrorCode.STREAM_CLOSED,
+                unanswered + frame(DATA, END_STREAM, 1, with_prefix(b"")) + frame(DATA, 0, 1, b"x"),
+            ),
+            (ErrorCode.PROTOCOL_ERROR, OPENING + frame(HEADERS, END_HEADERS, 1, BLOCK)),
             (None, whole),
             (None, whole + frame(RST_STREAM, 0, 1, bytes(4))),
             (None, whole + frame(WINDOW_UPDATE, 0, 1, b"\0\0\0\1")),
@@ -214,7 +217,7 @@ class FaultTests(TestCase):
             [*HEAD, ("transfer-encoding", "chunked")],
         ):
             block = Encoder().encode(fields)
-            self.assertEqual(self.reset_by(frame(HEADERS, END_HEADERS, 1, block)), Reason.PROTOCOL_ERROR, fields)
+            self.assertEqual(self.reset_by(frame(HEADERS, END_HEADERS, 1, block)), ErrorCode.PROTOCOL_ERROR, fields)
 
 
 class AbuseTests(TestCase):
@@ -229,7 +232,7 @@ class AbuseTests(TestCase):
         for piece in pieces:
             for each in said(self.side.feed(piece)):
                 if isinstance(each, GoAwayFrame):
-                    return Reason(each.error_code)
+                    return ErrorCode(each.error_code)
         return None
 
     def test_small_block_with_large_fields(self) -> None:
@@ -239,14 +242,14 @@ class AbuseTests(TestCase):
         second = frame(HEADERS, END_HEADERS | END_STREAM, 3, b"\xbe" * 10_000)
         self.side.feed(GREETING + first)
         [answer] = said(self.side.feed(second))
-        self.assertEqual((answer.stream_id, answer.error_code), (3, Reason.ENHANCE_YOUR_CALM))
+        self.assertEqual((answer.stream_id, answer.error_code), (3, ErrorCode.ENHANCE_YOUR_CALM))
         literal = frame(HEADERS, END_HEADERS | END_STREAM, 5, b"\x00\x01y\x01z" + b"\xbe" * 10_000)
         [end] = said(self.side.feed(literal))
-        self.assertEqual(end.error_code, Reason.COMPRESSION_ERROR)
+        self.assertEqual(end.error_code, ErrorCode.COMPRESSION_ERROR)
 
     def test_endless_head(self) -> None:
         pieces = [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1, b"\0\1x\1y" * 100)] * 100]
-        self.assertEqual(self.fate(pieces), Reason.ENHANCE_YOUR_CALM)
+        self.assertEqual(self.fate(pieces), ErrorCode.ENHANCE_YOUR_CALM)
 
     def test_floods(self) -> None:
         half = OVERHEAD_MAX // 2 + 1
@@ -263,7 +266,7 @@ class AbuseTests(TestCase):
             "empty continuations": [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1) * half] * 2],
         }.items():
             self.side.connect()
-            self.assertEqual(self.fate(pieces), Reason.ENHANCE_YOUR_CALM, name)
+            self.assertEqual(self.fate(pieces), ErrorCode.ENHANCE_YOUR_CALM, name)
 
     def test_busy_clients(self) -> None:
         """Whoever calls, or takes his time, may ping as much as he likes."""
@@ -299,5 +302,5 @@ class FrameReaderTests(TestCase):
         """Only the declared error is raised."""
         try:
             list(FrameReader().read(PREFACE + data))
-        except ConnectionFault as fault:
-            self.assertEqual(fault.reason, Reason.FRAME_SIZE_ERROR)
+        except H2ConnectionError as fault:
+            self.assertEqual(fault.reason, ErrorCode.FRAME_SIZE_ERROR)

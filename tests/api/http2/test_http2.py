@@ -33,7 +33,7 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.grpc.calls import CallError, Code
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import frames
-from txvbcast.api.http2.frames import Reason
+from txvbcast.api.http2.frames import ErrorCode
 
 
 class UnaryTests(TestCase):
@@ -142,7 +142,7 @@ class UnaryTests(TestCase):
         ):
             stream = self.client.begin(path)  # told at once: it may be a stream
             self.assertEqual(self.client.status(stream), (12, words))
-            self.assertEqual(self.client.reset_code(stream), Reason.NO_ERROR)
+            self.assertEqual(self.client.reset_code(stream), ErrorCode.NO_ERROR)
 
     def test_no_request(self) -> None:
         stream = self.client.begin(in_memory_port.PUT)
@@ -444,7 +444,7 @@ class EndTests(TestCase):
         client.h2.remote_settings.acknowledge()
         first, _ = (client.call(in_memory_port.DELETE, DeleteRangeRequest()) for _ in range(2))
         third = client.begin(in_memory_port.DELETE)
-        self.assertEqual(client.reset_code(third), Reason.REFUSED_STREAM)
+        self.assertEqual(client.reset_code(third), ErrorCode.REFUSED_STREAM)
         client.side.services.pending[0].callback(deleted(1))
         client.pump()
         self.assertEqual(client.status(first), (0, ""))

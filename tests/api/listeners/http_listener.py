@@ -19,8 +19,8 @@ from tests.security.certified import Users, directory, shown
 from tests.security.samples import CLUSTER
 from txvbcast.api.http.site import ApiSite
 from txvbcast.api.listeners.authentication import Authenticator
-from txvbcast.api.listeners.listener_set import Doors
-from txvbcast.security.client_credentials import ProgramCredentials
+from txvbcast.api.listeners.listener_set import ListenerSet
+from txvbcast.security.client_credentials import ClientCredentials
 
 reactor: Any = _reactor
 TIMEOUT_S = 30
@@ -32,7 +32,7 @@ class WhoAmI(Resource):
     isLeaf = True
 
     def render(self, request: Any) -> bytes:
-        return f"{request.visitor.trust.value} {request.visitor.user}".strip().encode()
+        return f"{request.auth.trust.value} {request.auth.user}".strip().encode()
 
 
 class DoorCase(unittest.TestCase):
@@ -45,11 +45,11 @@ class DoorCase(unittest.TestCase):
         self.site = ApiSite(WhoAmI(), 1 << 16, 100, reactor)
         self.site.by_authorization = Authenticator(Users(), reactor).by_field
 
-    def doors(self, has_tls: bool = True, is_open: bool = False, clock: Any = reactor) -> Doors:
+    def listeners(self, has_tls: bool = True, is_open: bool = False, clock: Any = reactor) -> ListenerSet:
         credentials = shown(self.there) if has_tls else None
-        doors = Doors(clock, credentials, is_open, "alpha", lambda node_id: node_id <= 2)
-        self.site.is_own_name = doors.is_own_name
-        return doors
+        listeners = ListenerSet(clock, credentials, is_open, "alpha", lambda node_id: node_id <= 2)
+        self.site.is_own_name = listeners.is_own_name
+        return listeners
 
     def listen(self, entrance: Any) -> int:
         """The port that it gets."""
@@ -58,7 +58,7 @@ class DoorCase(unittest.TestCase):
         number: int = port.getHost().port
         return number
 
-    async def ask(self, port: int, tls: ProgramCredentials | None = None, **headers: str) -> tuple[int, str, Any]:
+    async def ask(self, port: int, tls: ClientCredentials | None = None, **headers: str) -> tuple[int, str, Any]:
         """Status, body and headers of an answer."""
 
         def get() -> tuple[int, str, Any]:
@@ -74,7 +74,7 @@ class DoorCase(unittest.TestCase):
 
         return await deferToThread(get)
 
-    async def who(self, port: int, tls: ProgramCredentials | None = None, **headers: str) -> str:
+    async def who(self, port: int, tls: ClientCredentials | None = None, **headers: str) -> str:
         """Who the port takes a client for."""
         status, said, _ = await self.ask(port, tls, **headers)
         self.assertEqual(status, 200, said)

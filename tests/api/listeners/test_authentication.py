@@ -11,7 +11,7 @@ from twisted.trial import unittest
 from tests.security.certified import PASSWORD, TOKEN, Users
 from txvbcast.api.listeners import authentication
 from txvbcast.api.listeners.authentication import CHECKS_MAX, FAILURES_MAX, PAUSE_S, Authenticator, Paused
-from txvbcast.security.access import Unknown, Visitor
+from txvbcast.security.access import AuthContext, Unauthenticated
 
 
 class Slow(Users):
@@ -20,7 +20,7 @@ class Slow(Users):
     def __init__(self) -> None:
         self.compared: list[Deferred[None]] = []
 
-    async def by_password(self, name: str, password: str) -> Visitor:
+    async def by_password(self, name: str, password: str) -> AuthContext:
         self.compared.append(Deferred())
         await self.compared[-1]
         return await super().by_password(name, password)
@@ -36,17 +36,17 @@ class Attempts(unittest.SynchronousTestCase):
     def guess(self, address: str, times: int) -> type[Exception]:
         """How the last of so many wrong tokens failed."""
         for _ in range(times):
-            caught = self.assertRaises(Unknown, self.authenticator.by_token, "x", address)
+            caught = self.assertRaises(Unauthenticated, self.authenticator.by_token, "x", address)
         return type(caught)
 
     def test_a_few_a_second(self) -> None:
         """One a second may go on for ever; more of them lead to a pause, after which all begins anew."""
         for _ in range(3 * FAILURES_MAX):
-            self.assertIs(self.guess("192.0.2.1", 1), Unknown)
+            self.assertIs(self.guess("192.0.2.1", 1), Unauthenticated)
             self.clock.advance(1)
         self.assertIs(self.guess("192.0.2.1", FAILURES_MAX + 2), Paused)
         self.clock.advance(PAUSE_S)
-        self.assertIs(self.guess("192.0.2.1", 1), Unknown)
+        self.assertIs(self.guess("192.0.2.1", 1), Unauthenticated)
 
     def test_others(self) -> None:
         """Another machine is not held back, and one has a whole network in IPv6; a right token always counts."""
@@ -56,7 +56,7 @@ class Attempts(unittest.SynchronousTestCase):
         ):
             self.assertIs(self.guess(first, FAILURES_MAX + 2), Paused)
             self.assertIs(self.guess(near, 1), Paused)
-            self.assertIs(self.guess(far, 1), Unknown)
+            self.assertIs(self.guess(far, 1), Unauthenticated)
             self.assertEqual(self.authenticator.by_token(TOKEN, near).user, "bob")
 
     def test_many_addresses(self) -> None:

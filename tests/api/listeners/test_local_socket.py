@@ -18,7 +18,7 @@ class LocalSockets(DoorCase):
     def open(self, host: str, port: int, **options: bool) -> Any:
         """One for a node that listens there."""
         listening = listener_set.listen_on_machine(
-            reactor, Address(host, port), self.doors(**options).of_machine(self.site), 5
+            reactor, Address(host, port), self.listeners(**options).of_machine(self.site), 5
         )
         self.addCleanup(listening.stopListening)
 

@@ -30,14 +30,14 @@ class Entering(DoorCase):
 
     async def test_both(self) -> None:
         """An open port takes everybody without TLS for anybody, and with TLS for who he is."""
-        port = self.listen(self.doors(is_open=True).of_http(self.site))
+        port = self.listen(self.listeners(is_open=True).of_http(self.site))
         self.assertEqual(await self.who(port), "open")
         self.assertEqual(await self.who(port, program(self.there)), "named admin")
         self.assertEqual(await self.who(port, program(self.there, None)), "none")
 
     async def test_nodes(self) -> None:
         """A member may do everything, and a node that is none, nothing."""
-        port = self.listen(self.doors().of_http(self.site))
+        port = self.listen(self.listeners().of_http(self.site))
         self.assertEqual(await self.who(port, program(self.there, "node2")), "local")
         with capturedLogs() as events:
             for _ in range(2):
@@ -48,7 +48,7 @@ class Entering(DoorCase):
 
     async def test_a_certificate_that_expires_soon(self) -> None:
         """Users are not asked to look at theirs: the node's log tells of it in time."""
-        port = self.listen(self.doors().of_http(self.site))
+        port = self.listen(self.listeners().of_http(self.site))
         with capturedLogs() as events:
             await self.who(port, program(self.there))
             end = self.there.renew("admin", NOW, datetime.timedelta(days=20)).not_valid_after_utc
@@ -60,7 +60,7 @@ class Entering(DoorCase):
 
     async def test_plain_where_it_is_closed(self) -> None:
         """The answer names the way in; nobody is asked who he is."""
-        port = self.listen(self.doors().of_http(self.site))
+        port = self.listen(self.listeners().of_http(self.site))
         status, said, headers = await self.ask(port, Authorization=f"Bearer {TOKEN}")
         self.assertEqual((status, headers["Content-Type"]), (400, "application/problem+json"))
         self.assertIn(f"use https://127.0.0.1:{port}", json.loads(said)["detail"])
@@ -68,7 +68,7 @@ class Entering(DoorCase):
     async def test_who_comes_plain(self) -> None:
         """An operator sees who has still to turn to TLS."""
         clock = Clock()
-        found = self.doors(is_open=True, clock=clock)
+        found = self.listeners(is_open=True, clock=clock)
         port = self.listen(found.of_http(self.site))
         await self.who(port, program(self.there))
         self.assertEqual(found.plain_programs(), [])
@@ -81,7 +81,7 @@ class Entering(DoorCase):
         self.assertEqual(len(found.plain_programs()), PLAIN_MAX)
 
     async def test_tls_where_there_is_none(self) -> None:
-        port = self.listen(self.doors(has_tls=False, is_open=True).of_http(self.site))
+        port = self.listen(self.listeners(has_tls=False, is_open=True).of_http(self.site))
         self.assertEqual(await self.who(port), "open")
         said = await later(heard, port, client_hello())
         self.assertTrue(said.startswith(b"HTTP/1.1 400 "))
@@ -89,29 +89,29 @@ class Entering(DoorCase):
 
     async def test_byte_by_byte(self) -> None:
         """The first byte is enough."""
-        doors = self.doors(is_open=True)
-        port = self.listen(doors.of_http(self.site))
+        listeners = self.listeners(is_open=True)
+        port = self.listen(listeners.of_http(self.site))
         request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
         said = await later(heard, port, *(request[at : at + 1] for at in range(len(request))))
         self.assertTrue(said.endswith(b"\r\n\r\nopen"), said)
 
     async def test_files_that_change(self) -> None:
         """They hold from the next connection on."""
-        doors = self.doors()
-        port = self.listen(doors.of_http(self.site))
-        doors.use(doors._credentials)  # type: ignore[arg-type]
+        listeners = self.listeners()
+        port = self.listen(listeners.of_http(self.site))
+        listeners.use(listeners._credentials)  # type: ignore[arg-type]
         self.assertEqual(await self.who(port, program(self.there)), "named admin")
 
     async def test_names(self) -> None:
         """A closed node answers under its own names alone."""
-        port = self.listen(self.doors().of_http(self.site))
+        port = self.listen(self.listeners().of_http(self.site))
         admin = program(self.there)
         for name in ("localhost", "node1.example", "NODE1.example.:8412", "alpha", "[::1]:8412", "192.0.2.7"):
             self.assertEqual(await self.who(port, admin, Host=name), "named admin")
         for name in ("evil.example", "node1.example.evil.example", "::1", "a b", "node1"):
             status, said, _ = await self.ask(port, admin, Host=name)
             self.assertEqual((status, json.loads(said)["type"]), (403, "urn:txvbcast:error:forbidden"), name)
-        self.doors(is_open=True)
+        self.listeners(is_open=True)
         self.assertEqual(await self.who(port, admin, Host="evil.example"), "named admin")
 
 
@@ -122,7 +122,7 @@ class LoggingIn(DoorCase):
         super().setUp()
         self.site.by_authorization = Authenticator(Users(), Clock()).by_field  # all in one moment
         self.nobody = program(self.there, None)
-        self.port = self.listen(self.doors().of_http(self.site))
+        self.port = self.listen(self.listeners().of_http(self.site))
 
     async def test_right(self) -> None:
         """They count more than a certificate."""
@@ -172,7 +172,7 @@ class Handshakes(DoorCase):
 
     async def test_one_that_stands_still(self) -> None:
         clock = Clock()
-        door: Any = self.doors(clock=clock).of_http(self.site)
+        door: Any = self.listeners(clock=clock).of_http(self.site)
         connection = self.dial(self.listen(door))
         await self.until(lambda: door._handshakes)
         clock.advance(HANDSHAKE_S)
@@ -181,7 +181,7 @@ class Handshakes(DoorCase):
 
     async def test_too_many_of_one_address(self) -> None:
         self.patch(tls_sniffer, "HANDSHAKES_MAX", 1)
-        door: Any = self.doors().of_http(self.site)
+        door: Any = self.listeners().of_http(self.site)
         port = self.listen(door)
         first = self.dial(port)
         await self.until(lambda: door._handshakes)
@@ -192,7 +192,7 @@ class Handshakes(DoorCase):
 
     async def test_one_that_fails(self) -> None:
         """Its reason stands in the log, once."""
-        door: Any = self.doors().of_http(self.site)
+        door: Any = self.listeners().of_http(self.site)
         port = self.listen(door)
         for _ in range(2):
             await later(heard, port, client_hello(), b"\x17\x03\x03\x00\x01x")

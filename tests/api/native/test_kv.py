@@ -11,7 +11,7 @@ from tests.api.native.test_protocol import Client, ClientCase
 from tests.kv.snapshots import install_snapshot
 from txvbcast.api.native import kv
 from txvbcast.api.native.kv import stores
-from txvbcast.client import ChangesLost
+from txvbcast.client import HistoryCompacted
 from txvbcast.client.kv_results import Watching
 from txvbcast.errors import NoQuorum
 from txvbcast.kv import change_feed, history, waiters
@@ -19,14 +19,14 @@ from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
 from txvbcast.wire.kv import put_payload
 from txvbcast.wire.kv_operations import (
-    Choose,
     Command,
     Compact,
-    Grant,
-    ReadKeys,
-    RemoveKeys,
-    SetKey,
-    Transaction,
+    DeleteRangeOp,
+    GrantLease,
+    PutOp,
+    RangeOp,
+    Txn,
+    TxnCommand,
     decode_outcome,
     encode_command,
 )
@@ -103,7 +103,7 @@ class Changes(KeyCase):
         """An entry with more keys than one answer holds comes in parts, and is one for whoever watches."""
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put("a", *(f"a{number:02}" for number in range(25)), "a")
-        self.node.submit("kv", encode_command(RemoveKeys(b"a", None)))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"a", None)))
         client, watching, told = await self.welcomed(), Watching("kv", "a", 28), []
         for query in range(1, 5):
             question = msgspec.structs.replace(watching.question, query=query)
@@ -121,7 +121,7 @@ class Changes(KeyCase):
         """The parts without them tell nothing, and the entry is told all the same; or not, if there are none."""
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put(*(f"{number:02}" for number in range(35)))
-        self.node.submit("kv", encode_command(RemoveKeys(b"0", None)))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
         client, query = await self.welcomed(), 0
         for prefix, expected in (("0", 10), ("15", 1), ("34", 1), ("x", 0)):
             watching = Watching("kv", prefix, 37)
@@ -152,7 +152,7 @@ class Changes(KeyCase):
     async def test_start_beyond_the_log_reports_lost_changes(self) -> None:
         self.put("a")
         client, watching = await self.welcomed(), Watching("kv", "a", 4)
-        error = self.assertRaises(ChangesLost, watching.add, await self.ask(client, watching.question))
+        error = self.assertRaises(HistoryCompacted, watching.add, await self.ask(client, watching.question))
         self.assertEqual((error.asked, error.oldest), (4, 1))
         self.assertIn("seq 4 is beyond the end of the log", str(error))
 
@@ -188,11 +188,11 @@ class Changes(KeyCase):
         return answer
 
     async def test_snapshot_delivers_the_missed_changes(self) -> None:
-        answer = await self.install(SetKey(b"a", b""), RemoveKeys(b"a", None))
+        answer = await self.install(PutOp(b"a", b""), DeleteRangeOp(b"a", None))
         self.assertEqual(([entry.seq for entry in answer.entries], answer.next), ([2, 3], 4))
 
     async def test_compacted_snapshot_reports_lost_changes(self) -> None:
-        answer = await self.install(SetKey(b"a", b""), RemoveKeys(b"a", None), Compact(3))
+        answer = await self.install(PutOp(b"a", b""), DeleteRangeOp(b"a", None), Compact(3))
         self.assertEqual(answer, m.Changes(1, 3, lost=True))
 
     async def test_bounded(self) -> None:
@@ -210,7 +210,7 @@ class Others(KeyCase):
     async def test_spans(self) -> None:
         """As they are, and as they were."""
         self.put("a", "b")
-        self.node.submit("kv", encode_command(RemoveKeys(b"a", b"b")))
+        self.node.submit("kv", encode_command(DeleteRangeOp(b"a", b"b")))
         client = await self.welcomed()
         spans = (m.KeySpan(b"a", None, 1), m.KeySpan(b"a", None), m.KeySpan(b"x", None))
         answer = await self.ask(client, m.ReadSpans(1, "kv", spans, 500))
@@ -226,17 +226,17 @@ class Others(KeyCase):
         """Those that change nothing, whatever bytes a client takes for one."""
         self.put("a")
         client = await self.welcomed()
-        look = Transaction((Choose((), 1), ReadKeys(b"a", b"b")))
+        look = TxnCommand((Txn((), 1), RangeOp(b"a", b"b")))
         answer = await self.ask(client, m.ReadSpans(1, "kv", (), 500, encode_command(look)))
         self.assertEqual((answer.applied, decode_outcome(answer.result)), (2, self.node.kv.look(look)))
-        put = Transaction((SetKey(b"a", b""),))
+        put = TxnCommand((PutOp(b"a", b""),))
         for query, wrong in enumerate((encode_command(put), put_payload("a", b""), b"?"), start=2):
             answer = await self.ask(client, m.ReadSpans(query, "kv", (), 500, wrong))
             self.assertIn("only a transaction that changes nothing", answer.reason)
         self.assertEqual(self.node.applied, 2)
 
     async def test_leases(self) -> None:
-        self.node.submit("kv", encode_command(Grant(7, 20)))
+        self.node.submit("kv", encode_command(GrantLease(7, 20)))
         client = await self.welcomed()
         for query, lease, full_s in ((1, 7, 20), (2, 8, 0)):
             answer = await self.ask(client, m.AskLease(query, "kv", lease, True, 500))

@@ -19,7 +19,7 @@ from tests.api.fake_node import FakeNode
 from tests.net.samples import NetCase, hello, members
 from tests.wire.samples import framed
 from txvbcast import errors
-from txvbcast.api.listeners.receive_budget import ROOM_BYTES, Room
+from txvbcast.api.listeners.receive_budget import BUDGET_BYTES, ReceiveBudget
 from txvbcast.api.native import queries as client_queries
 from txvbcast.api.native.protocol import (
     BESIDE_MAX,
@@ -33,9 +33,9 @@ from txvbcast.api.native.protocol import (
     ClientPort,
 )
 from txvbcast.api.native.registry import ClientConnections
-from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, PortFacts
+from txvbcast.api.native.session import RESULT_BYTES_MAX, RESULTS_BYTES_MAX, PortInfo
 from txvbcast.kv import sorted_keys
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import READ_BYTES
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind
@@ -44,7 +44,7 @@ from txvbcast.wire.limits import TIMEOUT_MS_MAX
 from txvbcast.wire.messages import Label, Mode
 
 reactor: Any = _reactor
-LOOK_S = 0.001
+POLL_INTERVAL_S = 0.001
 #: So many turns of the reactor without a change: nothing moves any more.
 SETTLED_TURNS = 200
 
@@ -52,7 +52,7 @@ T = TypeVar("T")
 
 HELLO = m.ClientHello(version_min=1, version_max=1, session="s", program="test")
 NODES = (m.NodeLine(1, "one", ""), m.NodeLine(2, "two", "10.0.0.2:8421"))
-FACTS = PortFacts(
+FACTS = PortInfo(
     cluster_id="c0ffee",
     cluster_name="test",
     node_id=1,
@@ -119,7 +119,9 @@ class ClientCase(NetCase):
         self.node = FakeNode()
         self.clock = Clock()
         self.connections = ClientConnections(self.node, [self.node.kv], FACTS)
-        self.port = ClientPort(self.connections, self.clock, unread_bytes_max=self.unread_bytes_max, turn=Turn(reactor))
+        self.port = ClientPort(
+            self.connections, self.clock, unread_bytes_max=self.unread_bytes_max, turn=EndOfTurnQueue(reactor)
+        )
         self.listening: IListeningPort = reactor.listenTCP(0, self.port, interface="127.0.0.1")
         self.addCleanup(self.listening.stopListening)
         self.addCleanup(self.until, lambda: not self.port._open)
@@ -127,7 +129,7 @@ class ClientCase(NetCase):
     async def until(self, condition: Callable[[], bool]) -> None:  # type: ignore[override]
         """Let the reactor turn until ``condition`` holds; trial's own timeout ends a wait in vain."""
         while not condition():
-            await deferLater(reactor, LOOK_S)
+            await deferLater(reactor, POLL_INTERVAL_S)
 
     async def dial(self) -> Client:  # type: ignore[override]
         """A connection that has said nothing."""
@@ -608,7 +610,7 @@ class Halves(ClientCase):
         """Many long ones take no more than there is room for; small ones go on, and the others in their turn."""
         length = FRAME_SPARE_BYTES + FACTS.payload_bytes_max
         self.connections.facts = attrs.evolve(FACTS, clients_max=100)
-        count = 2 * (ROOM_BYTES // length)
+        count = 2 * (BUDGET_BYTES // length)
         clients = [await self.welcomed() for _ in range(count)]
         for client in clients:
             client.tcp.write(self.HEADER[:3])
@@ -616,20 +618,20 @@ class Halves(ClientCase):
         for client in clients:
             client.tcp.write(self.HEADER[3:] + bytes(length - 1))
         await self.settled()
-        self.assertGreater(self.held_bytes(), ROOM_BYTES / 2)
-        self.assertLess(self.held_bytes(), ROOM_BYTES + count * READ_BYTES)
+        self.assertGreater(self.held_bytes(), BUDGET_BYTES / 2)
+        self.assertLess(self.held_bytes(), BUDGET_BYTES + count * READ_BYTES)
         self.assertEqual(await self.ask(await self.welcomed(), m.Ping(1)), m.Pong(1))
         self.clock.advance(FRAME_S)
-        await self.until(lambda: sum(client.lost for client in clients) >= ROOM_BYTES // length)
+        await self.until(lambda: sum(client.lost for client in clients) >= BUDGET_BYTES // length)
         await self.settled()
-        self.assertGreater(self.held_bytes(), ROOM_BYTES / 2)
+        self.assertGreater(self.held_bytes(), BUDGET_BYTES / 2)
         self.clock.advance(FRAME_S)
         await self.until(lambda: all(client.lost for client in clients))
-        self.assertEqual(self.port.room._free_bytes, ROOM_BYTES)
+        self.assertEqual(self.port.room._free_bytes, BUDGET_BYTES)
 
     async def test_each_in_its_turn(self) -> None:
         """Whoever finds no room is read when the others are done."""
-        self.port.room = Room(self.clock, 3 << 20)
+        self.port.room = ReceiveBudget(self.clock, 3 << 20)
         self.connections.facts = attrs.evolve(FACTS, clients_max=100)
         clients = [await self.welcomed() for _ in range(20)]
         for number, client in enumerate(clients):
@@ -718,8 +720,8 @@ class Readers(ClientCase):
         self.patch(sorted_keys, "RUN_KEYS", 2)
         self.put(e=b"", d=b"", c=b"", b=b"", a=b"")
         steps: list[int] = []
-        arrange, items = self.node.kv.arrange, self.node.kv.items
-        self.patch(self.node.kv, "items", lambda *asked: steps.append(len(list(arrange()))) or items(*asked))
+        sort_keys, items = self.node.kv.sort_keys, self.node.kv.items
+        self.patch(self.node.kv, "items", lambda *asked: steps.append(len(list(sort_keys()))) or items(*asked))
         for linearizable in (True, False):
             (part,) = await self.asked(m.ListKeys(1, "kv", "", "", 10, linearizable, 9))
             self.assertEqual([item.key for item in part.items], list("abcde"))
@@ -1052,13 +1054,13 @@ class Slow(ClientCase):
         client = await self.welcomed()
         connection = self.connection
         self.node.held = {}
-        given = self.node.hand_in
+        given = self.node.submit_validated
 
-        def hand_in(*args: Any) -> int:
+        def submit_validated(*args: Any) -> int:
             connection.abort("enough")
             return given(*args)
 
-        self.node.hand_in = hand_in  # type: ignore[method-assign]
+        self.node.submit_validated = submit_validated  # type: ignore[method-assign]
         client.say(submit(1, b"x"))
         await self.until(lambda: not self.port._open)
         self.assertEqual(self.node.forgotten, [1])

@@ -10,12 +10,12 @@ import libvirt
 from twisted.internet.defer import CancelledError, Deferred, DeferredList
 from zope.interface import implementer
 
-from txvbcast.adapters.libvirt.connection import Connection, Event, Guest
-from txvbcast.adapters.libvirt.settings import Settings, read_settings
-from txvbcast.adapters.libvirt.threads import Lane, Mailbox, event_thread
+from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState, LibvirtConnection
+from txvbcast.adapters.libvirt.settings import LibvirtSettings, read_settings
+from txvbcast.adapters.libvirt.threads import EventQueue, Lane, event_thread
 from txvbcast.adapters.libvirt.tracker import ChangeTracker
 from txvbcast.adapters.libvirt.translation import HOTPLUG_KINDS, PAUSES
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 #: Number of guests inspected concurrently. A daemon that has 5 outstanding requests on a connection (its default
@@ -42,7 +42,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 class LibvirtAdapter:
     """An adapter that reports the VM changes of one libvirt daemon's guests."""
 
-    def __init__(self, settings: Settings, reactor: Any) -> None:
+    def __init__(self, settings: LibvirtSettings, reactor: Any) -> None:
         self.kinds = PAUSES + HOTPLUG_KINDS if settings.hotplug else PAUSES
         self._settings = settings
         self._reactor = reactor
@@ -76,7 +76,7 @@ class LibvirtAdapter:
             guests = await session.lane.call(session.connection.list_guests)
         except libvirt.libvirtError as error:
             self._leave()
-            raise Unreachable(
+            raise PlatformUnreachable(
                 f"{self._settings.uri}: {error.get_error_message()}; does libvirt run there, and may this user use it?"
             ) from error
         except CancelledError:
@@ -92,13 +92,15 @@ class LibvirtAdapter:
     def _report_connected(self, session: _Session) -> None:
         """Report the connection to the sink, once.
 
-        :raises Unreachable: busy guests are blocking the queries about other guests.
+        :raises PlatformUnreachable: busy guests are blocking the queries about other guests.
         """
         late = self._tracker.overdue()
         if len(late) > LOOKS_AT_ONCE:
             session.is_reported = False
             busy = ", ".join(late[:LOOKS_AT_ONCE])
-            raise Unreachable(f"{self._settings.uri}: it is busy with {busy}, and does not answer about other guests")
+            raise PlatformUnreachable(
+                f"{self._settings.uri}: it is busy with {busy}, and does not answer about other guests"
+            )
         if not session.is_reported:
             session.is_reported = True
             refused = ", ".join(session.connection.refused)
@@ -108,9 +110,11 @@ class LibvirtAdapter:
     def _new_session(self) -> _Session:
         self._left = [session for session in self._left if not session.has_ended]
         if len(self._left) >= HUNG_MAX:
-            raise Unreachable(f"{self._settings.uri}: {len(self._left)} calls hang; no more are made until one returns")
-        mailbox = Mailbox(self._reactor, self._on_mail)
-        connection = Connection(self._settings.uri, self._settings.keepalive_s, mailbox)
+            raise PlatformUnreachable(
+                f"{self._settings.uri}: {len(self._left)} calls hang; no more are made until one returns"
+            )
+        mailbox = EventQueue(self._reactor, self._on_mail)
+        connection = LibvirtConnection(self._settings.uri, self._settings.keepalive_s, mailbox)
         return _Session(Lane(self._reactor), Lane(self._reactor, LOOKS_AT_ONCE), connection, mailbox)
 
     def _leave(self) -> None:
@@ -124,17 +128,17 @@ class LibvirtAdapter:
     def _lost(self, problem: str) -> None:
         self._sink.lost(problem)
 
-    def _on_mail(self, mail: Event | str) -> None:
+    def _on_mail(self, mail: DomainEvent | str) -> None:
         if isinstance(mail, str):
             self._leave()
             self._lost(f"{self._settings.uri}: {mail}; it is tried again")
         else:
             self._tracker.on_event(mail)
 
-    def _inspect(self, session: _Session, guest: Guest) -> None:
+    def _inspect(self, session: _Session, guest: GuestState) -> None:
         query = self._tracker.begin_query(guest.uuid, guest.name)
 
-        def answered(seen: Guest) -> None:
+        def answered(seen: GuestState) -> None:
             if self._tracker.finish_query(guest.uuid, query):
                 self._tracker.on_guest_state(seen, query.superseded)
 
@@ -150,8 +154,8 @@ class _Session:
 
     lane: Lane
     looks: Lane
-    connection: Connection
-    mailbox: Mailbox
+    connection: LibvirtConnection
+    mailbox: EventQueue
     host: str = ""
     is_reported: bool = False
     left: Deferred[None] = attrs.field(init=False)

@@ -8,7 +8,7 @@ from typing import Any
 import attrs
 import libvirt
 
-from txvbcast.adapters.libvirt.threads import Mailbox
+from txvbcast.adapters.libvirt.threads import EventQueue
 
 #: The guest events to subscribe to, if both the library and the daemon support them.
 EVENTS = (
@@ -21,7 +21,7 @@ KEEPALIVE_COUNT = 3
 
 
 @attrs.frozen
-class Event:
+class DomainEvent:
     """A libvirt event about a guest.
 
     :ivar event: one of :data:`EVENTS`.
@@ -35,7 +35,7 @@ class Event:
 
 
 @attrs.frozen
-class Guest:
+class GuestState:
     """The polled state of a running guest.
 
     :ivar vcpus: 0 if the state was not requested or is unavailable. The other state fields are then meaningless.
@@ -54,14 +54,14 @@ class Guest:
     left_behind: bool = False
 
 
-class Connection:
+class LibvirtConnection:
     """A connection to libvirt. Every method blocks, and must be called through a ``Lane``.
 
-    :param events: receives each :class:`Event`, and the reason as a string when the connection is lost.
+    :param events: receives each :class:`DomainEvent`, and the reason as a string when the connection is lost.
     :ivar refused: the :data:`EVENTS` that the daemon rejected, for example because it is older than the library.
     """
 
-    def __init__(self, uri: str, keepalive_s: float, events: Mailbox) -> None:
+    def __init__(self, uri: str, keepalive_s: float, events: EventQueue) -> None:
         self.uri = uri
         self._keepalive_s = max(round(keepalive_s), 1)
         self._events = events
@@ -95,16 +95,16 @@ class Connection:
         except libvirt.libvirtError:
             self.refused.append(name)
 
-    def list_guests(self) -> list[Guest]:
+    def list_guests(self) -> list[GuestState]:
         """Return all running guests, without their state.
 
         :raises libvirt.libvirtError: the connection is lost.
         """
         assert self._connection is not None
         self._domains = {domain.UUIDString(): domain for domain in self._connection.listAllDomains(_ACTIVE)}
-        return [Guest(uuid, domain.name()) for uuid, domain in self._domains.items()]
+        return [GuestState(uuid, domain.name()) for uuid, domain in self._domains.items()]
 
-    def look(self, guest: Guest) -> Guest:
+    def look(self, guest: GuestState) -> GuestState:
         """Return a guest from the latest list, with its state filled in.
 
         For a busy guest, libvirt blocks for 30 s before it reports that the state is unavailable.
@@ -124,7 +124,7 @@ class Connection:
         _quietly(connection.close)
 
     def _on_event(self, _: libvirt.virConnect, domain: libvirt.virDomain, *facts: Any) -> None:
-        self._events.put(Event(facts[-1], domain.UUIDString(), domain.name(), facts[:-1]))
+        self._events.put(DomainEvent(facts[-1], domain.UUIDString(), domain.name(), facts[:-1]))
 
     def _on_close(self, _: libvirt.virConnect, reason: int, __: None) -> None:
         self._events.put(_CLOSED.get(reason, f"the connection was closed for reason {reason}"))
@@ -139,7 +139,7 @@ _CLOSED = {
 }
 
 
-def _inspect(guest: Guest, domain: libvirt.virDomain) -> Guest:
+def _inspect(guest: GuestState, domain: libvirt.virDomain) -> GuestState:
     """Read a guest's state, allowing for the guest to disappear at any time.
 
     The job is read first, so that if it ends in between, the state shows its result (a saved guest, for example).

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 import attrs
 
-from txvbcast.adapters.options import Options
+from txvbcast.adapters.options import AdapterOptions
 from txvbcast.interfaces import AdapterContext
 
 
@@ -28,7 +28,7 @@ class Subject:
 
 
 @attrs.frozen
-class Settings:
+class LibvirtSettings:
     """The parsed options.
 
     :ivar hosted: names or UUIDs of the guests that this node hosts, or ``*``.
@@ -52,15 +52,15 @@ class Settings:
         return found
 
 
-def read_settings(options: Mapping[str, object], surroundings: AdapterContext) -> Settings:
+def read_settings(options: Mapping[str, object], surroundings: AdapterContext) -> LibvirtSettings:
     """Parse the options.
 
     :raises ValueError: an option is unknown or invalid.
     """
-    given = Options(options)
+    given = AdapterOptions(options)
     inhabited = dict(_inhabited(text, surroundings) for text in given.texts("members"))
     within = any(subject.member is None for subject in inhabited.values())
-    settings = Settings(
+    settings = LibvirtSettings(
         uri=given.text("uri", "qemu:///system"),
         hosted=frozenset(given.texts("domains", () if within else ("*",))),
         inhabited=inhabited,

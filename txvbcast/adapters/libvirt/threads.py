@@ -111,7 +111,7 @@ class Lane:
             call()
 
 
-class Mailbox:
+class EventQueue:
     """A queue that carries events from libvirt's thread to the reactor thread, in order.
 
     :param deliver: called with each event in the reactor thread.

@@ -9,8 +9,8 @@ import attrs
 import libvirt
 from twisted.internet.interfaces import IDelayedCall
 
-from txvbcast.adapters.libvirt.connection import Event, Guest
-from txvbcast.adapters.libvirt.settings import Settings, Subject
+from txvbcast.adapters.libvirt.connection import DomainEvent, GuestState
+from txvbcast.adapters.libvirt.settings import LibvirtSettings, Subject
 from txvbcast.adapters.libvirt.translation import (
     HOTPLUG_KINDS,
     JOB_KINDS,
@@ -60,16 +60,16 @@ class ChangeTracker:
     A change is identified by its kind and the guest's UUID, because a guest has only one of each kind at a time.
     """
 
-    def __init__(self, settings: Settings, reactor: Any, sink: IChangeSink) -> None:
+    def __init__(self, settings: LibvirtSettings, reactor: Any, sink: IChangeSink) -> None:
         self._settings = settings
         self._reactor = reactor
         self._sink = sink
-        self._guests: dict[str, Guest] = {}
+        self._guests: dict[str, GuestState] = {}
         self._turn: list[str] = []
         self._settling: dict[str, IDelayedCall] = {}
         self._facts: dict[str, Mapping[str, object]] = {}
         self._queries: dict[str, GuestQuery] = {}
-        self._handlers: dict[str, Callable[[Event, Subject], None]] = {
+        self._handlers: dict[str, Callable[[DomainEvent, Subject], None]] = {
             "LIFECYCLE": self._on_lifecycle,
             "MIGRATION_ITERATION": self._on_migration_iteration,
             "JOB_COMPLETED": self._on_job_completed,
@@ -110,7 +110,7 @@ class ChangeTracker:
         until_s = self._reactor.seconds() - self._settings.timeout_s
         return [query.about for query in self._queries.values() if query.since_s < until_s]
 
-    def choose(self, guests: Sequence[Guest]) -> list[Guest]:
+    def choose(self, guests: Sequence[GuestState]) -> list[GuestState]:
         """Select the guests to inspect: all that have a change in progress, and a rotating share of the others.
 
         Guests with an outstanding query are skipped.
@@ -119,25 +119,25 @@ class ChangeTracker:
         turn = [uuid for uuid in self._turn if uuid in mine]
         turn += [uuid for uuid in mine if uuid not in turn]
         self._turn = turn[LOOK_GUESTS_MAX:] + turn[:LOOK_GUESTS_MAX]
-        changing = {source_id.partition(" ")[2] for source_id in self._sink.under_way()}
+        changing = {source_id.partition(" ")[2] for source_id in self._sink.in_progress()}
         wanted = changing.union(turn[:LOOK_GUESTS_MAX]).difference(self._queries)
         return [guest for uuid, guest in mine.items() if uuid in wanted]
 
-    def on_guest_list(self, guests: Sequence[Guest], superseded: Container[str]) -> None:
+    def on_guest_list(self, guests: Sequence[GuestState], superseded: Container[str]) -> None:
         """End the changes of guests that no longer run on this host.
 
         :param guests: all running guests.
         :param superseded: IDs of changes to leave alone, because newer information exists.
         """
         running = {guest.uuid: guest for guest in guests}
-        for source_id in self._sink.under_way():
+        for source_id in self._sink.in_progress():
             kind, _, uuid = source_id.partition(" ")
             if uuid not in running and kind not in HOTPLUG_KINDS and source_id not in superseded:
                 self._end_gone(kind, uuid)
         before = self._guests
         self._guests = {uuid: before.get(uuid, guest) for uuid, guest in running.items()}
 
-    def on_guest_state(self, guest: Guest, superseded: Container[str]) -> None:
+    def on_guest_state(self, guest: GuestState, superseded: Container[str]) -> None:
         """Begin missed changes and end finished ones. A busy guest's state is unknown, so it is ignored."""
         subject = self._settings.subject(guest.uuid, guest.name)
         if subject is None or (guest.job is None and not guest.incoming):
@@ -152,7 +152,7 @@ class ChangeTracker:
         if kind != "suspend":  # it may have been saved, and resume later
             self._end(kind, uuid, "done" if kind == "migrate_out" else "failed")
 
-    def _reconcile(self, guest: Guest, subject: Subject, superseded: Container[str]) -> None:
+    def _reconcile(self, guest: GuestState, subject: Subject, superseded: Container[str]) -> None:
         now = changes_of(guest, subject)
         for kind in PAUSES:
             if f"{kind} {guest.uuid}" in superseded:
@@ -163,7 +163,7 @@ class ChangeTracker:
                 self._end(kind, guest.uuid, outcome_of(kind, guest))
         self._compare_sizes(guest, subject)
 
-    def _compare_sizes(self, guest: Guest, subject: Subject) -> None:
+    def _compare_sizes(self, guest: GuestState, subject: Subject) -> None:
         before = self._guests.get(guest.uuid)
         if before is None or not before.vcpus or before.incoming or guest.incoming:
             return
@@ -174,14 +174,14 @@ class ChangeTracker:
 
     # --- events ---
 
-    def on_event(self, event: Event) -> None:
+    def on_event(self, event: DomainEvent) -> None:
         """Process a libvirt event, unless its guest is not configured."""
         subject = self._settings.subject(event.uuid, event.name)
         handle = self._handlers.get(event.event)
         if subject is not None and handle is not None:
             handle(event, subject)
 
-    def _on_lifecycle(self, event: Event, subject: Subject) -> None:
+    def _on_lifecycle(self, event: DomainEvent, subject: Subject) -> None:
         what, detail = event.facts
         handle = {
             libvirt.VIR_DOMAIN_EVENT_STARTED: self._on_started,
@@ -231,7 +231,7 @@ class ChangeTracker:
             self._end("suspend", uuid, "failed")
             self._end("snapshot", uuid, "failed")
 
-    def _on_migration_iteration(self, event: Event, subject: Subject) -> None:
+    def _on_migration_iteration(self, event: DomainEvent, subject: Subject) -> None:
         """Begin an outgoing migration on the first pass over memory.
 
         A paused guest may be saving to a file instead, so a poll decides that case. Later passes are ignored: the last
@@ -240,32 +240,32 @@ class ChangeTracker:
         if event.facts[0] > 1:
             return
         guest = self._guests.get(event.uuid)
-        job_is_known = any(f"{kind} {event.uuid}" in self._sink.under_way() for kind in ("snapshot", "suspend"))
+        job_is_known = any(f"{kind} {event.uuid}" in self._sink.in_progress() for kind in ("snapshot", "suspend"))
         if not job_is_known and not (guest is not None and guest.paused):
             self._begin("migrate_out", event.uuid, subject)
 
-    def _on_job_completed(self, event: Event, subject: Subject) -> None:
+    def _on_job_completed(self, event: DomainEvent, subject: Subject) -> None:
         (job,) = event.facts
         completed = job_kind(job, subject)
         outcome = "done" if job.get("success", True) else "failed"
         for kind in JOB_KINDS:
             self._end(kind, event.uuid, outcome if kind == completed else "cancelled")
 
-    def _on_balloon_change(self, event: Event, subject: Subject) -> None:
+    def _on_balloon_change(self, event: DomainEvent, subject: Subject) -> None:
         """Record the new memory size, which libvirt reports in KiB."""
         self._resized(event.uuid, subject, event.facts[0] * 1024)
 
-    def _on_device(self, event: Event, subject: Subject) -> None:
+    def _on_device(self, event: DomainEvent, subject: Subject) -> None:
         self._settle(device_kind(event.facts[0]), event.uuid, subject, {})
 
-    def _on_tunable(self, event: Event, subject: Subject) -> None:
+    def _on_tunable(self, event: DomainEvent, subject: Subject) -> None:
         for kind in tunable_kinds(event.facts[0]):
             self._settle(kind, event.uuid, subject, {})
 
-    def _on_memory_device(self, event: Event, subject: Subject) -> None:
+    def _on_memory_device(self, event: DomainEvent, subject: Subject) -> None:
         self._settle("memory", event.uuid, subject, {})
 
-    def _on_vcpu_removed(self, event: Event, subject: Subject) -> None:
+    def _on_vcpu_removed(self, event: DomainEvent, subject: Subject) -> None:
         self._settle("vcpu", event.uuid, subject, {})
 
     # --- changes ---
@@ -274,7 +274,7 @@ class ChangeTracker:
         """Begin a change, or update its facts."""
         source_id, known = f"{kind} {uuid}", dict(facts or {})
         self._supersede(source_id)
-        if source_id not in self._sink.under_way():
+        if source_id not in self._sink.in_progress():
             self._sink.begin(kind, known, source_id, holdable=False, member=subject.member)
         elif known and known != self._facts.get(source_id):
             self._sink.update(source_id, known)
@@ -284,7 +284,7 @@ class ChangeTracker:
         source_id = f"{kind} {uuid}"
         self._supersede(source_id)
         self._facts.pop(source_id, None)
-        if source_id in self._sink.under_way():
+        if source_id in self._sink.in_progress():
             self._sink.end(source_id, outcome)
 
     def _supersede(self, source_id: str) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import libvirt
 
-from txvbcast.adapters.libvirt.connection import Guest
+from txvbcast.adapters.libvirt.connection import GuestState
 from txvbcast.adapters.libvirt.settings import Subject
 
 #: Kinds of VM change that pause a guest or keep its host busy.
@@ -79,7 +79,7 @@ _TUNABLES = {"cputune.": "vcpu", "blkdeviotune.": "storage"}
 _ENDED_JOBS = (libvirt.VIR_DOMAIN_JOB_COMPLETED, libvirt.VIR_DOMAIN_JOB_FAILED, libvirt.VIR_DOMAIN_JOB_CANCELLED)
 
 
-def changes_of(guest: Guest, subject: Subject) -> dict[str, dict[str, object]]:
+def changes_of(guest: GuestState, subject: Subject) -> dict[str, dict[str, object]]:
     """Return the facts of each VM change that a guest's polled state shows, by kind."""
     if guest.left_behind:
         return {}
@@ -95,7 +95,7 @@ def changes_of(guest: Guest, subject: Subject) -> dict[str, dict[str, object]]:
     return changes
 
 
-def outcome_of(kind: str, guest: Guest) -> str:
+def outcome_of(kind: str, guest: GuestState) -> str:
     """Return the outcome of a VM change that the guest's polled state no longer shows."""
     if kind not in JOB_KINDS:
         return "done"

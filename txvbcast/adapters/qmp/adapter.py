@@ -17,20 +17,20 @@ from twisted.internet.interfaces import IStreamClientEndpoint
 from twisted.internet.protocol import Factory
 from zope.interface import implementer
 
-from txvbcast.adapters.options import Options
-from txvbcast.adapters.polling import Poller, Unreachable
+from txvbcast.adapters.options import AdapterOptions
+from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.adapters.qmp.machine import (
     PAUSES,
     PLUGS,
     Balloon,
     Job,
-    Look,
     Machine,
     MemorySize,
     Migration,
+    PollResult,
     RunState,
 )
-from txvbcast.adapters.qmp.protocol import QMP, CommandFailed, Event
+from txvbcast.adapters.qmp.protocol import QMP, CommandFailed, QmpEvent
 from txvbcast.config.addresses import parse_address
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
@@ -50,7 +50,7 @@ _WANTED: Final = "unix:PATH or tcp:HOST:PORT, as QEMU's option -qmp has it"
 
 
 @attrs.frozen
-class Settings:
+class QmpSettings:
     """The options of an adapter.
 
     :ivar member: the node that the guest is, if it is not this one.
@@ -68,7 +68,7 @@ class Settings:
 
 def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
     """See :meth:`txvbcast.interfaces.IChangeAdapterFactory.make`."""
-    given = Options(options)
+    given = AdapterOptions(options)
     socket = given.text("socket")
     member = given.text("member", surroundings.node_name)
     poll_migrating_s = given.duration_s("poll_migrating", "100ms", least_s=0.01)
@@ -77,7 +77,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
     settle_s = given.duration_s("settle", "2s")
     hotplug = given.flag("hotplug", False)
     given.finish()
-    settings = Settings(
+    settings = QmpSettings(
         socket=socket,
         endpoint=_endpoint(socket, timeout_s, surroundings.reactor),
         member=_member(member, surroundings),
@@ -87,7 +87,7 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
         settle_s=settle_s,
         hotplug=hotplug,
     )
-    return Adapter(settings, surroundings.reactor)
+    return QmpAdapter(settings, surroundings.reactor)
 
 
 def _endpoint(socket: str, timeout_s: float, reactor: Any) -> IStreamClientEndpoint:
@@ -114,7 +114,7 @@ def _member(name: str, surroundings: AdapterContext) -> int | None:
 
 
 @implementer(IChangeAdapter)
-class Adapter:
+class QmpAdapter:
     """Watches one virtual machine.
 
     Events begin and end changes while their lines are read.  A look, that is, all questions about the present
@@ -123,7 +123,7 @@ class Adapter:
     :ivar has_looked: whether the state is known, on this connection.
     """
 
-    def __init__(self, settings: Settings, reactor: Any) -> None:
+    def __init__(self, settings: QmpSettings, reactor: Any) -> None:
         self.kinds = PAUSES + PLUGS if settings.hotplug else PAUSES
         self._settings = settings
         self._reactor = reactor
@@ -166,7 +166,7 @@ class Adapter:
             while True:
                 await self._look(qmp)
                 await self._rest()
-        except Unreachable:
+        except PlatformUnreachable:
             if not (self.has_looked and qmp.was_closed):
                 raise  # and try again later and later
             self._lost(qmp.problem)
@@ -180,14 +180,14 @@ class Adapter:
             return cast(QMP, await self._settings.endpoint.connect(factory))
         except (ConnectError, DNSLookupError) as error:
             hint = f"was QEMU started with -qmp {self._settings.socket},server=on,wait=off?"
-            raise Unreachable(f"cannot connect ({error}); {hint}") from error
+            raise PlatformUnreachable(f"cannot connect ({error}); {hint}") from error
 
     async def _introduce(self, qmp: QMP) -> None:
         await qmp.greeted
         await self._ask(qmp, "qmp_capabilities", dict)
         self._sink.connected(self._settings.socket)
-        under_way = self._sink.under_way()
-        self._told = {name: facts for name, facts in self._told.items() if name in under_way}
+        in_progress = self._sink.in_progress()
+        self._told = {name: facts for name, facts in self._told.items() if name in in_progress}
 
     async def _rest(self) -> None:
         """Until the next look is due, or something happens."""
@@ -221,10 +221,10 @@ class Adapter:
                 self._tell(at_us=0)
                 return
 
-    async def _ask_everything(self, qmp: QMP) -> Look:
+    async def _ask_everything(self, qmp: QMP) -> PollResult:
         if not self._events_enabled:
             self._events_enabled = await self._enable_events(qmp)
-        return Look(
+        return PollResult(
             run_state=await self._ask(qmp, "query-status", RunState),
             migration=await self._ask(qmp, "query-migrate", Migration),
             jobs=await self._ask_if_known(qmp, "query-jobs", list[Job]),
@@ -245,7 +245,7 @@ class Adapter:
         try:
             return await qmp.execute(command, shape)
         except CommandFailed as error:
-            raise Unreachable(str(error)) from error
+            raise PlatformUnreachable(str(error)) from error
 
     async def _ask_if_known(self, qmp: QMP, command: str, shape: type[Answer]) -> Answer | None:
         """None from a QEMU that is too old, or that has no such device."""
@@ -256,7 +256,7 @@ class Adapter:
 
     # --- what the node is told -----------------------------------------------------------------------
 
-    def _on_event(self, event: Event) -> None:
+    def _on_event(self, event: QmpEvent) -> None:
         if not self.has_looked:
             self._heard += 1  # whatever it is, the look that is being taken is out of date
         elif self._machine.hear(event, self._reactor.seconds()):

@@ -14,7 +14,7 @@ from typing import Final
 import attrs
 import msgspec
 
-from txvbcast.adapters.qmp.protocol import Event
+from txvbcast.adapters.qmp.protocol import QmpEvent
 
 #: The kinds of change that stop a guest.
 PAUSES: Final = ("migrate_out", "migrate_in", "freeze", "suspend", "snapshot")
@@ -132,7 +132,7 @@ class Balloon(msgspec.Struct, frozen=True):
 
 
 @attrs.frozen
-class Look:
+class PollResult:
     """Everything that was asked at one time; None for what this QEMU cannot tell."""
 
     run_state: RunState
@@ -143,7 +143,7 @@ class Look:
 
 
 @attrs.frozen
-class Change:
+class QemuChange:
     """A change that is under way."""
 
     kind: str
@@ -187,7 +187,7 @@ class _Plug:
     :ivar until_s: when it counts as settled unless more is heard of it; infinity if its end will be told.
     """
 
-    change: Change
+    change: QemuChange
     device: str
     until_s: float
 
@@ -241,13 +241,13 @@ class Machine:
         """Whether hardware comes or goes."""
         return bool(self._plugs)
 
-    def changes(self, now_s: float) -> dict[str, Change]:
+    def changes(self, now_s: float) -> dict[str, QemuChange]:
         """What is under way, by its name for the sink."""
         self._plugs = {name: plug for name, plug in self._plugs.items() if now_s < plug.until_s}
         kinds = [kind for kind, is_so in self._pauses().items() if is_so]
-        changes = {kind: Change(kind, self._facts(kind)) for kind in kinds}
+        changes = {kind: QemuChange(kind, self._facts(kind)) for kind in kinds}
         if self._saves():
-            changes[f"job:{self._saving}"] = Change("snapshot", self._facts("snapshot"))
+            changes[f"job:{self._saving}"] = QemuChange("snapshot", self._facts("snapshot"))
         return changes | {name: plug.change for name, plug in self._plugs.items()}
 
     def _pauses(self) -> dict[str, bool]:
@@ -284,7 +284,7 @@ class Machine:
 
     # --- looks -----------------------------------------------------------------------------------
 
-    def see(self, look: Look) -> None:
+    def see(self, look: PollResult) -> None:
         """What QEMU answers holds, whatever was heard before."""
         self._run_state = look.run_state.status
         if self._run_state not in _FROZEN:
@@ -294,7 +294,7 @@ class Machine:
         self._jobs = {_short(job.id): job for job in (look.jobs or [])[:_JOBS_MAX]}
         self._see_memory(look)
 
-    def _see_memory(self, look: Look) -> None:
+    def _see_memory(self, look: PollResult) -> None:
         if look.balloon is not None and "balloon" not in self._plugs:
             self._balloon_bytes = look.balloon.actual
         if look.memory is None:
@@ -303,13 +303,13 @@ class Machine:
         slots = [name for name, plug in self._plugs.items() if plug.change.kind == "memory" and name != "balloon"]
         for name in slots:
             facts = {"memory_bytes": memory_bytes, "memory_delta_bytes": memory_bytes - self._memory_bytes}
-            self._plugs[name] = attrs.evolve(self._plugs[name], change=Change("memory", facts))
+            self._plugs[name] = attrs.evolve(self._plugs[name], change=QemuChange("memory", facts))
         if not slots:
             self._memory_bytes = memory_bytes
 
     # --- events ------------------------------------------------------------------------------------
 
-    def hear(self, event: Event, now_s: float) -> bool:
+    def hear(self, event: QmpEvent, now_s: float) -> bool:
         """Take an event; False for one that means nothing here.
 
         :raises msgspec.ValidationError: it is not as QEMU's events of that name are.
@@ -396,7 +396,7 @@ class Machine:
     def _plug(self, name: str, kind: str, facts: Mapping[str, object], until_s: float, device: str = "") -> None:
         if name not in self._plugs and len(self._plugs) >= _PLUGS_MAX:
             del self._plugs[next(iter(self._plugs))]
-        self._plugs[name] = _Plug(Change(kind, facts), _short(device), until_s)
+        self._plugs[name] = _Plug(QemuChange(kind, facts), _short(device), until_s)
 
     def _unplug(self, name: str, outcome: str) -> None:
         if self._plugs.pop(name, None) is not None:

@@ -17,7 +17,7 @@ from twisted.internet.protocol import connectionDone
 from twisted.protocols.basic import LineOnlyReceiver
 from twisted.python.failure import Failure
 
-from txvbcast.adapters.polling import Unreachable
+from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.config.units import format_duration
 
 #: A line that is longer is not from QEMU: what an adapter asks for is answered in a few kilobytes.
@@ -57,7 +57,7 @@ class _Line(msgspec.Struct, frozen=True, rename={"greeting": "QMP", "answer": "r
 
 
 @attrs.frozen
-class Event:
+class QmpEvent:
     """What QEMU tells unasked.
 
     :ivar at_us: when, in microseconds, by the host's wall clock.
@@ -80,7 +80,7 @@ class QMP(LineOnlyReceiver):
     """One connection to a QEMU.
 
     Its end is final: whatever is wrong with it, it is dropped, and every question fails with
-    :class:`txvbcast.adapters.polling.Unreachable`, which says what was wrong.
+    :class:`txvbcast.adapters.polling.PlatformUnreachable`, which says what was wrong.
 
     :param reactor: timers.
     :param timeout_s: for the greeting, and for each answer.
@@ -95,7 +95,7 @@ class QMP(LineOnlyReceiver):
     MAX_LENGTH = LINE_BYTES_MAX
     transport: Any  # of TCP or a UNIX socket: what they share has no name
 
-    def __init__(self, reactor: Any, timeout_s: float, on_event: Callable[[Event], None]) -> None:
+    def __init__(self, reactor: Any, timeout_s: float, on_event: Callable[[QmpEvent], None]) -> None:
         self.greeted: Deferred[None] = Deferred()
         self.closed: Deferred[None] = Deferred()
         self.problem = ""
@@ -125,7 +125,7 @@ class QMP(LineOnlyReceiver):
         :returns: fires with the answer; fails with :class:`CommandFailed` or ``Unreachable``.
         """
         if self.problem:
-            return fail(Unreachable(self.problem))
+            return fail(PlatformUnreachable(self.problem))
         number = next(self._numbers)
         timer = self._out_of_time_after(f"no answer to {command}")
         asked = self._asked[number] = _Asked(command, shape, Deferred(), timer)
@@ -142,12 +142,12 @@ class QMP(LineOnlyReceiver):
         if self._greeting_timer.active():
             self._greeting_timer.cancel()
         if not self.greeted.called:
-            self.greeted.errback(Unreachable(problem))
+            self.greeted.errback(PlatformUnreachable(problem))
         while self._asked:
             _, asked = self._asked.popitem()
             if asked.timer.active():
                 asked.timer.cancel()
-            asked.answered.errback(Unreachable(problem))
+            asked.answered.errback(PlatformUnreachable(problem))
 
     def lineLengthExceeded(self, line: bytes) -> None:
         """Not from QEMU."""
@@ -161,7 +161,7 @@ class QMP(LineOnlyReceiver):
             self._take(msgspec.json.decode(line, type=_Line))
         except (msgspec.MsgspecError, RecursionError):
             self.give_up(f"it sends what is not of QEMU's machine protocol: {line[:_SHOWN_BYTES_MAX]!r}")
-        except Unreachable as error:
+        except PlatformUnreachable as error:
             self.give_up(str(error))
 
     def _take(self, line: _Line) -> None:
@@ -169,19 +169,21 @@ class QMP(LineOnlyReceiver):
             self._on_greeting(line)
         elif line.event is not msgspec.UNSET:
             at_us = line.timestamp.seconds * 1_000_000 + line.timestamp.microseconds
-            self._on_event(Event(line.event, line.data, at_us))
+            self._on_event(QmpEvent(line.event, line.data, at_us))
         else:
             self._on_answer(line)
 
     def _on_greeting(self, line: _Line) -> None:
         if line.greeting is msgspec.UNSET:
-            raise Unreachable("it does not greet as QEMU's machine protocol does")
+            raise PlatformUnreachable("it does not greet as QEMU's machine protocol does")
         self._greeting_timer.cancel()
         self.greeted.callback(None)
 
     def _on_answer(self, line: _Line) -> None:
         if line.id is None and line.error is not msgspec.UNSET:
-            raise Unreachable(line.error.desc)  # QEMU could not read what was asked, so it cannot say which it was
+            raise PlatformUnreachable(
+                line.error.desc
+            )  # QEMU could not read what was asked, so it cannot say which it was
         asked = self._asked.pop(line.id, None) if type(line.id) is int else None
         if asked is None:
             return  # "Clients should drop all the responses that have an unknown id field"
@@ -194,7 +196,7 @@ class QMP(LineOnlyReceiver):
                 raise msgspec.ValidationError("there is no answer in it")
             answer = msgspec.json.decode(line.answer, type=asked.shape)
         except msgspec.MsgspecError as error:
-            problem = Unreachable(f"it answers {asked.command} with what makes no sense: {error}")
+            problem = PlatformUnreachable(f"it answers {asked.command} with what makes no sense: {error}")
             asked.answered.errback(problem)
             raise problem from error
         asked.answered.callback(answer)

@@ -12,8 +12,8 @@ import msgspec
 from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import LoopingCall
 
-from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, Standings, Work, master_of, state_of
-from txvbcast.api.interfaces import Event, Node
+from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
+from txvbcast.api.interfaces import ApiHost, Event
 
 #: Viewers are told of the node's work after so many samples; while there are none, standings are looked at this often.
 TOLD_SAMPLES: Final = 4
@@ -36,19 +36,21 @@ def frame(kind: str, document: object) -> bytes:
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(document))
 
 
-class Live:
+class LiveFeed:
     """That of one node.
 
     :param wall_s: seconds of the wall clock, for the table of absences.
     """
 
-    def __init__(self, node: Node, node_id: int, clock: IReactorTime, wall_s: Callable[[], float] = time.time) -> None:
+    def __init__(
+        self, node: ApiHost, node_id: int, clock: IReactorTime, wall_s: Callable[[], float] = time.time
+    ) -> None:
         self._node = node
         self._node_id = node_id
         self._clock = clock
         self._wall_s = wall_s
-        self._work = Work(node.figures)
-        self._standings = Standings()
+        self._work = WorkSamples(node.figures)
+        self._standings = StandingTimeline()
         self._listeners: dict[Listener, None] = {}
         self._samples = 0
         self._takes_part = False
@@ -131,7 +133,7 @@ class Live:
         own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
         others = [each for each in self._standings.absences if each["member"] != self._node_id]
         latest = sorted([*own, *others], key=lambda each: -float(each["began"]))[:ABSENCES_MAX]
-        return {"absences": latest, "changes": self._node.absences.under_way()}
+        return {"absences": latest, "changes": self._node.absences.in_progress()}
 
 
 def _view(status: dict[str, Any]) -> dict[str, Any]:

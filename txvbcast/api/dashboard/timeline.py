@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from txvbcast.node.metrics import BOUNDS_S, Figures
+from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 
 #: The node's work is looked at this often, and kept for so long.
 SAMPLE_S: Final = 0.25
@@ -29,13 +29,13 @@ _LONGEST_MS: Final = 2 * BOUNDS_S[-1] * 1000
 Sample = tuple[int, int, int, int, float]
 
 
-class Work:
+class WorkSamples:
     """Samples of what a node counts of its work.
 
     :ivar samples: the oldest first; the latest ones are those that :meth:`take` has not given out yet.
     """
 
-    def __init__(self, figures: Figures) -> None:
+    def __init__(self, figures: NodeMetrics) -> None:
         self.samples: deque[Sample] = deque(maxlen=round(PAST_S / SAMPLE_S))
         self._figures = figures
         self._performed = figures.performed
@@ -78,7 +78,7 @@ def _slowest_ms(answered: list[int]) -> float:
     return BOUNDS_S[slowest] * 1000 if slowest < len(BOUNDS_S) else _LONGEST_MS
 
 
-class Period(msgspec.Struct):
+class StandingPeriod(msgspec.Struct):
     """For how long a member stood in one way.  Moments are milliseconds of the node's clock.
 
     :ivar due_ms: when an absence should be over; until_ms: None: it is still so.
@@ -115,13 +115,13 @@ def master_of(status: dict[str, Any]) -> int | None:
     return status["master"] if quorum["ok"] and not quorum["hindrance"] else None
 
 
-class Standings:
+class StandingTimeline:
     """How the members stood, and how long those were away who are back."""
 
     def __init__(self) -> None:
-        self._periods: deque[Period] = deque(maxlen=PERIODS_MAX)
-        self._now: dict[int, Period] = {}
-        self._changed: dict[int, Period] = {}  # by identity: one may change often before it is told
+        self._periods: deque[StandingPeriod] = deque(maxlen=PERIODS_MAX)
+        self._now: dict[int, StandingPeriod] = {}
+        self._changed: dict[int, StandingPeriod] = {}  # by identity: one may change often before it is told
         self._away: dict[int, dict[str, Any]] = {}
         self.absences: deque[dict[str, Any]] = deque(maxlen=ABSENCES_MAX)
 
@@ -142,7 +142,7 @@ class Standings:
         is_late = due_ms == now_ms  # by how much is not said
         if period is None or (period.state, period.is_master, period.kind) != (state, is_master, kind):
             self._end(node_id, now_ms)
-            period = self._now[node_id] = Period(node_id, now_ms, state, is_master, kind, due_ms)
+            period = self._now[node_id] = StandingPeriod(node_id, now_ms, state, is_master, kind, due_ms)
             self._periods.append(period)
         elif is_late or not _is_later(due_ms, period.due_ms):
             return
@@ -173,12 +173,12 @@ class Standings:
             absence["outcome"] = "overdue" if member["standing"] == "failed" else "done"
             self.absences.append(absence)
 
-    def take(self) -> list[Period]:
+    def take(self) -> list[StandingPeriod]:
         """Those that have begun, ended or changed since the last call."""
         changed, self._changed = self._changed, {}
         return list(changed.values())
 
-    def all(self, now_ms: int) -> list[Period]:
+    def all(self, now_ms: int) -> list[StandingPeriod]:
         """Those of the time that is shown."""
         since_ms = now_ms - PAST_S * 1000
         past = [period for period in self._periods if period.until_ms is not None and period.until_ms > since_ms]

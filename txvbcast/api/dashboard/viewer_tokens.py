@@ -15,7 +15,7 @@ import attrs
 
 from txvbcast.config.addresses import parse_address
 from txvbcast.security import sessions
-from txvbcast.security.access import Trust, Unknown, Visitor
+from txvbcast.security.access import AuthContext, Trust, Unauthenticated
 
 
 def _nobody() -> Mapping[int, tuple[str, str]]:
@@ -23,7 +23,7 @@ def _nobody() -> Mapping[int, tuple[str, str]]:
 
 
 @attrs.frozen
-class Pages:
+class ViewerTokens:
     """The pages of the cluster's nodes.
 
     :ivar own_key: of this one; empty: there are no passes for it.
@@ -34,28 +34,28 @@ class Pages:
     others: Callable[[], Mapping[int, tuple[str, str]]] = _nobody
     wall_s: Callable[[], float] = time.time
 
-    def passes(self, visitor: Visitor) -> list[dict[str, Any]]:
+    def passes(self, auth: AuthContext) -> list[dict[str, Any]]:
         """What the page of ``visitor`` has to know of the others; an empty pass: he has to log in there."""
         return [
             {
                 "node_id": node_id,
                 "address": address,
-                "pass": sessions.begin(visitor.user, key.encode(), self.wall_s()) if key else "",
+                "pass": sessions.begin(auth.user, key.encode(), self.wall_s()) if key else "",
             }
             for node_id, (address, key) in self.others().items()
             if address
         ]
 
-    def holder(self, told: str, visitor: Visitor) -> Visitor:
+    def holder(self, told: str, auth: AuthContext) -> AuthContext:
         """Who shows a pass of another node.
 
-        :param visitor: who he is without it.
-        :raises Unknown: it is none, or it has ended.
+        :param auth: who he is without it.
+        :raises Unauthenticated: it is none, or it has ended.
         """
         user = sessions.owner(told, lambda name: self.own_key.encode(), self.wall_s())
         if user is None:
-            raise Unknown("this is no pass for the page of this node, or it has ended: load the page anew")
-        return Visitor(Trust.NAMED, user) if user and not visitor.may_everything else visitor
+            raise Unauthenticated("this is no pass for the page of this node, or it has ended: load the page anew")
+        return AuthContext(Trust.NAMED, user) if user and not auth.may_everything else auth
 
     def sources(self) -> str:
         """The others, for a content policy, which has no way to write an address of IPv6."""

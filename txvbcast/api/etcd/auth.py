@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from txvbcast.api.etcd.backend import REQUEST_S, TIMED_OUT, TOO_MANY, Node
+from txvbcast.api.etcd.backend import REQUEST_S, TIMED_OUT, TOO_MANY, Backend
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.proto.enums import PermissionType
 from txvbcast.api.etcd.proto.messages import (
@@ -30,14 +30,14 @@ from txvbcast.api.etcd.proto.messages import (
 )
 from txvbcast.api.etcd.proto.services import unary
 from txvbcast.api.grpc.calls import CallError, Code, Method, invalid
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Overloaded, SubmissionError
-from txvbcast.node.user_admin import NotChanged, UserChanges
-from txvbcast.security.access import Trust, Unknown
+from txvbcast.node.user_admin import NotChanged, UserAdmin
+from txvbcast.security.access import Trust, Unauthenticated
 from txvbcast.security.identity import check_user
 from txvbcast.security.permissions import ADMIN, BUILT_IN, ROOT
 from txvbcast.wire import users as commands
-from txvbcast.wire.users import Allowed, Command, Failure
+from txvbcast.wire.users import Allowed, Command, UserFailure
 
 
 def _precondition(words: str) -> CallError:
@@ -56,15 +56,15 @@ NO_ROLE_NAME: Final = invalid("role name is empty")
 WRONG: Final = invalid("authentication failed, invalid user ID or password")
 INVALID: Final = invalid("invalid auth management")
 
-_FAILURES: Final[Mapping[Failure, CallError]] = {
-    Failure.USER_EXISTS: _precondition("user name already exists"),
-    Failure.NO_SUCH_USER: NO_SUCH_USER,
-    Failure.ROLE_EXISTS: _precondition("role name already exists"),
-    Failure.NO_SUCH_ROLE: NO_SUCH_ROLE,
-    Failure.NOT_GRANTED: _precondition("role is not granted to the user"),
-    Failure.NOT_ALLOWED: _precondition("permission is not granted to the role"),
-    Failure.LAST_ADMIN: INVALID,
-    Failure.BUILT_IN: INVALID,
+_FAILURES: Final[Mapping[UserFailure, CallError]] = {
+    UserFailure.USER_EXISTS: _precondition("user name already exists"),
+    UserFailure.NO_SUCH_USER: NO_SUCH_USER,
+    UserFailure.ROLE_EXISTS: _precondition("role name already exists"),
+    UserFailure.NO_SUCH_ROLE: NO_SUCH_ROLE,
+    UserFailure.NOT_GRANTED: _precondition("role is not granted to the user"),
+    UserFailure.NOT_ALLOWED: _precondition("permission is not granted to the role"),
+    UserFailure.LAST_ADMIN: INVALID,
+    UserFailure.BUILT_IN: INVALID,
 }
 _ALLOWED: Final[Mapping[int, Allowed]] = {
     PermissionType.READ: Allowed.READ,
@@ -90,7 +90,7 @@ def _name_of(role: str) -> str:
 class AuthService:
     """Answers for one node."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     def methods(self) -> Sequence[Method]:
@@ -117,7 +117,7 @@ class AuthService:
         )
 
     @property
-    def _changes(self) -> UserChanges:
+    def _changes(self) -> UserAdmin:
         """:raises CallError: this node has none."""
         if self._node.users is None:
             raise NO_USERS
@@ -145,41 +145,41 @@ class AuthService:
 
     # --- who somebody is --------------------------------------------------------------------------
 
-    def enable(self, request: Any, caller: Caller) -> Any:
+    def enable(self, request: Any, caller: CallInfo) -> Any:
         """Whoever had to say who he is hears that it is so already."""
-        if caller.visitor.trust is Trust.OPEN:
+        if caller.auth.trust is Trust.OPEN:
             raise DECIDED
         return AuthEnableResponse(header=self._node.header())
 
-    def disable(self, request: Any, caller: Caller) -> Any:
+    def disable(self, request: Any, caller: CallInfo) -> Any:
         """Whoever did not have to say who he is hears that it is so already."""
-        if caller.visitor.trust is not Trust.OPEN:
+        if caller.auth.trust is not Trust.OPEN:
             raise DECIDED
         return AuthDisableResponse(header=self._node.header())
 
-    def status(self, request: Any, caller: Caller) -> Any:
+    def status(self, request: Any, caller: CallInfo) -> Any:
         """Whether the caller has to say who he is."""
-        return AuthStatusResponse(header=self._node.header(), enabled=caller.visitor.trust is not Trust.OPEN)
+        return AuthStatusResponse(header=self._node.header(), enabled=caller.auth.trust is not Trust.OPEN)
 
-    async def log_in(self, request: Any, caller: Caller) -> Any:
+    async def log_in(self, request: Any, caller: CallInfo) -> Any:
         """A token for a name and a password."""
-        if caller.visitor.trust is Trust.OPEN:
+        if caller.auth.trust is Trust.OPEN:
             raise NOT_ENABLED
         users, by_password = self._changes.users, self._node.by_password
         try:
             if by_password is None:
-                visitor = await users.by_password(request.name, request.password)
+                auth = await users.by_password(request.name, request.password)
             else:
-                visitor = await by_password(request.name, request.password, caller.peer.rpartition(":")[0])
-        except Unknown as error:
+                auth = await by_password(request.name, request.password, caller.peer.rpartition(":")[0])
+        except Unauthenticated as error:
             raise WRONG from error
         except Overloaded as error:
             raise TOO_MANY from error
-        return AuthenticateResponse(header=self._node.header(), token=users.begin_session(visitor.user))
+        return AuthenticateResponse(header=self._node.header(), token=users.begin_session(auth.user))
 
     # --- users ------------------------------------------------------------------------------------
 
-    async def add_user(self, request: Any, caller: Caller) -> Any:
+    async def add_user(self, request: Any, caller: CallInfo) -> Any:
         """Add one."""
         if not request.name:
             raise NO_USER_NAME
@@ -190,7 +190,7 @@ class AuthService:
         password = await self._hash("" if request.options.no_password else request.password)
         return AuthUserAddResponse(header=await self._perform(commands.AddUser(request.name, password)))
 
-    async def look_up_user(self, request: Any, caller: Caller) -> Any:
+    async def look_up_user(self, request: Any, caller: CallInfo) -> Any:
         """His roles."""
         await self._node.be_current()
         user = self._changes.users.users.get(request.name)
@@ -198,39 +198,39 @@ class AuthService:
             raise NO_SUCH_USER
         return AuthUserGetResponse(header=self._node.header(), roles=sorted(map(_name_of, user.roles)))
 
-    async def list_users(self, request: Any, caller: Caller) -> Any:
+    async def list_users(self, request: Any, caller: CallInfo) -> Any:
         """Their names."""
         await self._node.be_current()
         return AuthUserListResponse(header=self._node.header(), users=sorted(self._changes.users.users))
 
-    async def remove_user(self, request: Any, caller: Caller) -> Any:
+    async def remove_user(self, request: Any, caller: CallInfo) -> Any:
         """Remove one."""
         return AuthUserDeleteResponse(header=await self._perform(commands.RemoveUser(request.name)))
 
-    async def set_password(self, request: Any, caller: Caller) -> Any:
+    async def set_password(self, request: Any, caller: CallInfo) -> Any:
         """Give one another password."""
         command = commands.ChangeUser(request.name, password=await self._hash(request.password))
         return AuthUserChangePasswordResponse(header=await self._perform(command))
 
-    async def grant(self, request: Any, caller: Caller) -> Any:
+    async def grant(self, request: Any, caller: CallInfo) -> Any:
         """Give one a role."""
         command = commands.ChangeUser(request.user, grant=(role_of(request.role),))
         return AuthUserGrantRoleResponse(header=await self._perform(command))
 
-    async def revoke(self, request: Any, caller: Caller) -> Any:
+    async def revoke(self, request: Any, caller: CallInfo) -> Any:
         """Take a role from one."""
         command = commands.ChangeUser(request.name, revoke=(role_of(request.role),))
         return AuthUserRevokeRoleResponse(header=await self._perform(command))
 
     # --- roles ------------------------------------------------------------------------------------
 
-    async def add_role(self, request: Any, caller: Caller) -> Any:
+    async def add_role(self, request: Any, caller: CallInfo) -> Any:
         """Add one."""
         if not request.name:
             raise NO_ROLE_NAME
         return AuthRoleAddResponse(header=await self._perform(commands.AddRole(request.name)))
 
-    async def look_up_role(self, request: Any, caller: Caller) -> Any:
+    async def look_up_role(self, request: Any, caller: CallInfo) -> Any:
         """What it allows."""
         await self._node.be_current()
         name, roles = role_of(request.role), self._changes.users.roles
@@ -242,17 +242,17 @@ class AuthService:
             raise NO_SUCH_ROLE
         return AuthRoleGetResponse(header=self._node.header(), perm=found)
 
-    async def list_roles(self, request: Any, caller: Caller) -> Any:
+    async def list_roles(self, request: Any, caller: CallInfo) -> Any:
         """Their names."""
         await self._node.be_current()
         names = sorted(map(_name_of, (*BUILT_IN, *self._changes.users.roles)))
         return AuthRoleListResponse(header=self._node.header(), roles=names)
 
-    async def remove_role(self, request: Any, caller: Caller) -> Any:
+    async def remove_role(self, request: Any, caller: CallInfo) -> Any:
         """Remove one, also from its users."""
         return AuthRoleDeleteResponse(header=await self._perform(commands.RemoveRole(role_of(request.role))))
 
-    async def allow(self, request: Any, caller: Caller) -> Any:
+    async def allow(self, request: Any, caller: CallInfo) -> Any:
         """Have one allow more."""
         if not request.HasField("perm") or request.perm.permType not in _ALLOWED:
             raise invalid("permission not given")
@@ -261,7 +261,7 @@ class AuthService:
         command = commands.ChangeRole(role_of(request.name), allow=(permission,))
         return AuthRoleGrantPermissionResponse(header=await self._perform(command))
 
-    async def forbid(self, request: Any, caller: Caller) -> Any:
+    async def forbid(self, request: Any, caller: CallInfo) -> Any:
         """Have one allow less."""
         command = commands.ChangeRole(role_of(request.role), forbid=((request.key, end_of(request)),))
         return AuthRoleRevokePermissionResponse(header=await self._perform(command))

@@ -8,15 +8,15 @@ from typing import Any, Final, Protocol
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.api.etcd.batcher import Commands, Submitting
+from txvbcast.api.etcd.batcher import BatchSubmitter, CommandBatcher
 from txvbcast.api.etcd.proto.messages import ResponseHeader
 from txvbcast.api.grpc.calls import CallError, Code, invalid
 from txvbcast.core import epochs
 from txvbcast.errors import NoQuorum, Overloaded, SubmissionError
-from txvbcast.node.user_admin import UserChanges
-from txvbcast.security.access import Access, Open, Visitor
-from txvbcast.wire.kv_operations import Command, Result, Transaction, decode_outcome, encode_command
-from txvbcast.wire.kv_values import Change
+from txvbcast.node.user_admin import UserAdmin
+from txvbcast.security.access import Access, AuthContext, Open
+from txvbcast.wire.kv_operations import Command, CommandResult, TxnCommand, decode_outcome, encode_command
+from txvbcast.wire.kv_values import KeyEvent
 from txvbcast.wire.messages import LeaseTime
 
 #: So long a request waits for a master and a quorum.
@@ -32,22 +32,22 @@ IN_FUTURE: Final = CallError(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revi
 TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 
 
-class History(Protocol):
-    """The latest changes of the store; see :class:`txvbcast.kv.history.History`."""
+class KeyHistoryView(Protocol):
+    """The latest changes of the store; see :class:`txvbcast.kv.history.KeyHistory`."""
 
     @property
     def end(self) -> int:
         """How many changes there have ever been."""
 
-    def since(self, place: int, /) -> Iterator[Change]:
+    def since(self, place: int, /) -> Iterator[KeyEvent]:
         """Those from there on."""
 
-    def place_behind(self, revision: int, /) -> int:
+    def position_after(self, revision: int, /) -> int:
         """How many there had been when the store had that revision."""
 
 
-class Store(Protocol):
-    """The keys; see :class:`txvbcast.kv.store.Store`."""
+class KvStoreView(Protocol):
+    """The keys; see :class:`txvbcast.kv.store.KvStore`."""
 
     revision: int
     held: dict[int, set[str]]
@@ -65,27 +65,27 @@ class Store(Protocol):
         """Keys and what they hold, in order."""
 
 
-class KeyValueManager(Protocol):
+class KvManagerView(Protocol):
     """The resource manager with the keys; see :class:`txvbcast.kv.manager.KeyValueManager`."""
 
     name: str
 
     @property
     def store(self) -> Any:
-        """The keys; a :class:`Store`."""
+        """The keys; a :class:`KvStoreView`."""
 
-    def look(self, transaction: Transaction, /) -> Result:
+    def look(self, transaction: TxnCommand, /) -> CommandResult:
         """What a transaction that changes nothing would lead to now."""
 
-    def arrange(self) -> Iterator[None]:
+    def sort_keys(self) -> Iterator[None]:
         """Put the keys in order, a part at each step, as a listing needs them."""
 
     def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
         """Have it called after every entry that was performed."""
 
 
-class Leases(Protocol):
-    """The clock of leases; see :class:`txvbcast.kv.lessor.LeaseClock`."""
+class LessorView(Protocol):
+    """The clock of leases; see :class:`txvbcast.kv.lessor.Lessor`."""
 
     def keep(self, lease: int, /) -> Deferred[LeaseTime]:
         """Give one its full time anew."""
@@ -94,7 +94,7 @@ class Leases(Protocol):
         """How long one has still to run."""
 
 
-class Driver(Submitting, Protocol):
+class BackendHost(BatchSubmitter, Protocol):
     """The node at work."""
 
     @property
@@ -116,7 +116,7 @@ class Driver(Submitting, Protocol):
 
 
 @attrs.frozen(kw_only=True)
-class Node:
+class Backend:
     """The node as all services of the interface see it.
 
     :ivar cluster_id, node_id: as answers name them.
@@ -127,21 +127,21 @@ class Node:
     :ivar later: calls a function at the end of the present turn of the event loop.
     """
 
-    driver: Driver
-    kv: KeyValueManager
-    leases: Leases
+    driver: BackendHost
+    kv: KvManagerView
+    leases: LessorView
     cluster_id: int
     node_id: int
     addresses: Callable[[], Mapping[int, str]]
     access: Access = attrs.field(factory=Open)
-    users: UserChanges | None = None
-    by_password: Callable[[str, str, str], Awaitable[Visitor]] | None = None
+    users: UserAdmin | None = None
+    by_password: Callable[[str, str, str], Awaitable[AuthContext]] | None = None
     later: Callable[[Callable[[], None]], None] = lambda call: call()
-    _commands: Commands = attrs.field(init=False)
+    _commands: CommandBatcher = attrs.field(init=False)
 
     @_commands.default
-    def _make_commands(self) -> Commands:
-        return Commands(self.driver, self.kv.name, REQUEST_S, self.later)
+    def _make_commands(self) -> CommandBatcher:
+        return CommandBatcher(self.driver, self.kv.name, REQUEST_S, self.later)
 
     @property
     def store(self) -> Any:
@@ -159,7 +159,7 @@ class Node:
             cluster_id=self.cluster_id, member_id=self.node_id, revision=self.store.revision or 1, raft_term=self.epoch
         )
 
-    def place_at(self, revision: int) -> int | None:
+    def position_at(self, revision: int) -> int | None:
         """The place in the store's history at which it had that revision; None, for 0 or less: it is read as it is now.
 
         :raises CallError: it cannot be read so.
@@ -170,10 +170,10 @@ class Node:
             raise IN_FUTURE
         if revision < self.store.compacted:
             raise COMPACTED
-        place: int = self.store.history.place_behind(revision)
+        place: int = self.store.history.position_after(revision)
         return place
 
-    async def perform(self, command: Command) -> Result:
+    async def perform(self, command: Command) -> CommandResult:
         """Have the cluster perform a command.
 
         :raises CallError: it has not, or nobody knows.

@@ -14,8 +14,8 @@ from txvbcast.wire.messages import Label, Mode
 
 
 @attrs.frozen
-class Answers:
-    """Of one submission: a :class:`txvbcast.node.submissions.Sink`."""
+class BatchSink:
+    """Of one submission: a :class:`txvbcast.node.submissions.OutcomeSink`."""
 
     waiting: Sequence[Deferred[bytes]]
 
@@ -30,20 +30,20 @@ class Answers:
             self.waiting[place].errback(error)
 
 
-class Submitting(Protocol):
+class BatchSubmitter(Protocol):
     """The driver, as far as it takes transactions."""
 
     @property
     def config(self) -> ProtocolConfig:
         """With its limits."""
 
-    def hand_in(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Answers, /
+    def submit_validated(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: BatchSink, /
     ) -> int:
         """Have every member perform some transactions."""
 
 
-class Commands:
+class CommandBatcher:
     """Gathers them, in their order.
 
     :param rm: the name of the store.
@@ -51,7 +51,7 @@ class Commands:
     """
 
     def __init__(
-        self, driver: Submitting, rm: str, timeout_s: float, later: Callable[[Callable[[], None]], None]
+        self, driver: BatchSubmitter, rm: str, timeout_s: float, later: Callable[[Callable[[], None]], None]
     ) -> None:
         self._driver = driver
         self._rm = rm
@@ -74,14 +74,14 @@ class Commands:
         self._bytes += len(payload)
         self._waiting.append(answer)
         if len(self._payloads) >= limits.pending or self._bytes >= limits.flight_bytes:
-            self._hand_in()  # a submission is taken or refused as a whole
+            self._submit_validated()  # a submission is taken or refused as a whole
         elif len(self._payloads) == 1:
-            self._later(self._hand_in)
+            self._later(self._submit_validated)
         return answer
 
-    def _hand_in(self) -> None:
-        payloads, answers = tuple(self._payloads), Answers(self._waiting)
+    def _submit_validated(self) -> None:
+        payloads, answers = tuple(self._payloads), BatchSink(self._waiting)
         self._payloads, self._bytes, self._waiting = [], 0, []
         if payloads:
             labels = (Label(len(payloads), self._rm),)
-            self._driver.hand_in(payloads, labels, Mode.BROADCAST, self._timeout_s, answers)
+            self._driver.submit_validated(payloads, labels, Mode.BROADCAST, self._timeout_s, answers)

@@ -11,7 +11,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.internet.task import deferLater
 from zlib_ng.zlib_ng import crc32
 
-from txvbcast.api.etcd.backend import TIMED_OUT, Node
+from txvbcast.api.etcd.backend import TIMED_OUT, Backend
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.proto.enums import AlarmAction, ServingStatus
 from txvbcast.api.etcd.proto.messages import (
@@ -28,7 +28,7 @@ from txvbcast.api.etcd.proto.messages import (
 from txvbcast.api.etcd.proto.services import UNARY, unary
 from txvbcast.api.etcd.ranges import ROWS_AT_ONCE
 from txvbcast.api.grpc.calls import CallError, Code, Method, UnaryHandler
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.security.access import OPEN
 from txvbcast.wire.messages import Role
@@ -41,14 +41,14 @@ NOT_LEADER: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: not leader"
 BAD_TARGET: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 
 
-def _refuse(error: CallError, request: Any, caller: Caller) -> Any:
+def _refuse(error: CallError, request: Any, caller: CallInfo) -> Any:
     raise error
 
 
 class ClusterService:
     """Answers for one node."""
 
-    def __init__(self, node: Node, clock: IReactorTime) -> None:
+    def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self._node = node
         self._clock = clock
 
@@ -71,11 +71,11 @@ class ClusterService:
 
     # --- members ----------------------------------------------------------------------------------
 
-    def members(self, request: Any, caller: Caller) -> Any:
+    def members(self, request: Any, caller: CallInfo) -> Any:
         """All nodes, with the addresses at which they answer programs like this one."""
         replica = self._node.driver.replica
         addresses = self._node.addresses()
-        scheme = "http" if caller.visitor == OPEN else "https"  # with which the caller has come
+        scheme = "http" if caller.auth == OPEN else "https"  # with which the caller has come
         found = [
             Member(
                 ID=line.id,
@@ -92,7 +92,7 @@ class ClusterService:
 
     # --- maintenance ------------------------------------------------------------------------------
 
-    def status(self, request: Any, caller: Caller) -> Any:
+    def status(self, request: Any, caller: CallInfo) -> Any:
         """How far the node is, and who is master."""
         replica, node = self._node.driver.replica, self._node
         size = node.driver.status()["state_on_disk"]["size_bytes"]
@@ -108,22 +108,22 @@ class ClusterService:
             errors=[] if replica.master else ["etcdserver: no leader"],
         )
 
-    def alarms(self, request: Any, caller: Caller) -> Any:
+    def alarms(self, request: Any, caller: CallInfo) -> Any:
         """There are none to be raised by clients."""
         if request.action not in tuple(map(int, AlarmAction)):
             raise CallError(Code.UNKNOWN, "etcdserver: unknown alarm action")
         return AlarmResponse()
 
-    def defragment(self, request: Any, caller: Caller) -> Any:
+    def defragment(self, request: Any, caller: CallInfo) -> Any:
         """There is nothing to do: what is dropped is used again."""
         return DefragmentResponse()
 
-    async def hash(self, request: Any, caller: Caller) -> Any:
+    async def hash(self, request: Any, caller: CallInfo) -> Any:
         """Of all keys as they are on this node."""
         header, checksum = await self._checksum(0)
         return HashResponse(header=header, hash=checksum)
 
-    async def hash_keys(self, request: Any, caller: Caller) -> Any:
+    async def hash_keys(self, request: Any, caller: CallInfo) -> Any:
         """Of all keys as of a revision."""
         header, checksum = await self._checksum(request.revision)
         compacted = max(0, self._node.store.compacted_at)
@@ -131,9 +131,9 @@ class ClusterService:
 
     async def _checksum(self, revision: int) -> tuple[Any, int]:
         """Of all keys as of a revision, and the header as of when that began."""
-        for _ in self._node.kv.arrange():
+        for _ in self._node.kv.sort_keys():
             await deferLater(self._clock, 0.0)
-        rows = self._node.store.between(b"", None, self._node.place_at(revision))
+        rows = self._node.store.between(b"", None, self._node.position_at(revision))
         header, checksum = self._node.header(), 0
         while some := tuple(islice(rows, ROWS_AT_ONCE)):
             for name, value in some:
@@ -141,7 +141,7 @@ class ClusterService:
             await deferLater(self._clock, 0.0)
         return header, checksum
 
-    async def move_leader(self, request: Any, caller: Caller) -> Any:
+    async def move_leader(self, request: Any, caller: CallInfo) -> Any:
         """Hand mastership over; only the master itself does."""
         replica = self._node.driver.replica
         if replica.master != self._node.node_id:
@@ -156,7 +156,7 @@ class ClusterService:
 
     # --- health -------------------------------------------------------------------------------------
 
-    def health(self, request: Any, caller: Caller) -> Any:
+    def health(self, request: Any, caller: CallInfo) -> Any:
         """Whether there is a master."""
         serves = bool(self._node.driver.replica.master)
         return HealthCheckResponse(status=ServingStatus.SERVING if serves else ServingStatus.NOT_SERVING)

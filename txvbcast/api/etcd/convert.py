@@ -6,7 +6,7 @@ from typing import Any
 
 from txvbcast.api.etcd.proto.messages import KeyValue
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_values import StoredValue
 
 
 def end_of(request: Any) -> bytes | None:
@@ -16,7 +16,7 @@ def end_of(request: Any) -> bytes | None:
     return None if request.range_end == b"\0" else bytes(request.range_end)
 
 
-def key_value(name: str, value: Value) -> Any:
+def key_value(name: str, value: StoredValue) -> Any:
     """A key and what it holds."""
     return KeyValue(
         key=key_of(name),

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
-from txvbcast.api.etcd.backend import COMPACTED, IN_FUTURE, TIMED_OUT, Node
+from txvbcast.api.etcd.backend import COMPACTED, IN_FUTURE, TIMED_OUT, Backend
 from txvbcast.api.etcd.convert import end_of, key_value
 from txvbcast.api.etcd.proto.messages import (
     CompactionResponse,
@@ -28,34 +28,34 @@ from txvbcast.api.etcd.validation import (
     setting,
     transaction,
 )
-from txvbcast.api.grpc.calls import CallError, Code, Method, Spread
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.clock import Clock
-from txvbcast.wire.kv_operations import Compact, Done, Failure, RemoveKeys, Result
+from txvbcast.wire.kv_operations import CommandFailure, CommandResult, Compact, DeleteRangeOp, OpResponse
 
-FAILURES: Final[Mapping[Failure, CallError]] = {
-    Failure.NO_SUCH_KEY: NO_SUCH_KEY,
-    Failure.NO_SUCH_LEASE: CallError(Code.NOT_FOUND, "etcdserver: requested lease not found"),
-    Failure.LEASE_EXISTS: CallError(Code.FAILED_PRECONDITION, "etcdserver: lease already exists"),
-    Failure.COMPACTED: COMPACTED,
-    Failure.IN_FUTURE: IN_FUTURE,
+FAILURES: Final[Mapping[CommandFailure, CallError]] = {
+    CommandFailure.NO_SUCH_KEY: NO_SUCH_KEY,
+    CommandFailure.NO_SUCH_LEASE: CallError(Code.NOT_FOUND, "etcdserver: requested lease not found"),
+    CommandFailure.LEASE_EXISTS: CallError(Code.FAILED_PRECONDITION, "etcdserver: lease already exists"),
+    CommandFailure.COMPACTED: COMPACTED,
+    CommandFailure.IN_FUTURE: IN_FUTURE,
 }
 
 
-def done(result: Result) -> Done:
+def done(result: CommandResult) -> OpResponse:
     """What a command has led to.
 
     :raises CallError: it has changed nothing, and this is why.
     """
     if result.failure:
         raise FAILURES.get(result.failure) or CallError(Code.INTERNAL, f"etcdserver: {result.failure.value}")
-    return result.done or Done(0, 0)
+    return result.done or OpResponse(0, 0)
 
 
 class KvService:
     """Answers for one node."""
 
-    def __init__(self, node: Node, clock: Clock) -> None:
+    def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node
         self._clock = clock
 
@@ -72,7 +72,7 @@ class KvService:
 
     # --- calls --------------------------------------------------------------------------------
 
-    def range(self, request: Any, caller: Caller) -> Any:
+    def range(self, request: Any, caller: CallInfo) -> Any:
         """Read a span of keys."""
         check_range(request)
         if request.serializable and self._node.driver.serves_local_reads:
@@ -83,19 +83,19 @@ class KvService:
         await self._node.be_current()
         return self._read(request)
 
-    async def put(self, request: Any, caller: Caller) -> Any:
+    async def put(self, request: Any, caller: CallInfo) -> Any:
         """Write a key."""
         check_put(request)
         result = await self._node.perform(setting(request))
         return self._header_of(self._put_answer(request, done(result)), result.revision)
 
-    async def delete(self, request: Any, caller: Caller) -> Any:
+    async def delete(self, request: Any, caller: CallInfo) -> Any:
         """Delete a span of keys."""
         check_delete(request)
-        result = await self._node.perform(RemoveKeys(request.key, end_of(request)))
+        result = await self._node.perform(DeleteRangeOp(request.key, end_of(request)))
         return self._header_of(self._delete_answer(request, done(result)), result.revision)
 
-    async def transact(self, request: Any, caller: Caller) -> Any:
+    async def transact(self, request: Any, caller: CallInfo) -> Any:
         """Compare, and do one thing or another."""
         check_txn(request)
         command = transaction(request)
@@ -109,7 +109,7 @@ class KvService:
         answer = self._txn_answer(request, done(result).steps[0])
         return self._header_of(answer, result.revision)
 
-    async def compact(self, request: Any, caller: Caller) -> Any:
+    async def compact(self, request: Any, caller: CallInfo) -> Any:
         """Forget what was before a revision."""
         result = await self._node.perform(Compact(request.revision))
         done(result)
@@ -127,13 +127,13 @@ class KvService:
         """The answer, or how it is made if that takes long."""
         parts = self._parts(request)
         first, second = next(parts), next(parts, None)
-        return first if second is None else Spread(chain((first, second), parts), self._clock)
+        return first if second is None else ChunkedResponse(chain((first, second), parts), self._clock)
 
     def _parts(self, request: Any) -> Iterator[Any]:
         if request.range_end:
-            for _ in self._node.kv.arrange():
+            for _ in self._node.kv.sort_keys():
                 yield RangeResponse()
-        found = self._node.store.between(request.key, end_of(request), self._node.place_at(request.revision))
+        found = self._node.store.between(request.key, end_of(request), self._node.position_at(request.revision))
         yield from range_parts(request, found, self._node.header())
 
     # --- what came of steps -----------------------------------------------------------------------
@@ -147,33 +147,33 @@ class KvService:
     def _change(self, place: int) -> Any:
         return next(self._node.store.history.since(self._kept(place)), None)
 
-    def _put_answer(self, request: Any, step: Done) -> Any:
+    def _put_answer(self, request: Any, step: OpResponse) -> Any:
         change = self._change(step.place) if request.prev_kv else None
         if change is None or change.before is None:
             return PutResponse()
         return PutResponse(prev_kv=key_value(change.name, change.before))
 
-    def _delete_answer(self, request: Any, step: Done) -> Any:
+    def _delete_answer(self, request: Any, step: OpResponse) -> Any:
         count = step.count if request.prev_kv else 0
         changes = islice(self._node.store.history.since(self._kept(step.place)), count) if count else ()
         return DeleteRangeResponse(
             deleted=step.count, prev_kvs=[key_value(change.name, change.before) for change in changes]
         )
 
-    def _txn_answer(self, request: Any, step: Done) -> Any:
+    def _txn_answer(self, request: Any, step: OpResponse) -> Any:
         """Of a choice, with the answers to all that was done then."""
         operations = request.success if step.succeeded else request.failure
         answers = [self._answer(each, done) for each, done in zip(operations, step.steps, strict=True)]
         return TxnResponse(succeeded=step.succeeded, responses=answers)
 
-    def _answer(self, operation: Any, step: Done) -> Any:
+    def _answer(self, operation: Any, step: OpResponse) -> Any:
         kind = operation.WhichOneof("request")
         request = getattr(operation, kind)
         revision = ResponseHeader(revision=step.revision)
         if kind == "request_range":
             place = self._kept(step.place)
             if request.revision > 0:
-                place = min(place, self._node.store.history.place_behind(request.revision))
+                place = min(place, self._node.store.history.position_after(request.revision))
             found = self._node.store.between(request.key, end_of(request), place)
             answer = RangeResponse()
             for part in range_parts(request, found, revision):

@@ -12,7 +12,7 @@ from twisted.internet.defer import CancelledError, Deferred, FirstError, Timeout
 from twisted.internet.interfaces import IReactorTime
 from twisted.python import failure
 
-from txvbcast.api.etcd.backend import NO_LEADER, REQUEST_S, TIMED_OUT, Node
+from txvbcast.api.etcd.backend import NO_LEADER, REQUEST_S, TIMED_OUT, Backend
 from txvbcast.api.etcd.kv import done
 from txvbcast.api.etcd.permissions import denial
 from txvbcast.api.etcd.proto.messages import (
@@ -24,13 +24,13 @@ from txvbcast.api.etcd.proto.messages import (
     LeaseTimeToLiveResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
-from txvbcast.security.access import Visitor
+from txvbcast.security.access import AuthContext
 from txvbcast.security.requirements import check_keeping
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_operations import Failure, Grant, Revoke
+from txvbcast.wire.kv_operations import CommandFailure, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
 
 #: What is asked for below or above that, in seconds.
@@ -45,7 +45,7 @@ TOO_LONG: Final = CallError(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL"
 class LeaseService:
     """Answers for one node; the master counts the time."""
 
-    def __init__(self, node: Node, clock: IReactorTime) -> None:
+    def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self._node = node
         self._clock = clock
         begin_ms = int(time.time() * 1000) % (1 << 40)
@@ -66,25 +66,25 @@ class LeaseService:
             streaming(f"{service}/LeaseKeepAlive", lambda stream: KeepAlive(self._node, stream)),
         )
 
-    async def grant(self, request: Any, caller: Caller) -> Any:
+    async def grant(self, request: Any, caller: CallInfo) -> Any:
         """Begin a lease; without an id it gets one."""
         if request.TTL > MOST_S:
             raise TOO_LONG
         full_s = max(LEAST_S, request.TTL)
         lease = request.ID or self.new_id()
-        result = await self._node.perform(Grant(lease, full_s))
-        while result.failure is Failure.LEASE_EXISTS and not request.ID:  # the machine's clock was set back
+        result = await self._node.perform(GrantLease(lease, full_s))
+        while result.failure is CommandFailure.LEASE_EXISTS and not request.ID:  # the machine's clock was set back
             lease = self.new_id()
-            result = await self._node.perform(Grant(lease, full_s))
+            result = await self._node.perform(GrantLease(lease, full_s))
         done(result)
         return LeaseGrantResponse(header=self._node.header(), ID=lease, TTL=full_s)
 
-    async def revoke(self, request: Any, caller: Caller) -> Any:
+    async def revoke(self, request: Any, caller: CallInfo) -> Any:
         """End a lease, and delete its keys."""
-        done(await self._node.perform(Revoke(request.ID)))
+        done(await self._node.perform(RevokeLease(request.ID)))
         return LeaseRevokeResponse(header=self._node.header())
 
-    async def look_up(self, request: Any, caller: Caller) -> Any:
+    async def look_up(self, request: Any, caller: CallInfo) -> Any:
         """How long a lease has still to run, and which keys go with it."""
         [found] = await self._times([request.ID])
         answer = LeaseTimeToLiveResponse(header=self._node.header(), ID=request.ID, TTL=-1)
@@ -94,7 +94,7 @@ class LeaseService:
             answer.keys.extend(map(key_of, names))
         return answer
 
-    async def list(self, request: Any, caller: Caller) -> Any:
+    async def list(self, request: Any, caller: CallInfo) -> Any:
         """All leases, the one first that runs out first, if there is a master who knows that."""
         leases: Sequence[int] = tuple(self._node.store.held)
         if self._node.driver.replica.master:
@@ -132,7 +132,7 @@ class KeepAlive:
     It is never answered with an error because the master changes: who hears one would give up its lease.
     """
 
-    def __init__(self, node: Node, stream: Stream) -> None:
+    def __init__(self, node: Backend, stream: CallStream) -> None:
         self._node = node
         self._stream = stream
         self._waiting: set[Deferred[LeaseTime]] = set()
@@ -142,19 +142,19 @@ class KeepAlive:
         """A lease is to have its full time anew."""
         if len(self._waiting) >= WAITING_MAX:
             raise TOO_MANY
-        visitor = self._stream.caller.visitor
-        if not visitor.may_everything:
-            self._check(visitor, message.ID)
+        auth = self._stream.caller.auth
+        if not auth.may_everything:
+            self._check(auth, message.ID)
         asked = self._node.leases.keep(message.ID)
         self._waiting.add(asked)
         asked.addBoth(self._answer, asked, message.ID)
 
-    def _check(self, visitor: Visitor, lease: int) -> None:
+    def _check(self, auth: AuthContext, lease: int) -> None:
         """:raises CallError: he may not keep that one."""
         try:
-            check_keeping(self._node.access, visitor, self._node.store.held.get(lease, ()))
+            check_keeping(self._node.access, auth, self._node.store.held.get(lease, ()))
         except Forbidden as error:
-            raise denial(visitor) from error
+            raise denial(auth) from error
 
     def _answer(self, kept: LeaseTime | failure.Failure, asked: Deferred[LeaseTime], lease: int) -> None:
         self._waiting.discard(asked)

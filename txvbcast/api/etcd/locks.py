@@ -10,7 +10,7 @@ import attrs
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.interfaces import IReactorTime
 
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.kv import done
 from txvbcast.api.etcd.permissions import denial, under
@@ -24,23 +24,23 @@ from txvbcast.api.etcd.proto.messages import (
     UnlockResponse,
 )
 from txvbcast.api.etcd.proto.services import streaming, unary
-from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden, SubmissionError
-from txvbcast.security.access import Right
+from txvbcast.security.access import Action
 from txvbcast.wire.key_names import key_of, name_of
 from txvbcast.wire.kv_operations import (
-    Choose,
     Command,
+    CommandResult,
     Compare,
-    Grant,
+    DeleteRangeOp,
+    GrantLease,
+    PutOp,
     Relation,
-    RemoveKeys,
-    Result,
-    Revoke,
-    SetKey,
+    RevokeLease,
     Target,
-    Transaction,
+    Txn,
+    TxnCommand,
 )
 
 #: Of a lease for a client that has none.
@@ -52,7 +52,7 @@ LEASE_LOST: Final = CallError(Code.UNKNOWN, "etcdserver: session is expired")
 
 
 @attrs.frozen
-class Place:
+class QueuePosition:
     """In the queue for a name: a key, and the revision with which it was created."""
 
     key: bytes
@@ -64,7 +64,7 @@ class Place:
 class LockService:
     """Answers for one node."""
 
-    def __init__(self, node: Node, clock: IReactorTime, new_lease: Callable[[], int]) -> None:
+    def __init__(self, node: Backend, clock: IReactorTime, new_lease: Callable[[], int]) -> None:
         self._node = node
         self._clock = clock
         self._new_lease = new_lease
@@ -81,44 +81,44 @@ class LockService:
             streaming("/v3electionpb.Election/Observe", lambda stream: Observer(self._node, stream)),
         )
 
-    async def lock(self, request: Any, caller: Caller) -> Any:
+    async def lock(self, request: Any, caller: CallInfo) -> Any:
         """Wait until the caller has the lock; it has it for as long as it keeps the lease."""
         place = await self._queue(request, None)
         return LockResponse(header=self._header(place.revision), key=place.key)
 
-    async def unlock(self, request: Any, caller: Caller) -> Any:
+    async def unlock(self, request: Any, caller: CallInfo) -> Any:
         """Let another one have it."""
-        result = await self._perform(RemoveKeys(request.key, request.key + b"\0"))
+        result = await self._perform(DeleteRangeOp(request.key, request.key + b"\0"))
         return UnlockResponse(header=self._header(result.revision))
 
-    async def campaign(self, request: Any, caller: Caller) -> Any:
+    async def campaign(self, request: Any, caller: CallInfo) -> Any:
         """Wait until the caller is leader; all others see its value."""
         place = await self._queue(request, request.value)
         leader = LeaderKey(name=request.name, key=place.key, rev=place.created, lease=place.lease)
         return CampaignResponse(header=self._header(place.revision), leader=leader)
 
-    async def proclaim(self, request: Any, caller: Caller) -> Any:
+    async def proclaim(self, request: Any, caller: CallInfo) -> Any:
         """Give the leader another value."""
         if not request.HasField("leader"):
             raise NOBODY_NAMED
         leader = request.leader
         lease = leader.lease or await self._own_lease()
-        step = SetKey(leader.key, request.value, lease)
+        step = PutOp(leader.key, request.value, lease)
         result = await self._perform(_if_created(leader.key, leader.rev, step))
         if not done(result).steps[0].succeeded:
             raise NOT_LEADER
         return ProclaimResponse(header=self._header(result.revision))
 
-    async def resign(self, request: Any, caller: Caller) -> Any:
+    async def resign(self, request: Any, caller: CallInfo) -> Any:
         """Let another one be leader."""
         if not request.HasField("leader"):
             raise NOBODY_NAMED
         leader = request.leader
-        step = RemoveKeys(leader.key, leader.key + b"\0")
+        step = DeleteRangeOp(leader.key, leader.key + b"\0")
         result = await self._perform(_if_created(leader.key, leader.rev, step))
         return ResignResponse(header=self._header(result.revision))
 
-    async def leader(self, request: Any, caller: Caller) -> Any:
+    async def leader(self, request: Any, caller: CallInfo) -> Any:
         """Who is leader, and with which value."""
         with _failing_as_client():
             await self._node.be_current()
@@ -129,7 +129,7 @@ class LockService:
 
     # --- waiting ------------------------------------------------------------------------------------
 
-    async def _queue(self, request: Any, value: bytes | None) -> Place:
+    async def _queue(self, request: Any, value: bytes | None) -> QueuePosition:
         """Write a key behind all others under a name, and wait until it is the oldest.
 
         A client that gives up leaves nothing in the way of others, but for what goes with a lease of its own.
@@ -139,10 +139,10 @@ class LockService:
         lease = request.lease or await self._own_lease()
         prefix = request.name + b"/"
         key = prefix + b"%x" % lease
-        leaving: Command | None = None if request.lease else Revoke(lease)
+        leaving: Command | None = None if request.lease else RevokeLease(lease)
         try:
             place = await self._enter(key, value, lease)
-            leaving = leaving or RemoveKeys(key, key + b"\0")
+            leaving = leaving or DeleteRangeOp(key, key + b"\0")
             await self._wait(prefix, place)
         except CancelledError:
             if leaving is not None:
@@ -151,16 +151,16 @@ class LockService:
             raise
         return place
 
-    async def _enter(self, key: bytes, value: bytes | None, lease: int) -> Place:
-        result = await self._perform(_if_created(key, 0, SetKey(key, value or b"", lease)))
+    async def _enter(self, key: bytes, value: bytes | None, lease: int) -> QueuePosition:
+        result = await self._perform(_if_created(key, 0, PutOp(key, value or b"", lease)))
         row = self._node.store.values.get(name_of(key))
         if row is None:
             raise LEASE_LOST
         if value is not None and row.value != value:
-            await self._perform(_if_created(key, row.created, SetKey(key, value, lease)))
-        return Place(key, row.created, lease, result.revision)
+            await self._perform(_if_created(key, row.created, PutOp(key, value, lease)))
+        return QueuePosition(key, row.created, lease, result.revision)
 
-    async def _wait(self, prefix: bytes, place: Place) -> None:
+    async def _wait(self, prefix: bytes, place: QueuePosition) -> None:
         store = self._node.store
         while True:
             earlier = [
@@ -196,7 +196,7 @@ class LockService:
 
     async def _own_lease(self) -> int:
         lease = self._new_lease()
-        await self._perform(Grant(lease, OWN_LEASE_S))
+        await self._perform(GrantLease(lease, OWN_LEASE_S))
         self._clock.callLater(OWN_LEASE_S / 3, self._keep, lease)
         return lease
 
@@ -207,7 +207,7 @@ class LockService:
             kept.addCallback(lambda _: self._clock.callLater(OWN_LEASE_S / 3, self._keep, lease))
             kept.addErrback(lambda failure: failure.trap(SubmissionError))
 
-    async def _perform(self, command: Command) -> Result:
+    async def _perform(self, command: Command) -> CommandResult:
         with _failing_as_client():
             result = await self._node.perform(command)
             done(result)
@@ -228,13 +228,13 @@ def _failing_as_client() -> Iterator[None]:
         raise CallError(Code.UNKNOWN, error.message) from error
 
 
-def _if_created(key: bytes, revision: int, step: SetKey | RemoveKeys) -> Transaction:
+def _if_created(key: bytes, revision: int, step: PutOp | DeleteRangeOp) -> TxnCommand:
     """Do that if the key was created with that revision; 0: if it is not there."""
     compare = Compare(key, key + b"\0", Target.CREATED, Relation.EQUAL, revision)
-    return Transaction((Choose((compare,), 1), step))
+    return TxnCommand((Txn((compare,), 1), step))
 
 
-def leader_of(node: Node, name: bytes) -> Any:
+def leader_of(node: Backend, name: bytes) -> Any:
     """The oldest key under a name; None if there is none."""
     found = list(node.store.between(name + b"/", name + b"0"))
     return key_value(*min(found, key=lambda each: each[1].created)) if found else None
@@ -243,7 +243,7 @@ def leader_of(node: Node, name: bytes) -> Any:
 class Observer:
     """Tells of each leader, and of each value that one has."""
 
-    def __init__(self, node: Node, stream: Stream) -> None:
+    def __init__(self, node: Backend, stream: CallStream) -> None:
         self._node = node
         self._stream = stream
         self._name = b""
@@ -256,13 +256,13 @@ class Observer:
         """Of whom to tell."""
         self._unsubscribe()
         self._let_go()
-        visitor = self._stream.caller.visitor
+        auth = self._stream.caller.auth
         try:
             self._let_go = self._node.access.hold(
-                visitor, Right.READ, under(message.name), lambda error: self._stream.end(denial(visitor))
+                auth, Action.READ, under(message.name), lambda error: self._stream.end(denial(auth))
             )
         except Forbidden as error:
-            raise denial(visitor) from error
+            raise denial(auth) from error
         self._name = message.name
         self._place = self._node.store.history.end
         self._unsubscribe = self._node.kv.subscribe(self._on_performed)

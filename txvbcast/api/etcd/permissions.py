@@ -8,15 +8,15 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import end_of
 from txvbcast.api.etcd.validation import check_delete, check_put, check_range, check_txn
-from txvbcast.api.grpc.calls import CallError, Code, Method, Stream, StreamHandler, StreamReceiver, invalid
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method, StreamHandler, StreamReceiver, invalid
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
-from txvbcast.security.access import OPEN, Right, Visitor
-from txvbcast.security.requirements import NOTHING, READ_KEYS, Need, check_lease
-from txvbcast.wire.key_range import Span
+from txvbcast.security.access import OPEN, Action, AuthContext
+from txvbcast.security.requirements import NOTHING, READ_KEYS, Requirement, check_lease
+from txvbcast.wire.key_range import KeyRange
 
 DENIED: Final = CallError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
 NOBODY_NAMED: Final = invalid("user name is empty")
@@ -31,22 +31,22 @@ _CORRECT: Final[Mapping[str, Callable[[Any], None]]] = {
 }
 
 
-def denial(visitor: Visitor, path: str = "") -> CallError:
+def denial(auth: AuthContext, path: str = "") -> CallError:
     """What somebody hears who may not call that; etcd's locks and elections have one code for all that fails."""
-    words = DENIED if visitor.user else NOBODY_NAMED
+    words = DENIED if auth.user else NOBODY_NAMED
     return CallError(Code.UNKNOWN, words.message) if path.startswith("/v3") else words
 
 
-def cancel_reason(visitor: Visitor) -> str:
+def cancel_reason(auth: AuthContext) -> str:
     """The same for one watch of a stream."""
-    error = denial(visitor)
+    error = denial(auth)
     return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
 
 
-class RightsGuard:
+class PermissionGuard:
     """Lets the services of a node hear only of calls that their callers may make."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Backend) -> None:
         self._node = node
 
     def guard(self, method: Method) -> Method:
@@ -58,75 +58,75 @@ class RightsGuard:
         assert method.open is not None
         return attrs.evolve(method, open=partial(self._open, method.need, method.open))
 
-    def _call(self, method: Method, request: Any, caller: Caller) -> Any:
+    def _call(self, method: Method, request: Any, caller: CallInfo) -> Any:
         assert method.call is not None
-        visitor = caller.visitor
-        if visitor is not OPEN and not visitor.may_everything:
+        auth = caller.auth
+        if auth is not OPEN and not auth.may_everything:
             if method.path in _CORRECT:
                 _CORRECT[method.path](request)
             try:
-                method.need.check(self._node.access, visitor)
-                _CHECKS.get(method.path, _nothing_more)(self._node, visitor, request)
+                method.need.check(self._node.access, auth)
+                _CHECKS.get(method.path, _nothing_more)(self._node, auth, request)
             except Forbidden as error:
-                raise denial(visitor, method.path) from error
+                raise denial(auth, method.path) from error
         return method.call(request, caller)
 
-    def _open(self, need: Need, open: StreamHandler, stream: Stream) -> StreamReceiver:
+    def _open(self, need: Requirement, open: StreamHandler, stream: CallStream) -> StreamReceiver:
         """Whoever wants to read has each of his messages looked at by the service, and may have others answered."""
-        visitor = stream.caller.visitor
+        auth = stream.caller.auth
         if need is READ_KEYS:
             return open(stream)
         try:
-            need.check(self._node.access, visitor)
+            need.check(self._node.access, auth)
         except Forbidden as error:
-            raise denial(visitor) from error
+            raise denial(auth) from error
         return open(stream)
 
 
 # --- what a request speaks of ---------------------------------------------------------------------
 
 
-def _nothing_more(node: Node, visitor: Visitor, request: Any) -> None:
+def _nothing_more(node: Backend, auth: AuthContext, request: Any) -> None:
     pass
 
 
-def _span(request: Any) -> Span:
-    return Span(request.key, end_of(request))
+def _span(request: Any) -> KeyRange:
+    return KeyRange(request.key, end_of(request))
 
 
-def under(name: bytes) -> Span:
+def under(name: bytes) -> KeyRange:
     """The keys of those who want a lock, or to be leader."""
-    return Span(name + b"/", name + b"0")
+    return KeyRange(name + b"/", name + b"0")
 
 
-def _read(node: Node, visitor: Visitor, request: Any) -> None:
-    node.access.check(visitor, Right.READ, _span(request))
+def _read(node: Backend, auth: AuthContext, request: Any) -> None:
+    node.access.check(auth, Action.READ, _span(request))
 
 
-def _put(node: Node, visitor: Visitor, request: Any) -> None:
-    span = Span(request.key, request.key + b"\0")
-    node.access.check(visitor, Right.WRITE, span)
-    check_lease(node.access, visitor, node.store.held.get(request.lease, ()))
+def _put(node: Backend, auth: AuthContext, request: Any) -> None:
+    span = KeyRange(request.key, request.key + b"\0")
+    node.access.check(auth, Action.WRITE, span)
+    check_lease(node.access, auth, node.store.held.get(request.lease, ()))
     if request.prev_kv:
-        node.access.check(visitor, Right.READ, span)
+        node.access.check(auth, Action.READ, span)
 
 
-def _delete(node: Node, visitor: Visitor, request: Any) -> None:
-    node.access.check(visitor, Right.WRITE, _span(request))
+def _delete(node: Backend, auth: AuthContext, request: Any) -> None:
+    node.access.check(auth, Action.WRITE, _span(request))
     if request.prev_kv:
-        _read(node, visitor, request)
+        _read(node, auth, request)
 
 
-def _transact(node: Node, visitor: Visitor, request: Any) -> None:
+def _transact(node: Backend, auth: AuthContext, request: Any) -> None:
     for compare in request.compare:
-        _read(node, visitor, compare)
+        _read(node, auth, compare)
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
         if kind is not None:
-            _OPERATIONS[kind](node, visitor, getattr(operation, kind))
+            _OPERATIONS[kind](node, auth, getattr(operation, kind))
 
 
-_OPERATIONS: Final[Mapping[str, Callable[[Node, Visitor, Any], None]]] = {
+_OPERATIONS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = {
     "request_range": _read,
     "request_put": _put,
     "request_delete_range": _delete,
@@ -134,45 +134,45 @@ _OPERATIONS: Final[Mapping[str, Callable[[Node, Visitor, Any], None]]] = {
 }
 
 
-def _revoke(node: Node, visitor: Visitor, request: Any) -> None:
-    check_lease(node.access, visitor, node.store.held.get(request.ID, ()))
+def _revoke(node: Backend, auth: AuthContext, request: Any) -> None:
+    check_lease(node.access, auth, node.store.held.get(request.ID, ()))
 
 
-def _look_up(node: Node, visitor: Visitor, request: Any) -> None:
+def _look_up(node: Backend, auth: AuthContext, request: Any) -> None:
     if request.keys:
-        check_lease(node.access, visitor, node.store.held.get(request.ID, ()), Right.READ)
+        check_lease(node.access, auth, node.store.held.get(request.ID, ()), Action.READ)
 
 
-def _enter(node: Node, visitor: Visitor, request: Any) -> None:
-    node.access.check(visitor, Right.WRITE, under(request.name))
-    check_lease(node.access, visitor, node.store.held.get(request.lease, ()))
+def _enter(node: Backend, auth: AuthContext, request: Any) -> None:
+    node.access.check(auth, Action.WRITE, under(request.name))
+    check_lease(node.access, auth, node.store.held.get(request.lease, ()))
 
 
-def _unlock(node: Node, visitor: Visitor, request: Any) -> None:
-    node.access.check(visitor, Right.WRITE, Span(request.key, request.key + b"\0"))
+def _unlock(node: Backend, auth: AuthContext, request: Any) -> None:
+    node.access.check(auth, Action.WRITE, KeyRange(request.key, request.key + b"\0"))
 
 
-def _lead(node: Node, visitor: Visitor, request: Any) -> None:
-    _unlock(node, visitor, request.leader)
-    check_lease(node.access, visitor, node.store.held.get(request.leader.lease, ()))
+def _lead(node: Backend, auth: AuthContext, request: Any) -> None:
+    _unlock(node, auth, request.leader)
+    check_lease(node.access, auth, node.store.held.get(request.leader.lease, ()))
 
 
-def _leader(node: Node, visitor: Visitor, request: Any) -> None:
-    node.access.check(visitor, Right.READ, under(request.name))
+def _leader(node: Backend, auth: AuthContext, request: Any) -> None:
+    node.access.check(auth, Action.READ, under(request.name))
 
 
-def _user(node: Node, visitor: Visitor, request: Any) -> None:
-    if request.name != visitor.user:
-        node.access.check(visitor, Right.ADMIN)
+def _user(node: Backend, auth: AuthContext, request: Any) -> None:
+    if request.name != auth.user:
+        node.access.check(auth, Action.ADMIN)
 
 
-def _role(node: Node, visitor: Visitor, request: Any) -> None:
-    user = None if node.users is None else node.users.users.users.get(visitor.user)
+def _role(node: Backend, auth: AuthContext, request: Any) -> None:
+    user = None if node.users is None else node.users.users.users.get(auth.user)
     if user is None or request.role not in user.roles:
-        node.access.check(visitor, Right.ADMIN)
+        node.access.check(auth, Action.ADMIN)
 
 
-_CHECKS: Final[Mapping[str, Callable[[Node, Visitor, Any], None]]] = {
+_CHECKS: Final[Mapping[str, Callable[[Backend, AuthContext, Any], None]]] = {
     "/etcdserverpb.KV/Range": _read,
     "/etcdserverpb.KV/Put": _put,
     "/etcdserverpb.KV/DeleteRange": _delete,

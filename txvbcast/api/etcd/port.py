@@ -18,15 +18,15 @@ from txvbcast.api.grpc.gateway import BODY_BYTES_PER_BYTE, Document, Gateway
 from txvbcast.api.grpc.gateway_http1 import JsonSite
 from txvbcast.api.grpc.gateway_http2 import WebStream
 from txvbcast.api.grpc.server import GrpcServer
-from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S, Http2Connection, Shared
+from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S, Http2Connection, Http2Context
 from txvbcast.api.http2.frames import PREFACE
-from txvbcast.api.http2.headers import Head
-from txvbcast.api.http2.streams import CREDIT_BYTES, Receiver, Stream
-from txvbcast.api.listeners.http_channel import Places
-from txvbcast.api.listeners.receive_budget import Room
-from txvbcast.runtime.clock import Turn
+from txvbcast.api.http2.headers import RequestHeaders
+from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
+from txvbcast.api.listeners.http_channel import ConnectionLimiter
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare
-from txvbcast.security.access import OPEN, Visitor
+from txvbcast.security.access import OPEN, AuthContext
 
 #: So many bytes tell HTTP/2 from every method of HTTP/1.1.
 _TELLING_BYTES: Final = 3
@@ -42,7 +42,7 @@ class EtcdConnection(Protocol):
         self._start = b""
         self._spoken: Any = None  # an Http2Connection or a JsonChannel, once that is known
         self._tcp: Any = None  # provides ITCPTransport
-        self._visitor = OPEN
+        self._auth = OPEN
 
     def connectionMade(self) -> None:
         """Twisted's: the connection stands, or goes on with TLS."""
@@ -50,9 +50,9 @@ class EtcdConnection(Protocol):
         prepare(self._tcp)
         self._port.opened(self)
 
-    def meet(self, visitor: Visitor) -> None:
+    def meet(self, auth: AuthContext) -> None:
         """The port's word who it is that begins to speak."""
-        self._visitor = visitor
+        self._auth = auth
 
     def dataReceived(self, data: bytes) -> None:
         """Twisted's: bytes, cut anyhow."""
@@ -62,7 +62,7 @@ class EtcdConnection(Protocol):
             if len(data) < _TELLING_BYTES and PREFACE.startswith(data):
                 return
             self._spoken = self._port.speak(self, is_http_2=data.startswith(PREFACE[:_TELLING_BYTES]))
-            self._spoken.meet(self._visitor)
+            self._spoken.meet(self._auth)
             self._spoken.makeConnection(self._tcp)
         self._spoken.dataReceived(data)
 
@@ -106,19 +106,21 @@ class EtcdPort(Factory):
         documents: Mapping[str, Document],
         reactor: Any,
         limits: Limits | None = None,
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
         by_token: ByToken = lambda token, address: OPEN,
     ) -> None:
         limits = limits or Limits()
         self._reactor = reactor
-        self._places = Places(limits.connections_max)
+        self._places = ConnectionLimiter(limits.connections_max)
         self._body_bytes_max = limits.message_bytes_max * BODY_BYTES_PER_BYTE
         self._deadlines = Deadlines(reactor)
         self._grpc = GrpcServer(methods, limits.message_bytes_max, self._deadlines, by_token)
         self._gateway = Gateway(methods, documents, limits.message_bytes_max, self._deadlines, by_token)
-        room = Room(reactor, small_bytes=CREDIT_BYTES)
+        room = ReceiveBudget(reactor, small_bytes=CREDIT_BYTES)
         self._site = JsonSite(self._gateway, self._body_bytes_max, self._places, room, reactor)
-        self._shared = Shared(reactor, turn or Turn(reactor), self._places, room, limits.streams_max, self._answerer)
+        self._shared = Http2Context(
+            reactor, turn or EndOfTurnQueue(reactor), self._places, room, limits.streams_max, self._answerer
+        )
         self._open: dict[EtcdConnection, None] = {}
         self._closed: Deferred[None] | None = None
         self._late: IDelayedCall | None = None
@@ -175,7 +177,7 @@ class EtcdPort(Factory):
             self._late.cancel()
         self._closed.callback(None)
 
-    def _answerer(self, head: Head, stream: Stream) -> Receiver:
+    def _answerer(self, head: RequestHeaders, stream: Http2Stream) -> RequestHandler:
         """What answers a request over HTTP/2, by its content type."""
         if head.verb == "POST" and head.fields.get("content-type", "").startswith(_GRPC):
             return self._grpc.open(head, stream)

@@ -12,7 +12,7 @@ from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.proto.enums import SortOrder, SortTarget
 from txvbcast.api.etcd.proto.messages import RangeResponse
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_values import StoredValue
 
 #: So many keys are looked at in one go; and so many, or so many bytes of values, are put into one part.
 ROWS_AT_ONCE: Final = 1000
@@ -20,7 +20,7 @@ PART_KEYS: Final = 200
 PART_BYTES: Final = 1 << 18
 
 #: A key by its name in the store, and what it holds.
-Row = tuple[str, Value]
+Row = tuple[str, StoredValue]
 
 _FACTS: Final[Mapping[SortTarget, Callable[[Row], Any]]] = {
     SortTarget.KEY: lambda row: key_of(row[0]),
@@ -38,7 +38,8 @@ _BOUNDS: Final = (
 
 
 def range_parts(request: Any, found: Iterator[Row], header: Any) -> Iterator[Any]:
-    """The answer to a request, for which these keys were found: as :class:`~txvbcast.api.grpc.calls.Spread` has it."""
+    """The answer to a request, for which these keys were found: as
+    :class:`~txvbcast.api.grpc.calls.ChunkedResponse` has it."""
     if not request.range_end and not any(getattr(request, name) for name, _, _ in _BOUNDS):
         rows = list(found)  # of most reads: one key, which has no order and meets no limit
         kvs = [] if request.count_only else _key_values(request, rows)

@@ -10,17 +10,17 @@ from typing import Any, Final
 
 import attrs
 
-from txvbcast.api.etcd.backend import NO_LEADER, Node
-from txvbcast.api.grpc.calls import Method, Stream, StreamHandler, StreamReceiver, UnaryHandler
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.etcd.backend import NO_LEADER, Backend
+from txvbcast.api.grpc.calls import CallStream, Method, StreamHandler, StreamReceiver, UnaryHandler
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.clock import Clock, Timer
 
 #: How often it is looked whether there is a master; so many looks in vain end a stream, as no election takes so long.
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 LOOKS_IN_VAIN_MAX: Final = 4
 
 
-def _wants_leader(caller: Caller) -> bool:
+def _wants_leader(caller: CallInfo) -> bool:
     return caller.metadata.get("hasleader") == "true"
 
 
@@ -28,7 +28,7 @@ def _wants_leader(caller: Caller) -> bool:
 class _Guarded:
     """A stream that ends without a master, between the transport and what the service has for it."""
 
-    stream: Stream
+    stream: CallStream
     receiver: StreamReceiver
     among: dict[_Guarded, None]
 
@@ -49,7 +49,7 @@ class _Guarded:
 class LeaderGuard:
     """Refuses these clients' calls while there is no master, and ends their streams when it does not come back."""
 
-    def __init__(self, node: Node, clock: Clock) -> None:
+    def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node
         self._clock = clock
         self._streams: dict[_Guarded, None] = {}
@@ -63,19 +63,19 @@ class LeaderGuard:
         assert method.open is not None
         return attrs.evolve(method, open=partial(self._open, method.open))
 
-    def _call(self, call: UnaryHandler, request: Any, caller: Caller) -> Any:
+    def _call(self, call: UnaryHandler, request: Any, caller: CallInfo) -> Any:
         if _wants_leader(caller):
             self._check()
         return call(request, caller)
 
-    def _open(self, open: StreamHandler, stream: Stream) -> StreamReceiver:
+    def _open(self, open: StreamHandler, stream: CallStream) -> StreamReceiver:
         if not _wants_leader(stream.caller):
             return open(stream)
         self._check()
         guarded = _Guarded(stream, open(stream), self._streams)
         self._streams[guarded] = None
         if self._timer is None:
-            self._timer = self._clock.callLater(LOOK_S, self._look)
+            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._look)
         return guarded
 
     def _check(self) -> None:
@@ -89,4 +89,4 @@ class LeaderGuard:
             for guarded in tuple(self._streams):
                 guarded.stream.end(NO_LEADER)
         if self._streams:
-            self._timer = self._clock.callLater(LOOK_S, self._look)
+            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._look)

@@ -9,12 +9,12 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.etcd.auth import AuthService
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.cluster import VERSION, ClusterService
 from txvbcast.api.etcd.kv import KvService
 from txvbcast.api.etcd.lease import LeaseService
 from txvbcast.api.etcd.locks import LockService
-from txvbcast.api.etcd.permissions import RightsGuard
+from txvbcast.api.etcd.permissions import PermissionGuard
 from txvbcast.api.etcd.require_leader import LeaderGuard
 from txvbcast.api.etcd.snapshot import SnapshotService
 from txvbcast.api.etcd.watch import WatchService
@@ -26,7 +26,7 @@ _JSON: Final = "application/json"
 Document = Callable[[], tuple[int, bytes, str]]
 
 
-def methods(node: Node, clock: IReactorTime) -> Sequence[Method]:
+def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
     """Every call that is answered."""
     leases = LeaseService(node, clock)
     services = (
@@ -38,11 +38,11 @@ def methods(node: Node, clock: IReactorTime) -> Sequence[Method]:
         SnapshotService(node, clock),
         AuthService(node),
     )
-    has_leader, has_right = LeaderGuard(node, clock).guard, RightsGuard(node).guard
+    has_leader, has_right = LeaderGuard(node, clock).guard, PermissionGuard(node).guard
     return tuple(has_leader(has_right(method)) for service in services for method in service.methods())
 
 
-def documents(node: Node) -> Mapping[str, Document]:
+def documents(node: Backend) -> Mapping[str, Document]:
     """What programs look at before they call anything."""
 
     def version() -> tuple[int, bytes, str]:

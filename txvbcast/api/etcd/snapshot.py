@@ -8,14 +8,14 @@ from typing import Any, Final
 
 from twisted.internet.interfaces import IReactorTime
 
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import key_value
 from txvbcast.api.etcd.proto.messages import SnapshotResponse
 from txvbcast.api.etcd.proto.services import streaming
-from txvbcast.api.grpc.calls import Method, Stream
+from txvbcast.api.grpc.calls import CallStream, Method
 
 #: Of one answer, about.
-PIECE_BYTES: Final = 32 << 10
+CHUNK_BYTES: Final = 32 << 10
 #: Clients look whether the length is a whole number of these, with a SHA-256 behind them.
 PAGE_BYTES: Final = 512
 
@@ -27,7 +27,7 @@ class SnapshotService:
     ``vbcast backup`` is for restoring a cluster.
     """
 
-    def __init__(self, node: Node, clock: IReactorTime) -> None:
+    def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self.node = node
         self.clock = clock
 
@@ -39,7 +39,7 @@ class SnapshotService:
 class Snapshot:
     """One that is being sent."""
 
-    def __init__(self, service: SnapshotService, stream: Stream) -> None:
+    def __init__(self, service: SnapshotService, stream: CallStream) -> None:
         self._service = service
         self._stream = stream
         self._pieces: Iterator[bytes] | None = None
@@ -77,15 +77,15 @@ class Snapshot:
         self._is_over = True
 
 
-def _pieces(node: Node) -> Iterator[bytes]:
+def _pieces(node: Backend) -> Iterator[bytes]:
     """All keys, in whole pages; empty ones while they are put in order."""
-    for _ in node.kv.arrange():
+    for _ in node.kv.sort_keys():
         yield b""
     size, waiting = 0, bytearray()
     for name, value in node.store.between(b"", None):
         data = key_value(name, value).SerializeToString()
         waiting += len(data).to_bytes(4, "big") + data
-        if len(waiting) >= PIECE_BYTES:
+        if len(waiting) >= CHUNK_BYTES:
             size += len(waiting)
             yield bytes(waiting)
             waiting.clear()

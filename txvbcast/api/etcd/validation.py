@@ -10,15 +10,15 @@ from txvbcast.api.etcd.proto.enums import CompareResult, CompareTarget, SortOrde
 from txvbcast.api.grpc.calls import invalid
 from txvbcast.wire.kv_operations import (
     OPERATIONS_MAX,
-    Choose,
     Compare,
-    ReadKeys,
+    DeleteRangeOp,
+    PutOp,
+    RangeOp,
     Relation,
-    RemoveKeys,
-    SetKey,
     Step,
     Target,
-    Transaction,
+    Txn,
+    TxnCommand,
 )
 
 NO_KEY: Final = invalid("key is not provided")
@@ -135,22 +135,22 @@ def _check_new(keys: set[bytes], written: set[bytes], deleted: Sequence[tuple[by
 # --- commands -----------------------------------------------------------------------------------
 
 
-def setting(request: Any) -> SetKey:
+def setting(request: Any) -> PutOp:
     """The command of a put."""
     value = None if request.ignore_value else request.value
-    return SetKey(request.key, value, None if request.ignore_lease else request.lease)
+    return PutOp(request.key, value, None if request.ignore_lease else request.lease)
 
 
-def transaction(request: Any) -> Transaction:
+def transaction(request: Any) -> TxnCommand:
     """The command of a transaction."""
-    return Transaction(tuple(_choice(request)))
+    return TxnCommand(tuple(_choice(request)))
 
 
 def _choice(request: Any) -> Iterator[Step]:
     branches = [
         [step for operation in each for step in _steps(operation)] for each in (request.success, request.failure)
     ]
-    yield Choose(tuple(map(_compare, request.compare)), len(branches[0]), len(branches[1]))
+    yield Txn(tuple(map(_compare, request.compare)), len(branches[0]), len(branches[1]))
     for branch in branches:
         yield from branch
 
@@ -163,9 +163,9 @@ def _steps(operation: Any) -> Iterator[Step]:
     elif kind == "request_put":
         yield setting(request)
     elif kind == "request_delete_range":
-        yield RemoveKeys(request.key, end_of(request))
+        yield DeleteRangeOp(request.key, end_of(request))
     else:
-        yield ReadKeys(request.key, end_of(request), request.revision)
+        yield RangeOp(request.key, end_of(request), request.revision)
 
 
 def _compare(compare: Any) -> Compare:

@@ -14,26 +14,26 @@ import attrs
 import msgspec
 from twisted.internet.interfaces import IReactorTime
 
-from txvbcast.api.etcd.backend import Node
+from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import end_of, key_value
 from txvbcast.api.etcd.permissions import cancel_reason
 from txvbcast.api.etcd.proto.enums import EventType, FilterType
 from txvbcast.api.etcd.proto.messages import Event, KeyValue, WatchResponse
 from txvbcast.api.etcd.proto.services import streaming
-from txvbcast.api.grpc.calls import CallError, Code, Method, Stream
+from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.errors import Forbidden
-from txvbcast.kv.range_index import Index
-from txvbcast.security.access import Right
+from txvbcast.kv.range_index import RangeIndex
+from txvbcast.security.access import Action
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.key_range import Span
-from txvbcast.wire.kv_values import Change, Value
+from txvbcast.wire.key_range import KeyRange
+from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
 #: So many changes are looked at in one go for a watch that is behind, or so many that have as much as a fragment.
 CHANGES_AT_ONCE: Final = 2000
 #: A quiet watch that wants to know hears so often how far the store is.
 PROGRESS_S: Final = 600.0
 #: How often it is looked which ones are quiet.
-LOOK_S: Final = 60.0
+POLL_INTERVAL_S: Final = 60.0
 #: Of an answer, where the client takes it in fragments.
 FRAGMENT_BYTES: Final = 1 << 20
 #: Of one stream, with those that have ended and that the client has not cancelled.
@@ -49,7 +49,7 @@ DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many watches on one stream")
 
 
-class Manner(msgspec.Struct, frozen=True):
+class WatchOptions(msgspec.Struct, frozen=True):
     """What a watch is told of a change, and how.
 
     :ivar compacted: the compaction revision if the watch starts there, otherwise 0. As in etcd, the events of that
@@ -62,7 +62,7 @@ class Manner(msgspec.Struct, frozen=True):
     is_fragmented: bool
     left_out: frozenset[int]
 
-    def answers(self, changes: Sequence[Change], node: Node) -> list[Any]:
+    def answers(self, changes: Sequence[KeyEvent], node: Backend) -> list[Any]:
         """The messages that tell of these changes, without the id of a watch."""
         events = self._events(changes)
         if not events:
@@ -72,7 +72,7 @@ class Manner(msgspec.Struct, frozen=True):
         fragments = [WatchResponse(header=header, fragment=True, events=part) for part in parts]
         return [*fragments, WatchResponse(header=header, events=last)]
 
-    def _events(self, changes: Sequence[Change]) -> list[Any]:
+    def _events(self, changes: Sequence[KeyEvent]) -> list[Any]:
         befores = _befores(changes) if self.has_before else repeat(None)
         return [
             _event(change, before if change.after.modified > self.compacted else None)
@@ -82,7 +82,7 @@ class Manner(msgspec.Struct, frozen=True):
 
 
 @attrs.define(eq=False)
-class Watch:
+class EtcdWatch:
     """One of a stream.
 
     :ivar start_revision: the revision that the client asked to start at, or 0 if it did not name one.
@@ -94,9 +94,9 @@ class Watch:
     """
 
     id: int
-    span: Span
+    span: KeyRange
     stream: WatchStream
-    manner: Manner
+    manner: WatchOptions
     start_revision: int
     next_revision: int
     wants_progress: bool
@@ -106,13 +106,13 @@ class Watch:
     is_catching_up: bool = False
 
 
-def _type_of(change: Change) -> EventType:
+def _type_of(change: KeyEvent) -> EventType:
     return EventType.PUT if change.after.count else EventType.DELETE
 
 
-def _befores(changes: Sequence[Change]) -> Iterator[Value | None]:
+def _befores(changes: Sequence[KeyEvent]) -> Iterator[StoredValue | None]:
     """What the key of each change held before the whole transaction, unless this creates the key."""
-    firsts: dict[str, Change] = {}
+    firsts: dict[str, KeyEvent] = {}
     for change in changes:
         first = firsts.get(change.name)
         if first is None or first.after.modified != change.after.modified:
@@ -120,7 +120,7 @@ def _befores(changes: Sequence[Change]) -> Iterator[Value | None]:
         yield None if change.after.count == 1 else first.before
 
 
-def _event(change: Change, value_before: Value | None) -> Any:
+def _event(change: KeyEvent, value_before: StoredValue | None) -> Any:
     before = None if value_before is None else key_value(change.name, value_before)
     if change.after.count:
         return Event(kv=key_value(change.name, change.after), prev_kv=before)
@@ -131,10 +131,10 @@ def _event(change: Change, value_before: Value | None) -> Any:
 class WatchService:
     """All watches on a node."""
 
-    def __init__(self, node: Node, clock: IReactorTime) -> None:
+    def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self.node = node
         self.clock = clock
-        self.watches: Index[Watch] = Index()
+        self.watches: RangeIndex[EtcdWatch] = RangeIndex()
         self._place = 0  # the history position and the revision up to which changes were dispatched
         self._revision = 0
         self._listens = False
@@ -143,7 +143,7 @@ class WatchService:
         """The one call."""
         return (streaming("/etcdserverpb.Watch/Watch", lambda stream: WatchStream(self, stream)),)
 
-    def add(self, watch: Watch) -> None:
+    def add(self, watch: EtcdWatch) -> None:
         """Tell it of what comes."""
         if not self._listens:
             self._listens = True
@@ -151,7 +151,7 @@ class WatchService:
             self.node.kv.subscribe(self._on_performed)
         self.watches.add(watch.span, watch)
 
-    def remove(self, watch: Watch) -> None:
+    def remove(self, watch: EtcdWatch) -> None:
         """It hears no more."""
         self.watches.remove(watch.span, watch)
 
@@ -167,22 +167,22 @@ class WatchService:
             for watch in tuple(self.watches):
                 if not watch.is_behind and watch.next_revision < oldest:
                     watch.stream.cancel_compacted(watch)
-            place = store.history.place_behind(oldest - 1)
+            place = store.history.position_after(oldest - 1)
         while place < self._place and (changes := tuple(_some(store.history.since(place)))):
             place += len(changes)
             self._dispatch(changes)
 
-    def _dispatch(self, changes: Sequence[Change]) -> None:
-        concerned: dict[int, tuple[dict[Watch, None], list[Change]]] = {}
+    def _dispatch(self, changes: Sequence[KeyEvent]) -> None:
+        concerned: dict[int, tuple[dict[EtcdWatch, None], list[KeyEvent]]] = {}
         for change in changes:
             for group in self.watches.groups(key_of(change.name)):
                 concerned.setdefault(id(group), (group, []))[1].append(change)
         for group, found in concerned.values():
             self._tell(tuple(group), found)
 
-    def _tell(self, watches: Sequence[Watch], changes: Sequence[Change]) -> None:
+    def _tell(self, watches: Sequence[EtcdWatch], changes: Sequence[KeyEvent]) -> None:
         """Those who watch in one manner share the messages."""
-        answers: dict[tuple[Manner, int], list[Any]] = {}
+        answers: dict[tuple[WatchOptions, int], list[Any]] = {}
         first, last = changes[0].after.modified, changes[-1].after.modified
         for watch in watches:
             if watch.is_behind or watch.next_revision > last:
@@ -202,15 +202,15 @@ class WatchService:
 class WatchStream:
     """A client's stream of watches."""
 
-    def __init__(self, service: WatchService, stream: Stream) -> None:
+    def __init__(self, service: WatchService, stream: CallStream) -> None:
         self._service = service
         self._node = service.node
         self._stream = stream
-        self._watches: dict[int, Watch] = {}
+        self._watches: dict[int, EtcdWatch] = {}
         self._taken: set[int] = set()  # also by watches that have ended by themselves
         self._next_id = 0
         self._is_asked = False
-        self._timer = service.clock.callLater(LOOK_S, self._look)
+        self._timer = service.clock.callLater(POLL_INTERVAL_S, self._look)
 
     @property
     def is_full(self) -> bool:
@@ -235,7 +235,7 @@ class WatchStream:
 
     def _create(self, request: Any) -> None:
         request.key = request.key or b"\0"
-        span = Span(request.key, end_of(request))
+        span = KeyRange(request.key, end_of(request))
         is_empty = span.end is not None and span.end <= span.key
         if is_empty or request.watch_id and request.watch_id in self._taken:
             self._send(-1, created=True, canceled=True, cancel_reason=EMPTY_RANGE if is_empty else DUPLICATE_ID)
@@ -245,21 +245,21 @@ class WatchStream:
             raise TOO_MANY
         try:
             let_go = self._node.access.hold(
-                self._stream.caller.visitor, Right.READ, span, lambda error: self._deny(watch_id)
+                self._stream.caller.auth, Action.READ, span, lambda error: self._deny(watch_id)
             )
         except Forbidden:
-            self._send(-1, created=True, canceled=True, cancel_reason=cancel_reason(self._stream.caller.visitor))
+            self._send(-1, created=True, canceled=True, cancel_reason=cancel_reason(self._stream.caller.auth))
             return
         self._taken.add(watch_id)
         store, now_s = self._node.store, self._service.clock.seconds()
         start = request.start_revision
-        manner = Manner(
+        manner = WatchOptions(
             compacted=start if start == store.compacted_at else 0,
             has_before=request.prev_kv,
             is_fragmented=request.fragment,
             left_out=frozenset(_FILTERS[each] for each in request.filters if each in _FILTERS),
         )
-        watch = Watch(
+        watch = EtcdWatch(
             watch_id, span, self, manner, start, start or store.revision + 1, request.progress_notify, now_s, let_go
         )
         self._send(watch_id, created=True)
@@ -279,7 +279,7 @@ class WatchStream:
     def _deny(self, watch_id: int) -> None:
         """The client may not read the keys of a watch any more."""
         self._forget(self._watches[watch_id])
-        self._send(watch_id, canceled=True, cancel_reason=cancel_reason(self._stream.caller.visitor))
+        self._send(watch_id, canceled=True, cancel_reason=cancel_reason(self._stream.caller.auth))
         self._tell_progress()
 
     def _tell_progress(self) -> None:
@@ -292,7 +292,7 @@ class WatchStream:
             if all(map(self._has_started, self._watches.values())):
                 self._send(-1)
 
-    def _has_started(self, watch: Watch) -> bool:
+    def _has_started(self, watch: EtcdWatch) -> bool:
         """Clients resume after the last progress notification, so an earlier one would make them repeat events."""
         revision: int = self._node.store.revision
         return watch.start_revision <= revision
@@ -306,7 +306,7 @@ class WatchStream:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def tell(self, watch: Watch, answers: Sequence[Any]) -> None:
+    def tell(self, watch: EtcdWatch, answers: Sequence[Any]) -> None:
         """Its keys have changed, as these messages say."""
         if not answers:
             return
@@ -315,7 +315,7 @@ class WatchStream:
             answer.watch_id = watch.id
             self._stream.send(answer)
 
-    def _catch_up(self, watch: Watch) -> None:
+    def _catch_up(self, watch: EtcdWatch) -> None:
         """Tell a watch that is behind of some changes, as many as the client takes."""
         if watch.is_catching_up or not watch.is_behind or self.is_full:
             return
@@ -323,7 +323,7 @@ class WatchStream:
         if watch.next_revision < store.watched_from:
             self.cancel_compacted(watch)
             return
-        place = store.history.place_behind(watch.next_revision - 1)
+        place = store.history.position_after(watch.next_revision - 1)
         some = tuple(_some(store.history.since(place)))
         watch.is_behind = place + len(some) < store.history.end
         watch.next_revision = (some[-1].after.modified if watch.is_behind else store.revision) + 1
@@ -335,12 +335,12 @@ class WatchStream:
         watch.is_catching_up = True
         self._service.clock.callLater(0.0, self._go_on, watch)
 
-    def _go_on(self, watch: Watch) -> None:
+    def _go_on(self, watch: EtcdWatch) -> None:
         watch.is_catching_up = False
         if self._watches.get(watch.id) is watch:
             self._catch_up(watch)
 
-    def cancel_compacted(self, watch: Watch) -> None:
+    def cancel_compacted(self, watch: EtcdWatch) -> None:
         """Cancel a watch that needs compacted revisions."""
         self._forget(watch)
         self._send(watch.id, canceled=True, compact_revision=self._node.store.watched_from)
@@ -349,7 +349,7 @@ class WatchStream:
     # --- life -------------------------------------------------------------------------------------
 
     def _look(self) -> None:
-        self._timer = self._service.clock.callLater(LOOK_S, self._look)
+        self._timer = self._service.clock.callLater(POLL_INTERVAL_S, self._look)
         now_s = self._service.clock.seconds()
         for watch in self._watches.values():
             is_due = watch.wants_progress and now_s - watch.told_s >= PROGRESS_S
@@ -360,7 +360,7 @@ class WatchStream:
     def _send(self, watch_id: int, **facts: Any) -> None:
         self._stream.send(WatchResponse(header=self._node.header(), watch_id=watch_id, **facts))
 
-    def _forget(self, watch: Watch) -> None:
+    def _forget(self, watch: EtcdWatch) -> None:
         del self._watches[watch.id]
         watch.let_go()
         self._service.remove(watch)
@@ -380,7 +380,7 @@ class WatchStream:
             self._forget(watch)
 
 
-def _some(changes: Iterator[Change]) -> Iterator[Change]:
+def _some(changes: Iterator[KeyEvent]) -> Iterator[KeyEvent]:
     """The first of them, up to the end of a revision."""
     last = size_bytes = 0
     for count, change in enumerate(changes):

@@ -9,8 +9,8 @@ import attrs
 
 from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.listeners.authentication import Paused
-from txvbcast.api.listeners.caller import Caller
-from txvbcast.security.access import WITHOUT_TLS, Unknown, Visitor
+from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.security.access import WITHOUT_TLS, AuthContext, Unauthenticated
 from txvbcast.security.requirements import NOTHING
 
 #: What each call fails with that came without TLS to a port that wants it.
@@ -25,17 +25,17 @@ BAD_TOKEN: Final = CallError(Code.UNAUTHENTICATED, "etcdserver: invalid auth tok
 _BEARER: Final = "Bearer "
 
 #: Finds out whose token that is, given it and the address from which it came.
-ByToken = Callable[[str, str], Visitor]
+ByToken = Callable[[str, str], AuthContext]
 
 
-def identified(method: Method, caller: Caller, by_token: ByToken) -> Caller:
+def identified(method: Method, caller: CallInfo, by_token: ByToken) -> CallInfo:
     """``caller`` as the one whose token is in the metadata, if there is one.
 
     :raises CallError: it is nobody's; or nothing is done for whoever calls.
     """
-    if caller.visitor.may_everything:
+    if caller.auth.may_everything:
         return caller
-    if caller.visitor == WITHOUT_TLS:
+    if caller.auth == WITHOUT_TLS:
         raise TLS_WANTED
     if method.need is NOTHING:  # whoever logs in anew may still send the token from before
         return caller
@@ -43,8 +43,8 @@ def identified(method: Method, caller: Caller, by_token: ByToken) -> Caller:
     if not token:
         return caller
     try:
-        return attrs.evolve(caller, visitor=by_token(token, caller.peer.rpartition(":")[0]))
+        return attrs.evolve(caller, auth=by_token(token, caller.peer.rpartition(":")[0]))
     except Paused as error:
         raise CallError(Code.RESOURCE_EXHAUSTED, str(error)) from error
-    except Unknown:
+    except Unauthenticated:
         raise BAD_TOKEN from None

@@ -8,8 +8,8 @@ from typing import Any, Protocol
 
 import attrs
 
-from txvbcast.api.listeners.caller import Caller
-from txvbcast.security.requirements import Need
+from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.security.requirements import Requirement
 
 
 class Code(IntEnum):
@@ -49,7 +49,7 @@ def invalid(words: str) -> CallError:
 
 
 @attrs.frozen
-class Spread:
+class ChunkedResponse:
     """A large answer, which is made and encoded a part at a time while the node does its other work.
 
     :ivar parts: messages that are the answer when they are merged.  The last has all but a list; the others have
@@ -61,17 +61,18 @@ class Spread:
     clock: Any
 
 
-#: Answers one request: takes the message and the caller, returns the answer (a message, or a :class:`Spread`), a
+#: Answers one request: takes the message and the caller, returns the answer (a message, or a
+#: :class:`ChunkedResponse`), a
 #: Deferred of it, or (``async def``) a coroutine.  Raises :class:`CallError`.  When the client gives up or its deadline
 #: passes, the Deferred is cancelled.
-UnaryHandler = Callable[[Any, Caller], Any]
+UnaryHandler = Callable[[Any, CallInfo], Any]
 
 
-class Stream(Protocol):
+class CallStream(Protocol):
     """A call whose messages come and go as they please; the transport gives it to a :data:`StreamHandler`."""
 
     @property
-    def caller(self) -> Caller:
+    def caller(self) -> CallInfo:
         """Who calls."""
 
     @property
@@ -102,7 +103,7 @@ class StreamReceiver(Protocol):
 
 
 #: Opens a stream; what it returns hears of all that follows.  Raises :class:`CallError` to refuse.
-StreamHandler = Callable[[Stream], StreamReceiver]
+StreamHandler = Callable[[CallStream], StreamReceiver]
 
 
 @attrs.frozen
@@ -119,6 +120,6 @@ class Method:
     request: Any
     response: Any
     json_path: str
-    need: Need
+    need: Requirement
     call: UnaryHandler | None = None
     open: StreamHandler | None = None

@@ -11,7 +11,7 @@ from txvbcast.runtime.clock import Clock, Timer
 GRAIN_S: Final = 0.01
 
 #: It is looked at least so often: a client may name more seconds than an event loop can count.
-LOOK_S: Final = 3600.0
+POLL_INTERVAL_S: Final = 3600.0
 
 
 _TIMEOUT: Final = re.compile(r"([0-9]{1,8})([HMSmun])")
@@ -67,7 +67,7 @@ class Deadlines:
     def _look_at(self, end_s: float) -> None:
         self.close()
         now_s = self._clock.seconds()
-        delay_s = min(max(end_s - now_s, GRAIN_S), LOOK_S)
+        delay_s = min(max(end_s - now_s, GRAIN_S), POLL_INTERVAL_S)
         self._looks_s = now_s + delay_s
         self._timer = self._clock.callLater(delay_s, self._look)
 

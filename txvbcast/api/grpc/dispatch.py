@@ -10,8 +10,8 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
-from txvbcast.api.grpc.calls import CallError, Code, Method, Spread
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
+from txvbcast.api.listeners.caller import CallInfo
 
 log = Logger()
 
@@ -22,20 +22,20 @@ STOPPED: Final = CallError(Code.UNAVAILABLE, "etcdserver: server stopped")
 LATE: Final = CallError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
-class Answering(Protocol):
+class Responder(Protocol):
     """Takes the answer to a unary call, which is one of these."""
 
     def encode(self, message: Any, /) -> bytes:
         """A message, or a part of one, as it travels."""
 
     def answer(self, parts: Sequence[bytes], /) -> None:
-        """The answer is there, in parts that :class:`~.calls.Spread` describes."""
+        """The answer is there, in parts that :class:`~.calls.ChunkedResponse` describes."""
 
     def fail(self, error: CallError, /) -> None:
         """There is none."""
 
 
-class Sink(Protocol):
+class StreamSink(Protocol):
     """Takes what a service says on a stream."""
 
     @property
@@ -59,7 +59,7 @@ def as_call_error(method: Method, error: BaseException) -> CallError:
     return CallError(Code.INTERNAL, "the node failed to answer; the reason is in its log")
 
 
-async def _answer_by_parts(spread: Spread, to: Answering) -> None:
+async def _answer_by_parts(spread: ChunkedResponse, to: Responder) -> None:
     parts = []
     for part in spread.parts:
         parts.append(to.encode(part))
@@ -67,7 +67,7 @@ async def _answer_by_parts(spread: Spread, to: Answering) -> None:
     to.answer(parts)
 
 
-def perform(method: Method, request: Any, caller: Caller, to: Answering) -> Deferred[Any] | None:
+def perform(method: Method, request: Any, caller: CallInfo, to: Responder) -> Deferred[Any] | None:
     """Have the service answer ``request``.
 
     :return: the answer that is still to come: to be cancelled when nobody waits for it any more.
@@ -75,7 +75,7 @@ def perform(method: Method, request: Any, caller: Caller, to: Answering) -> Defe
     assert method.call is not None
 
     def answer(answer: Any) -> Deferred[None] | None:
-        if answer.__class__ is Spread:
+        if answer.__class__ is ChunkedResponse:
             return Deferred.fromCoroutine(_answer_by_parts(answer, to))
         to.answer((to.encode(answer),))
         return None
@@ -89,7 +89,7 @@ def perform(method: Method, request: Any, caller: Caller, to: Answering) -> Defe
         if result.__class__ is method.response:
             to.answer((to.encode(result),))
             return None
-        if result.__class__ is Spread:
+        if result.__class__ is ChunkedResponse:
             result = succeed(result)
         coming: Deferred[Any] = result if isinstance(result, Deferred) else Deferred.fromCoroutine(result)
     except Exception as error:  # noqa: BLE001
@@ -101,11 +101,11 @@ def perform(method: Method, request: Any, caller: Caller, to: Answering) -> Defe
 
 
 class ServedStream:
-    """A stream between a service and ``sink``: provides :class:`txvbcast.api.grpc.calls.Stream`."""
+    """A stream between a service and ``sink``: provides :class:`txvbcast.api.grpc.calls.CallStream`."""
 
     __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_was_full", "caller")
 
-    def __init__(self, method: Method, caller: Caller, sink: Sink) -> None:
+    def __init__(self, method: Method, caller: CallInfo, sink: StreamSink) -> None:
         self.caller = caller
         self._method = method
         self._sink = sink

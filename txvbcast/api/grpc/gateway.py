@@ -16,9 +16,9 @@ from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import LATE, STOPPED, ServedStream, perform
 from txvbcast.api.grpc.framing import too_large
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.http_request import other_site
-from txvbcast.security.access import OPEN, WITHOUT_TLS, Visitor
+from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext
 
 #: A body may be longer than the message in it, whose bytes are base64 there.
 BODY_BYTES_PER_BYTE: Final = 2
@@ -57,7 +57,7 @@ class WebRequest:
     :ivar path: without its query.
     :ivar fields: of its header, by lower-case name.
     :ivar timeout: how long the client waits, as gRPC says it; empty: for ever.
-    :ivar visitor: who asks.
+    :ivar auth: who asks.
     """
 
     verb: str
@@ -67,10 +67,10 @@ class WebRequest:
     peer: str
     timeout: str
     body: bytes
-    visitor: Visitor = OPEN
+    auth: AuthContext = OPEN
 
 
-class WebAnswer(Protocol):
+class WebResponse(Protocol):
     """Takes the answer to a request: all at once, or in pieces."""
 
     @property
@@ -90,7 +90,7 @@ class WebAnswer(Protocol):
         """There are no more pieces."""
 
 
-class Ongoing(Protocol):
+class PendingResponse(Protocol):
     """An answer that is still to come, or to end."""
 
     def ready(self) -> None:
@@ -124,7 +124,7 @@ class Gateway:
         self._message_bytes_max = message_bytes_max
         self._deadlines = deadlines
 
-    def serve(self, request: WebRequest, to: WebAnswer) -> Ongoing | None:
+    def serve(self, request: WebRequest, to: WebResponse) -> PendingResponse | None:
         """Answer ``request``.
 
         :return: what has to hear of the client from now on; None: it is answered.
@@ -134,7 +134,7 @@ class Gateway:
             path = place + path.removeprefix(alias) if path.startswith(alias) else path
         method = self._methods.get(path)
         document = self._documents.get(path)
-        if request.visitor == WITHOUT_TLS:
+        if request.auth == WITHOUT_TLS:
             to.answer(*_failure(TLS_WANTED))
         elif request.verb == "OPTIONS":  # a browser asks whether a page of another site may send something: it may not
             to.answer(200, _TEXT, b"")
@@ -149,19 +149,17 @@ class Gateway:
             return self._call(method, request, to)
         return None
 
-    def _call(self, method: Method, request: WebRequest, to: WebAnswer) -> Ongoing | None:
+    def _call(self, method: Method, request: WebRequest, to: WebResponse) -> PendingResponse | None:
         try:
             _check_site(request)
             timeout_s = _timeout_s(request)
             messages = _messages(method, request.body)
             self._check_size(messages)
-            caller = identified(
-                method, Caller(_metadata(request.fields), request.peer, request.visitor), self._by_token
-            )
+            caller = identified(method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token)
         except CallError as error:
             to.answer(*_failure(error))
             return None
-        kind = StreamAnswer if method.call is None else UnaryAnswer
+        kind = StreamResponse if method.call is None else UnaryResponse
         answer = kind(method, messages, caller, to, self._deadlines)
         if timeout_s is not None and not answer.is_over:
             self._deadlines.add(answer, timeout_s)
@@ -208,11 +206,11 @@ def _messages(method: Method, body: bytes) -> list[Any]:
     return found
 
 
-class UnaryAnswer:
-    """The answer to one request: provides :class:`Ongoing` and :class:`~.serving.Answering`."""
+class UnaryResponse:
+    """The answer to one request: provides :class:`PendingResponse` and :class:`~.serving.Answering`."""
 
     def __init__(
-        self, method: Method, messages: list[Any], caller: Caller, to: WebAnswer, deadlines: Deadlines
+        self, method: Method, messages: list[Any], caller: CallInfo, to: WebResponse, deadlines: Deadlines
     ) -> None:
         self.is_over = False
         self._to = to
@@ -259,11 +257,11 @@ class UnaryAnswer:
         self.lost()
 
 
-class StreamAnswer:
-    """Messages as lines of JSON: provides :class:`Ongoing` and :class:`~.serving.Sink`."""
+class StreamResponse:
+    """Messages as lines of JSON: provides :class:`PendingResponse` and :class:`~.serving.Sink`."""
 
     def __init__(
-        self, method: Method, messages: list[Any], caller: Caller, to: WebAnswer, deadlines: Deadlines
+        self, method: Method, messages: list[Any], caller: CallInfo, to: WebResponse, deadlines: Deadlines
     ) -> None:
         self.is_over = False
         self._to = to

@@ -11,16 +11,16 @@ from twisted.web.resource import Resource
 from twisted.web.server import Site
 from zope.interface import implementer
 
-from txvbcast.api.grpc.gateway import Gateway, Ongoing, WebRequest, too_long
-from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, Places
+from txvbcast.api.grpc.gateway import Gateway, PendingResponse, WebRequest, too_long
+from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter
 from txvbcast.api.listeners.http_request import BoundedRequest
-from txvbcast.api.listeners.receive_budget import Room
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
 
 class JsonRequest(BoundedRequest):
-    """A request; :class:`Http1Answer` answers it."""
+    """A request; :class:`Http1Response` answers it."""
 
-    _answer: Http1Answer | None = None
+    _answer: Http1Response | None = None
 
     def too_large(self) -> tuple[bytes, bytes]:
         """What a client is told whose body is too large: content type and body."""
@@ -31,7 +31,7 @@ class JsonRequest(BoundedRequest):
         """The request is complete."""
         if self.is_cut_off:
             return
-        self._answer = Http1Answer(self)
+        self._answer = Http1Response(self)
         if self.is_too_large:
             self._answer.answer(*too_long(self.received_bytes, self.bytes_max))
         else:
@@ -51,15 +51,15 @@ class JsonRequest(BoundedRequest):
 
 
 @implementer(IPushProducer)
-class Http1Answer:
-    """Answers a request: provides :class:`~txvbcast.api.grpc.gateway.WebAnswer`.
+class Http1Response:
+    """Answers a request: provides :class:`~txvbcast.api.grpc.gateway.WebResponse`.
 
     As the producer of an answer in pieces it is told when the client does not read.
     """
 
     def __init__(self, request: Any) -> None:
         self._request = request
-        self._ongoing: Ongoing | None = None
+        self._ongoing: PendingResponse | None = None
         self.is_full = False
 
     def serve(self, gateway: Gateway) -> None:
@@ -79,7 +79,7 @@ class Http1Answer:
                 peer=f"{peer.host}:{peer.port}",
                 timeout=fields.get("grpc-timeout", ""),
                 body=request.content.read(),
-                visitor=request.channel.visitor,
+                auth=request.channel.auth,
             ),
             self,
         )
@@ -157,7 +157,9 @@ class JsonSite(Site):
     protocol = JsonChannel  # type: ignore[assignment]  # Twisted's own chooses between this and HTTP/2
     requestFactory = JsonRequest
 
-    def __init__(self, gateway: Gateway, body_bytes_max: int, places: Places, room: Room, reactor: Any) -> None:
+    def __init__(
+        self, gateway: Gateway, body_bytes_max: int, places: ConnectionLimiter, room: ReceiveBudget, reactor: Any
+    ) -> None:
         super().__init__(  # type: ignore[no-untyped-call]
             Resource(), parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
         )

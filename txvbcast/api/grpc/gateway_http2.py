@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from txvbcast.api.grpc.gateway import Gateway, Ongoing, WebRequest, too_long
+from txvbcast.api.grpc.gateway import Gateway, PendingResponse, WebRequest, too_long
 from txvbcast.api.http2.frames import DATA, END_STREAM, frame
-from txvbcast.api.http2.headers import Head, block_of
-from txvbcast.api.http2.streams import Stream
+from txvbcast.api.http2.headers import RequestHeaders, block_of
+from txvbcast.api.http2.streams import Http2Stream
 
 
 class WebStream:
@@ -14,13 +14,13 @@ class WebStream:
     :param body_bytes_max: of the request.
     """
 
-    def __init__(self, head: Head, stream: Stream, gateway: Gateway, body_bytes_max: int) -> None:
+    def __init__(self, head: RequestHeaders, stream: Http2Stream, gateway: Gateway, body_bytes_max: int) -> None:
         self._head = head
         self._stream = stream
         self._gateway = gateway
         self._body = bytearray()
         self._body_bytes_max = body_bytes_max
-        self._ongoing: Ongoing | None = None
+        self._ongoing: PendingResponse | None = None
 
     # --- the request ---
 
@@ -48,7 +48,7 @@ class WebStream:
         path = head.path.partition("?")[0]
         caller = head.caller
         request = WebRequest(
-            head.verb, path, head.host, head.fields, caller.peer, head.timeout, bytes(self._body), caller.visitor
+            head.verb, path, head.host, head.fields, caller.peer, head.timeout, bytes(self._body), caller.auth
         )
         self._ongoing = self._gateway.serve(request, self)
 

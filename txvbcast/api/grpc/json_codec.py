@@ -32,7 +32,7 @@ def encode(message: Any) -> bytes:
 
 
 def merged(parts: Sequence[bytes]) -> bytes:
-    """One message of its parts, as :class:`~txvbcast.api.grpc.calls.Spread` describes them."""
+    """One message of its parts, as :class:`~txvbcast.api.grpc.calls.ChunkedResponse` describes them."""
     lists, rest = [part for part in parts[:-1] if part != b"{}"], parts[-1]
     if not lists:
         return rest

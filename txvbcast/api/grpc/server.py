@@ -15,9 +15,9 @@ from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
 from txvbcast.api.grpc.dispatch import LATE, STOPPED, ServedStream, perform
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
 from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, frame
-from txvbcast.api.http2.headers import Head, block_of
-from txvbcast.api.http2.streams import Receiver, Stream
-from txvbcast.api.listeners.caller import Caller
+from txvbcast.api.http2.headers import RequestHeaders, block_of
+from txvbcast.api.http2.streams import Http2Stream, RequestHandler
+from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.requirements import NOTHING
 
 _HEAD_FIELDS: Final = [(":status", "200"), ("content-type", "application/grpc")]
@@ -43,7 +43,7 @@ class GrpcServer:
         self._deadlines = deadlines
         self._by_token = by_token
 
-    def open(self, head: Head, stream: Stream) -> Receiver:
+    def open(self, head: RequestHeaders, stream: Http2Stream) -> RequestHandler:
         """Find out who answers a request."""
         method, caller = self._methods.get(head.path) or self._unknown(head.path), head.caller
         try:
@@ -79,7 +79,7 @@ def _refusing(error: CallError) -> Method:
     return Method("", None, None, "", NOTHING, open=refuse)
 
 
-def _last(stream: Stream, block: bytes) -> bytes:
+def _last(stream: Http2Stream, block: bytes) -> bytes:
     """The frame that ends ``stream`` with that block of fields."""
     return frame(HEADERS, END_HEADERS | END_STREAM, stream.stream_id, block)
 
@@ -101,7 +101,7 @@ def _parsed(method: Method, message: bytes) -> Any:
 
 
 class UnaryCall:
-    """A call with one request and one answer: provides :class:`Receiver` and :class:`~.serving.Answering`."""
+    """A call with one request and one answer: provides :class:`RequestHandler` and :class:`~.serving.Answering`."""
 
     __slots__ = (
         "_caller", "_coming", "_deadlines", "_is_over", "_message", "_method", "_reader", "_stream", "_timeout_s"
@@ -110,8 +110,8 @@ class UnaryCall:
     def __init__(
         self,
         method: Method,
-        caller: Caller,
-        stream: Stream,
+        caller: CallInfo,
+        stream: Http2Stream,
         reader: MessageReader,
         deadlines: Deadlines,
         timeout_s: float | None,
@@ -209,15 +209,15 @@ class UnaryCall:
 
 
 class StreamCall:
-    """A call of many messages: provides :class:`Receiver` and :class:`~.serving.Sink`."""
+    """A call of many messages: provides :class:`RequestHandler` and :class:`~.serving.Sink`."""
 
     __slots__ = ("_deadlines", "_has_begun", "_is_over", "_method", "_reader", "_served", "_stream", "_timeout_s")
 
     def __init__(
         self,
         method: Method,
-        caller: Caller,
-        stream: Stream,
+        caller: CallInfo,
+        stream: Http2Stream,
         reader: MessageReader,
         deadlines: Deadlines,
         timeout_s: float | None,

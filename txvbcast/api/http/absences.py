@@ -10,7 +10,7 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import answer, body_of
-from txvbcast.api.interfaces import Node
+from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.node.deferrable_changes import Notice
 
@@ -18,7 +18,7 @@ from txvbcast.node.deferrable_changes import Notice
 class AbsenceRequests:
     """The handlers that announce, update, end and list absences."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: ApiHost) -> None:
         self._node = node
 
     def list_all(self, request: Request) -> bytes:

@@ -16,11 +16,11 @@ from twisted.web.server import Request
 from werkzeug.exceptions import HTTPException, MethodNotAllowed
 from werkzeug.routing import BaseConverter
 
-from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http import parsing
 from txvbcast.api.http.absences import AbsenceRequests
 from txvbcast.api.http.backup import BackupStream
-from txvbcast.api.http.dashboard_routes import PageRequests
+from txvbcast.api.http.dashboard_routes import DashboardRequests
 from txvbcast.api.http.events import EventStream
 from txvbcast.api.http.kv import WITNESS, KeyRequests
 from txvbcast.api.http.leases import LeaseRequests
@@ -29,16 +29,16 @@ from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field, of_submission
 from txvbcast.api.http.routing import Routes
-from txvbcast.api.http.site import ApiSite, Authenticate, answer, answer_text, body_of, problem_body, visitor_of
+from txvbcast.api.http.site import ApiSite, Authenticate, answer, answer_text, auth_of, body_of, problem_body
 from txvbcast.api.http.sse import KIND, last_event_id
 from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.users import UserRequests
-from txvbcast.api.interfaces import Backups, HttpLimits, Leases, Node
+from txvbcast.api.interfaces import ApiHost, BackupProvider, HttpLimits, LeaseControl
 from txvbcast.config.reloading import Reloaded
 from txvbcast.errors import Committed, ConfigError, Forbidden, NoQuorum, SubmissionError
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.node.user_admin import UserChanges
+from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import Access, Open
 from txvbcast.security.requirements import (
     ADMIN,
@@ -92,18 +92,18 @@ class HttpApi:
 
     def __init__(
         self,
-        node: Node,
+        node: ApiHost,
         node_id: int,
         clock: IReactorTime,
         kv: KeyValueManager | None = None,
         *,
         limits: HttpLimits | None = None,
-        backups: Backups | None = None,
-        leases: Leases | None = None,
+        backups: BackupProvider | None = None,
+        leases: LeaseControl | None = None,
         access: Access | None = None,
-        users: UserChanges | None = None,
+        users: UserAdmin | None = None,
         reload: Callable[[], Reloaded] | None = None,
-        pages: Pages | None = None,
+        pages: ViewerTokens | None = None,
         support: Support | None = None,
         by_authorization: Authenticate | None = None,
         is_own_name: Callable[[str], bool] = lambda host: True,
@@ -121,7 +121,7 @@ class HttpApi:
         self._users = UserRequests(self._keys, users)
         self._absences = AbsenceRequests(node)
         self._members = MemberRequests(node)
-        self._page = PageRequests(node, node_id, self._limits, clock, self.access, pages or Pages())
+        self._page = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())
         self._backups = backups
         self._reload = reload
         self._support = support
@@ -210,10 +210,10 @@ class HttpApi:
             check_manager(body.rm)
         except ValueError as error:
             raise bad_field("rm", str(error)) from error
-        visitor = visitor_of(request)
-        if not visitor.may_everything:
+        auth = auth_of(request)
+        if not auth.may_everything:
             is_of_keys = self._kv is not None and body.rm == self._kv.name
-            check_transaction(self.access, visitor, payload, self._keys.of_lease if is_of_keys else None)
+            check_transaction(self.access, auth, payload, self._keys.of_lease if is_of_keys else None)
         committed = await self._submitter.submit(
             body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
         )
@@ -345,7 +345,7 @@ class HttpApi:
         read_query(request.uri)
         if self._support is None:
             raise Problem("not-found", "this node has no configuration of which it could tell")
-        return answer(request, await self._support.document())
+        return answer(request, await self._support.to_json())
 
     # --- members ---
 
@@ -427,7 +427,7 @@ class HttpApi:
             request.setHeader(b"Content-Type", KIND)
             return b""
         stream = EventStream(request, self._node.events, last_id, self._limits, self._clock)
-        let_go = self.access.hold(visitor_of(request), None, EVERYTHING, lambda error: stream.close())
+        let_go = self.access.hold(auth_of(request), None, EVERYTHING, lambda error: stream.close())
         self._streams.add(stream)
         try:
             stream.start(follow)
@@ -514,7 +514,7 @@ class HttpApi:
     @app.handle_errors(Forbidden)
     def on_forbidden(self, request: Any, failure: Failure) -> bytes:
         """Respond to a caller that lacks a permission or is not authenticated."""
-        if visitor_of(request).user:
+        if auth_of(request).user:
             return problem_body(request, Problem("forbidden", failure.getErrorMessage()))
         body = problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
         return self._page.file(request, "locked.html") if request.path == b"/" else body

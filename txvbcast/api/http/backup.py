@@ -12,7 +12,7 @@ from twisted.web.server import Request
 from zope.interface import implementer
 
 from txvbcast.api.http.site import cut_off
-from txvbcast.api.interfaces import Backup
+from txvbcast.api.interfaces import BackupStreamSource
 
 _log = Logger()
 
@@ -26,7 +26,7 @@ class BackupStream:
     :param still_s: for so long the client may take nothing.
     """
 
-    def __init__(self, request: Request, backup: Backup, still_s: float, clock: IReactorTime) -> None:
+    def __init__(self, request: Request, backup: BackupStreamSource, still_s: float, clock: IReactorTime) -> None:
         self._request = request
         self._backup = backup
         self._still_s = still_s

@@ -8,15 +8,15 @@ from typing import Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.server import Request
 
-from txvbcast.api.dashboard.live import Live
-from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.dashboard.live import LiveFeed
+from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http.dashboard_stream import Viewer
 from txvbcast.api.http.parsing import choice, read_query
 from txvbcast.api.http.problems import Problem
-from txvbcast.api.http.site import visitor_of
+from txvbcast.api.http.site import auth_of
 from txvbcast.api.http.sse import KIND
-from txvbcast.api.interfaces import HttpLimits, Node
-from txvbcast.security.access import Access, Right, Unknown
+from txvbcast.api.interfaces import ApiHost, HttpLimits
+from txvbcast.security.access import Access, Action, Unauthenticated
 from txvbcast.wire.key_range import EVERYTHING
 
 _KINDS: Final = {
@@ -33,13 +33,13 @@ _POLICY: Final = (
 )
 
 
-class PageRequests:
+class DashboardRequests:
     """Those of one node's page."""
 
     def __init__(
-        self, node: Node, node_id: int, limits: HttpLimits, clock: IReactorTime, access: Access, pages: Pages
+        self, node: ApiHost, node_id: int, limits: HttpLimits, clock: IReactorTime, access: Access, pages: ViewerTokens
     ) -> None:
-        self.live = Live(node, node_id, clock)
+        self.live = LiveFeed(node, node_id, clock)
         self._limits = limits
         self._clock = clock
         self._access = access
@@ -79,21 +79,21 @@ class PageRequests:
         query = read_query(request.uri, "follow", "pass")
         follow = choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
         shown = query.get("pass")
-        visitor = visitor_of(request)
+        auth = auth_of(request)
         if shown is not None:
             try:
-                visitor = self._pages.holder(shown, visitor)
-            except Unknown as error:
+                auth = self._pages.holder(shown, auth)
+            except Unauthenticated as error:
                 raise Problem("forbidden", str(error), {"field": "pass"}) from None
             request.setHeader(b"Access-Control-Allow-Origin", b"*")
         if len(self._viewers) >= self._limits.viewers_max:
             raise Problem("overloaded", f"{len(self._viewers)} browsers have the page of this node open already")
 
         def may_operate() -> bool:
-            return self._access.may(visitor, Right.OPERATE)
+            return self._access.may(auth, Action.OPERATE)
 
-        viewer = Viewer(request, self.live, self._pages, visitor, may_operate, self._limits.keep_alive_s, self._clock)
-        let_go = self._access.hold(visitor, None, EVERYTHING, lambda error: viewer.close())
+        viewer = Viewer(request, self.live, self._pages, auth, may_operate, self._limits.keep_alive_s, self._clock)
+        let_go = self._access.hold(auth, None, EVERYTHING, lambda error: viewer.close())
         if request.method == b"HEAD":
             let_go()
             request.setHeader(b"Content-Type", KIND)

@@ -8,11 +8,11 @@ from typing import Any, Final
 from twisted.internet.interfaces import IReactorTime
 from twisted.web.server import Request
 
-from txvbcast.api.dashboard.live import Live, frame
-from txvbcast.api.dashboard.viewer_tokens import Pages
+from txvbcast.api.dashboard.live import LiveFeed, frame
+from txvbcast.api.dashboard.viewer_tokens import ViewerTokens
 from txvbcast.api.http.sse import ServerSentEvents
 from txvbcast.config import CHANGE_KINDS
-from txvbcast.security.access import Visitor
+from txvbcast.security.access import AuthContext
 
 #: Of the stream: a page goes on only at a node whose stream has the same one.
 VERSION: Final = 1
@@ -30,9 +30,9 @@ class Viewer(ServerSentEvents):
     def __init__(
         self,
         request: Request,
-        live: Live,
-        pages: Pages,
-        visitor: Visitor,
+        live: LiveFeed,
+        pages: ViewerTokens,
+        auth: AuthContext,
         may_operate: Callable[[], bool],
         keep_alive_s: float,
         clock: IReactorTime,
@@ -40,7 +40,7 @@ class Viewer(ServerSentEvents):
         super().__init__(request, keep_alive_s, clock)
         self._live = live
         self._pages = pages
-        self._visitor = visitor
+        self._auth = auth
         self._may_operate = may_operate
         self._clock = clock
         self._is_behind = True
@@ -61,7 +61,7 @@ class Viewer(ServerSentEvents):
             "version": VERSION,
             "may_operate": greeting[1],
             "kinds": CHANGE_KINDS,
-            "others": self._pages.passes(self._visitor),
+            "others": self._pages.passes(self._auth),
         }
         self._request.write(frame("here", said))
 

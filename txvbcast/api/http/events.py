@@ -11,7 +11,7 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.site import cut_off
 from txvbcast.api.http.sse import ServerSentEvents, gap
-from txvbcast.api.interfaces import Event, EventLog, HttpLimits
+from txvbcast.api.interfaces import Event, EventSource, HttpLimits
 
 _log = Logger()
 
@@ -28,7 +28,9 @@ class EventStream(ServerSentEvents):
     events that it has left unread since then are more than the limit it is disconnected.
     """
 
-    def __init__(self, request: Request, log: EventLog, last_id: int, limits: HttpLimits, clock: IReactorTime) -> None:
+    def __init__(
+        self, request: Request, log: EventSource, last_id: int, limits: HttpLimits, clock: IReactorTime
+    ) -> None:
         super().__init__(request, limits.keep_alive_s, clock)
         self._events = log
         self._last_id = last_id

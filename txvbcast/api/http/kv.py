@@ -11,33 +11,33 @@ from twisted.web.server import Request
 from txvbcast.api.http import parsing
 from txvbcast.api.http.kv_commands import PARAMETERS, perform
 from txvbcast.api.http.kv_json import done
-from txvbcast.api.http.kv_list import Listing, pieces
+from txvbcast.api.http.kv_list import ListingProducer, pieces
 from txvbcast.api.http.kv_txn import TransactionBody, transaction
 from txvbcast.api.http.kv_watch import KeyWatch
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
-from txvbcast.api.http.site import answer, answer_bytes, body_of, visitor_of
+from txvbcast.api.http.site import answer, answer_bytes, auth_of, body_of
 from txvbcast.api.http.sse import KIND, last_event_id
 from txvbcast.api.http.submit import Submitter
-from txvbcast.api.interfaces import HttpLimits, Node
+from txvbcast.api.interfaces import ApiHost, HttpLimits
 from txvbcast.errors import Committed
-from txvbcast.kv.cooperative import arranged, worked_off
+from txvbcast.kv.cooperative import run_cooperatively, sort_cooperatively
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.txn_results import results
-from txvbcast.security.access import Access, Right
+from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import check_lease, check_operation
-from txvbcast.wire.key_names import span_of
-from txvbcast.wire.key_range import Span, with_prefix
+from txvbcast.wire.key_names import range_of
+from txvbcast.wire.key_range import KeyRange, with_prefix
 from txvbcast.wire.kv import mismatch
 from txvbcast.wire.kv_operations import (
     NUMBER_MAX,
-    Choose,
     Compare,
-    ReadKeys,
+    PutOp,
+    RangeOp,
     Relation,
-    SetKey,
     Target,
-    Transaction,
+    Txn,
+    TxnCommand,
     not_yet,
 )
 from txvbcast.wire.messages import U64_MAX, Mode
@@ -54,7 +54,7 @@ class KeyRequests:
 
     def __init__(
         self,
-        node: Node,
+        node: ApiHost,
         kv: KeyValueManager | None,
         submitter: Submitter,
         limits: HttpLimits,
@@ -116,11 +116,11 @@ class KeyRequests:
         if parsing.choice("watch", query.pop("watch", "0"), ("0", "1")) == "1":
             return await self._watch(request)
         read_query(request.uri, "prefix", "consistency", "timeout_ms", "watch")
-        self._access.check(visitor_of(request), Right.READ, with_prefix(query.get("prefix", "").encode()))
+        self._access.check(auth_of(request), Action.READ, with_prefix(query.get("prefix", "").encode()))
         kv = self.store()
         await self.be_current(query)
-        await arranged(kv)
-        listing = Listing(request, pieces(kv.items(query.get("prefix", "")), self._node.applied))
+        await sort_cooperatively(kv)
+        listing = ListingProducer(request, pieces(kv.items(query.get("prefix", "")), self._node.applied))
         await listing.done
         return None
 
@@ -141,7 +141,7 @@ class KeyRequests:
             request, self._node, kv, query.get("prefix", ""), first, self._limits.keep_alive_s, self._clock
         )
         span = with_prefix(query.get("prefix", "").encode())
-        let_go = self._access.hold(visitor_of(request), Right.READ, span, lambda error: watch.close())
+        let_go = self._access.hold(auth_of(request), Action.READ, span, lambda error: watch.close())
         self._watches.add(watch)
         try:
             watch.start(follow)
@@ -155,18 +155,18 @@ class KeyRequests:
         """Compare, and do one thing or another, as one change."""
         query = read_query(request.uri, *PARAMETERS)
         asked = transaction(read_body(body_of(request), TransactionBody))
-        visitor = visitor_of(request)
-        if not visitor.may_everything:
-            check_operation(self._access, visitor, asked, self.of_lease)
+        auth = auth_of(request)
+        if not auth.may_everything:
+            check_operation(self._access, auth, asked, self.of_lease)
         kv = self.revised_store("transactions on several keys")
         if asked.changes_nothing:
             await self._node.read_barrier(parsing.timeout_s(query))
-            await arranged(kv)
+            await sort_cooperatively(kv)
             result, seq = kv.look(asked), self._node.applied
         else:
             committed, result = await perform(self._submitter, kv, asked, query, "then")
             seq = committed.seq
-            await arranged(kv)
+            await sort_cooperatively(kv)
         assert result.done is not None
         (chosen,) = result.done.steps
         found: list[dict[str, Any]] = []
@@ -177,7 +177,7 @@ class KeyRequests:
                 if len(each.keys or ()) >= KEYS_AT_ONCE:
                     yield
 
-        await worked_off(read())
+        await run_cooperatively(read())
         document = {"succeeded": chosen.succeeded, "seq": seq, "revision": result.revision, "results": found}
         return answer(request, document)
 
@@ -186,7 +186,7 @@ class KeyRequests:
     async def get(self, request: Request, key: str) -> bytes:
         """The value of a key."""
         query = read_query(request.uri, "consistency", "timeout_ms")
-        self._access.check(visitor_of(request), Right.READ, Span(*span_of(key.encode())))
+        self._access.check(auth_of(request), Action.READ, KeyRange(*range_of(key.encode())))
         kv = self.store()
         check_key(kv, key)
         await self.be_current(query)
@@ -199,7 +199,7 @@ class KeyRequests:
     async def put(self, request: Request, key: str) -> bytes:
         """Set a key to the body."""
         query = read_query(request.uri, "lease", "if_version", *PARAMETERS)
-        self._access.check(visitor_of(request), Right.WRITE, Span(*span_of(key.encode())))
+        self._access.check(auth_of(request), Action.WRITE, KeyRange(*range_of(key.encode())))
         if "lease" in query:
             return await self._put_with_lease(request, key, query)
         kv = self.store()
@@ -210,7 +210,7 @@ class KeyRequests:
     async def delete(self, request: Request, key: str) -> bytes:
         """Remove a key; not-found when it was not there."""
         query = read_query(request.uri, "if_version", *PARAMETERS)
-        self._access.check(visitor_of(request), Right.WRITE, Span(*span_of(key.encode())))
+        self._access.check(auth_of(request), Action.WRITE, KeyRange(*range_of(key.encode())))
         kv = self.store()
         check_key(kv, key)
         return await self._write(request, kv, key, kv.delete_payload(key, _if_version(query)), query)
@@ -220,12 +220,12 @@ class KeyRequests:
         lease = parsing.number(query, "lease", 1, NUMBER_MAX)
         wanted = parsing.number(query, "if_version", 0, NUMBER_MAX)
         kv = self.revised_store("leases")
-        check_lease(self._access, visitor_of(request), self.of_lease(lease or 0))
+        check_lease(self._access, auth_of(request), self.of_lease(lease or 0))
         check_key(kv, key)
-        span = span_of(key.encode())
+        span = range_of(key.encode())
         compares = () if wanted is None else (Compare(*span, Target.SEQ, Relation.EQUAL, wanted),)
-        steps = (ReadKeys(*span), SetKey(span[0], body_of(request), lease), ReadKeys(*span))
-        asked = Transaction((Choose(compares, 2, 1), *steps))
+        steps = (RangeOp(*span), PutOp(span[0], body_of(request), lease), RangeOp(*span))
+        asked = TxnCommand((Txn(compares, 2, 1), *steps))
         committed, result = await perform(self._submitter, kv, asked, query, "value")
         assert result.done is not None
         (chosen,) = result.done.steps

@@ -10,7 +10,15 @@ from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.submit import Submitter
 from txvbcast.errors import Committed
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.wire.kv_operations import Command, Failure, Result, Revoke, decode_outcome, encode_command, why
+from txvbcast.wire.kv_operations import (
+    Command,
+    CommandFailure,
+    CommandResult,
+    RevokeLease,
+    decode_outcome,
+    encode_command,
+    why,
+)
 from txvbcast.wire.messages import Mode
 
 #: The parameters of a request that has something performed.
@@ -26,7 +34,7 @@ def no_such_lease(lease: int) -> Problem:
 
 async def perform(
     submitter: Submitter, kv: KeyValueManager, command: Command, query: Mapping[str, str], field: str
-) -> tuple[Committed, Result]:
+) -> tuple[Committed, CommandResult]:
     """The place of the command in the log, and what came of it.
 
     :param query: of the request, with no others than :data:`PARAMETERS`; field: what would have to be smaller.
@@ -39,9 +47,9 @@ async def perform(
         result = decode_outcome(committed.result)
     except ValueError as error:
         raise bad_field("request_id", "it belongs to a transaction of another kind") from error
-    if result.failure is Failure.NO_SUCH_LEASE and isinstance(command, Revoke):
+    if result.failure is CommandFailure.NO_SUCH_LEASE and isinstance(command, RevokeLease):
         raise no_such_lease(command.lease)
     if result.failure:
-        kind = "not-found" if result.failure is Failure.NO_SUCH_LEASE else "aborted"
+        kind = "not-found" if result.failure is CommandFailure.NO_SUCH_LEASE else "aborted"
         raise Problem(kind, why(result.failure), {"seq": committed.seq})
     return committed, result

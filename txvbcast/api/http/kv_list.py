@@ -13,7 +13,7 @@ from zope.interface import implementer
 from txvbcast.api.http.parsing import bytes_field
 
 #: A piece is written when it has this many bytes or more.
-PIECE_BYTES = 1 << 16
+CHUNK_BYTES = 1 << 16
 
 
 def pieces(items: Iterable[tuple[str, bytes, int]], applied: int) -> Iterator[bytes]:
@@ -22,7 +22,7 @@ def pieces(items: Iterable[tuple[str, bytes, int]], applied: int) -> Iterator[by
     for number, (key, value, version) in enumerate(items):
         piece += b",\n" if number else b"\n"
         piece += msgspec.json.encode({"key": key, **bytes_field("value", value), "version": version})
-        if len(piece) >= PIECE_BYTES:
+        if len(piece) >= CHUNK_BYTES:
             yield bytes(piece)
             piece.clear()
     piece += b'\n],"applied":%d}\n' % applied
@@ -30,7 +30,7 @@ def pieces(items: Iterable[tuple[str, bytes, int]], applied: int) -> Iterator[by
 
 
 @implementer(IPullProducer)
-class Listing:
+class ListingProducer:
     """Writes ``pieces`` to ``request`` as fast as the client reads; ``done`` fires at the end."""
 
     def __init__(self, request: Request, pieces: Iterator[bytes]) -> None:

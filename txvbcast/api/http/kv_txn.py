@@ -9,20 +9,20 @@ import msgspec
 
 from txvbcast.api.http.parsing import either, shaped
 from txvbcast.api.http.problems import bad_field
-from txvbcast.wire.key_names import span_of, span_of_prefix
+from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv import KEY_CHARS_MAX
 from txvbcast.wire.kv_operations import (
     NUMBER_MAX,
     OPERATIONS_MAX,
-    Choose,
     Compare,
-    ReadKeys,
+    DeleteRangeOp,
+    PutOp,
+    RangeOp,
     Relation,
-    RemoveKeys,
-    SetKey,
     Step,
     Target,
-    Transaction,
+    Txn,
+    TxnCommand,
 )
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_CHARS_MAX)]
@@ -93,16 +93,16 @@ class DeletePrefixStep(_Body, frozen=True):
 _STEPS: Final[Mapping[str, tuple[type[msgspec.Struct], Callable[[Any, str], Step]]]] = {
     "put": (
         PutStep,
-        lambda step, place: SetKey(
+        lambda step, place: PutOp(
             step.put.encode(), either("value", step.value, step.value_b64, f"{place}."), step.lease
         ),
     ),
-    "get": (GetStep, lambda step, place: ReadKeys(*span_of(step.get.encode()))),
-    "list": (ListStep, lambda step, place: ReadKeys(*span_of_prefix(step.list.encode()))),
-    "delete": (DeleteStep, lambda step, place: RemoveKeys(*span_of(step.delete.encode()))),
+    "get": (GetStep, lambda step, place: RangeOp(*range_of(step.get.encode()))),
+    "list": (ListStep, lambda step, place: RangeOp(*range_of_prefix(step.list.encode()))),
+    "delete": (DeleteStep, lambda step, place: DeleteRangeOp(*range_of(step.delete.encode()))),
     "delete_prefix": (
         DeletePrefixStep,
-        lambda step, place: RemoveKeys(*span_of_prefix(step.delete_prefix.encode())),
+        lambda step, place: DeleteRangeOp(*range_of_prefix(step.delete_prefix.encode())),
     ),
 }
 _FACTS: Final[Mapping[str, Target]] = {
@@ -116,14 +116,14 @@ _FACTS: Final[Mapping[str, Target]] = {
 }
 
 
-def transaction(body: TransactionBody) -> Transaction:
+def transaction(body: TransactionBody) -> TxnCommand:
     """What the store is to perform.
 
     :raises Problem: a condition or a step makes no sense.
     """
     compares = tuple(_compare(each, f"if[{place}]") for place, each in enumerate(body.conditions))
     then, otherwise = _steps(body.then, "then"), _steps(body.otherwise, "else")
-    return Transaction((Choose(compares, len(then), len(otherwise)), *then, *otherwise))
+    return TxnCommand((Txn(compares, len(then), len(otherwise)), *then, *otherwise))
 
 
 def _steps(documents: Sequence[dict[str, Any]], name: str) -> list[Step]:
@@ -149,5 +149,5 @@ def _compare(condition: Condition, place: str) -> Compare:
     if target is Target.VALUE:
         operand = either("value", condition.value, condition.value_b64, f"{place}.")
     if condition.key is not None:
-        return Compare(*span_of(condition.key.encode()), target, condition.relation, operand)
-    return Compare(*span_of_prefix((condition.prefix or "").encode()), target, condition.relation, operand)
+        return Compare(*range_of(condition.key.encode()), target, condition.relation, operand)
+    return Compare(*range_of_prefix((condition.prefix or "").encode()), target, condition.relation, operand)

@@ -13,7 +13,7 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.kv_json import changed
 from txvbcast.api.http.sse import ServerSentEvents, gap
-from txvbcast.api.interfaces import Node
+from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import SubmissionError
 from txvbcast.kv.change_feed import CHANGES_AT_ONCE, EntryPart, parts
 from txvbcast.kv.manager import KeyValueManager
@@ -47,7 +47,7 @@ class KeyWatch(ServerSentEvents):
     def __init__(
         self,
         request: Request,
-        node: Node,
+        node: ApiHost,
         kv: KeyValueManager,
         prefix: str,
         first: int | None,
@@ -103,7 +103,7 @@ class KeyWatch(ServerSentEvents):
     def _go_behind(self, seq: int) -> None:
         """Tell next what comes behind that entry."""
         self._seen = seq
-        self._place = self._kv.store.history.place_behind_entry(seq)
+        self._place = self._kv.store.history.position_after_entry(seq)
 
     def _pump(self) -> None:
         if not self._may_write() or self._call is not None:

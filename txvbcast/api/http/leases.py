@@ -17,14 +17,14 @@ from txvbcast.api.http.kv import KeyRequests
 from txvbcast.api.http.kv_commands import no_such_lease, perform
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem
-from txvbcast.api.http.site import answer, body_of, visitor_of
+from txvbcast.api.http.site import answer, auth_of, body_of
 from txvbcast.api.http.submit import Submitter
-from txvbcast.api.interfaces import Leases
+from txvbcast.api.interfaces import LeaseControl
 from txvbcast.config.units import DURATION_S_MAX
-from txvbcast.security.access import Access, Right
+from txvbcast.security.access import Access, Action
 from txvbcast.security.requirements import check_keeping, check_lease
 from txvbcast.wire.key_names import key_of
-from txvbcast.wire.kv_operations import NUMBER_MAX, Grant, Revoke
+from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
 
 #: Ids that are chosen here are numbers that every reader of JSON can hold.
@@ -47,7 +47,7 @@ class LeaseRequests:
     """
 
     def __init__(
-        self, keys: KeyRequests, submitter: Submitter, times: Leases | None, clock: IReactorTime, access: Access
+        self, keys: KeyRequests, submitter: Submitter, times: LeaseControl | None, clock: IReactorTime, access: Access
     ) -> None:
         self._keys = keys
         self._submitter = submitter
@@ -75,7 +75,7 @@ class LeaseRequests:
         body = read_body(body_of(request), GrantBody)
         kv = self._keys.revised_store("leases")
         lease = body.lease or secrets.randbelow(CHOSEN_MAX) + 1
-        await perform(self._submitter, kv, Grant(lease, body.ttl_s), query, "lease")
+        await perform(self._submitter, kv, GrantLease(lease, body.ttl_s), query, "lease")
         return answer(request, _document(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
 
     async def look_up(self, request: Request, lease: int) -> bytes:
@@ -86,7 +86,7 @@ class LeaseRequests:
         await self._keys.be_current(query)
         time = await self._told(self._clock_of_leases.look_up(lease), query)
         names = self._keys.of_lease(lease)
-        check_lease(self._access, visitor_of(request), names, Right.READ)
+        check_lease(self._access, auth_of(request), names, Action.READ)
         keys = [bytes_field("key", key_of(name)) for name in sorted(names)]
         return answer(request, {**_existing(lease, time), "keys": keys})
 
@@ -94,7 +94,7 @@ class LeaseRequests:
         """Give a lease its full time anew."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        check_keeping(self._access, visitor_of(request), self._keys.of_lease(lease))
+        check_keeping(self._access, auth_of(request), self._keys.of_lease(lease))
         self._keys.revised_store("leases")
         time = await self._told(self._clock_of_leases.keep(lease), query)
         return answer(request, _existing(lease, time))
@@ -103,13 +103,13 @@ class LeaseRequests:
         """End a lease, and delete its keys."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        check_lease(self._access, visitor_of(request), self._keys.of_lease(lease))
+        check_lease(self._access, auth_of(request), self._keys.of_lease(lease))
         kv = self._keys.revised_store("leases")
-        committed, result = await perform(self._submitter, kv, Revoke(lease), query, "lease")
+        committed, result = await perform(self._submitter, kv, RevokeLease(lease), query, "lease")
         return answer(request, {"lease": lease, "seq": committed.seq, "revision": result.revision})
 
     @property
-    def _clock_of_leases(self) -> Leases:
+    def _clock_of_leases(self) -> LeaseControl:
         assert self._times is not None  # whoever has a store has one
         return self._times
 

@@ -10,7 +10,7 @@ from twisted.web.server import Request
 from txvbcast.api.http.parsing import MasterBody, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
 from txvbcast.api.http.site import answer, body_of
-from txvbcast.api.interfaces import Node
+from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.validation import check_name
 from txvbcast.errors import Unsafe
@@ -41,7 +41,7 @@ class NoBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class MemberRequests:
     """The handlers that list and change the members, and move the master."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: ApiHost) -> None:
         self._node = node
 
     def list_all(self, request: Request) -> bytes:

@@ -16,7 +16,7 @@ from twisted.internet.task import deferLater
 
 from txvbcast.config import EVENT_KINDS
 from txvbcast.core import epochs
-from txvbcast.node.metrics import BOUNDS_S, Figures
+from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 from txvbcast.wire.messages import Standing
 
 #: So many are written in one go: that takes less than half a millisecond.
@@ -30,11 +30,11 @@ _STANDINGS: Final = tuple(standing.value for standing in Standing)
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
 
 
-class Node(Protocol):
+class MetricsSource(Protocol):
     """What is asked: the driver has it."""
 
     @property
-    def figures(self) -> Figures:
+    def figures(self) -> NodeMetrics:
         """What it counts of its work."""
 
     def status(self) -> dict[str, Any]:
@@ -42,11 +42,11 @@ class Node(Protocol):
 
 
 @attrs.frozen
-class Reading:
+class MetricsSample:
     """A node at one moment."""
 
     status: Mapping[str, Any]
-    figures: Figures
+    figures: NodeMetrics
 
 
 #: A value, and those of the labels before it; None: there is none now.
@@ -54,7 +54,7 @@ Sample = tuple[Any, ...]
 
 
 @attrs.frozen
-class Figure:
+class MetricSpec:
     """A metric.
 
     :ivar name: as Prometheus has it, with unit and ``_total``; told: what it says, for people.
@@ -64,14 +64,14 @@ class Figure:
     name: str
     told: str
     labels: tuple[str, ...]
-    read: Callable[[Reading], Iterable[Sample]]
+    read: Callable[[MetricsSample], Iterable[Sample]]
 
     @property
     def kind(self) -> str:
         """``counter`` or ``gauge``."""
         return "counter" if self.name.endswith("_total") else "gauge"
 
-    def family(self, reading: Reading) -> Metric:
+    def family(self, reading: MetricsSample) -> Metric:
         """It and its samples."""
         make = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
         family = make(self.name, self.told, labels=self.labels)
@@ -82,7 +82,7 @@ class Figure:
 
 
 @attrs.frozen
-class Latencies:
+class LatencyMetric:
     """The one histogram: how long flights take, by mode."""
 
     name: str
@@ -90,7 +90,7 @@ class Latencies:
     labels: tuple[str, ...] = ("mode",)
     kind: str = "histogram"
 
-    def family(self, reading: Reading) -> Metric:
+    def family(self, reading: MetricsSample) -> Metric:
         """It and its samples."""
         family = HistogramMetricFamily(self.name, self.told, labels=self.labels)
         for mode, latencies in reading.figures.committed.items():
@@ -102,66 +102,66 @@ class Latencies:
 # --- how they are read ---------------------------------------------------------------------------
 
 
-def _status(name: str, told: str, *path: str, per: float = 1) -> Figure:
+def _status(name: str, told: str, *path: str, per: float = 1) -> MetricSpec:
     """A number of the status: where it is, and how many of its units are one of the metric's."""
 
-    def read(reading: Reading) -> Iterator[Sample]:
+    def read(reading: MetricsSample) -> Iterator[Sample]:
         value: Any = reading.status
         for key in path:
             value = None if value is None else value[key]
         yield (None if value is None else value / per,)
 
-    return Figure(name, told, (), read)
+    return MetricSpec(name, told, (), read)
 
 
-def _one(name: str, told: str, read: Callable[[Reading], Any]) -> Figure:
-    return Figure(name, told, (), lambda reading: [(read(reading),)])
+def _one(name: str, told: str, read: Callable[[MetricsSample], Any]) -> MetricSpec:
+    return MetricSpec(name, told, (), lambda reading: [(read(reading),)])
 
 
-def _of_members(name: str, told: str, key: str, per: float = 1) -> Figure:
+def _of_members(name: str, told: str, key: str, per: float = 1) -> MetricSpec:
     """A number that the status has for each member, where it is known."""
 
-    def read(reading: Reading) -> Iterator[Sample]:
+    def read(reading: MetricsSample) -> Iterator[Sample]:
         for member in reading.status["members"]:
             value = member[key]
             yield member["node_id"], member["name"], None if value is None else value / per
 
-    return Figure(name, told, ("member", "name"), read)
+    return MetricSpec(name, told, ("member", "name"), read)
 
 
-def _of_absences(name: str, told: str, key: str) -> Figure:
-    def read(reading: Reading) -> Iterator[Sample]:
+def _of_absences(name: str, told: str, key: str) -> MetricSpec:
+    def read(reading: MetricsSample) -> Iterator[Sample]:
         return ((each["kind"], each["source"], each[key]) for each in reading.status["absences"])
 
-    return Figure(name, told, ("kind", "source"), read)
+    return MetricSpec(name, told, ("kind", "source"), read)
 
 
 def _one_of(known: Collection[str], present: str) -> Iterator[tuple[str, int]]:
     return ((each, int(each == present)) for each in known)
 
 
-def _standings(reading: Reading) -> Iterator[Sample]:
+def _standings(reading: MetricsSample) -> Iterator[Sample]:
     for member in reading.status["members"]:
         for standing, value in _one_of(_STANDINGS, member["standing"]):
             yield member["node_id"], member["name"], standing, value
 
 
-def _hook_runs(reading: Reading) -> Iterator[Sample]:
+def _hook_runs(reading: MetricsSample) -> Iterator[Sample]:
     counters = [hook["counters"] for hook in reading.status["hooks"]]
     return ((outcome, sum(each[outcome] for each in counters)) for outcome in ("done", "failed", "dropped"))
 
 
 _INFO: Final = ("cluster", "cluster_id", "node_id", "name")
 
-FIGURES: Final[tuple[Figure | Latencies, ...]] = (
+METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
     # the node
-    Figure(
+    MetricSpec(
         "txvbcast_node_info",
         "Always 1; the labels say which node this is",
         _INFO,
         lambda reading: [(*(reading.status[key] for key in _INFO), 1)],
     ),
-    Figure(
+    MetricSpec(
         "txvbcast_node_state",
         "1 for the state in which this node is, else 0",
         ("state",),
@@ -180,24 +180,24 @@ FIGURES: Final[tuple[Figure | Latencies, ...]] = (
          lambda reading: reading.figures.events["master_changed"]),
     _one("txvbcast_elections_total", "Elections in which this node wanted to be master",
          lambda reading: reading.figures.elections),
-    Figure(
+    MetricSpec(
         "txvbcast_events_total",
         "Events of this node, by kind",
         ("kind",),
         lambda reading: ((kind, reading.figures.events[kind]) for kind in EVENT_KINDS),
     ),
     # transactions
-    Latencies(
+    LatencyMetric(
         "txvbcast_commit_seconds",
         "How long flights took that this node has submitted, from their first transaction's coming to its answer",
     ),
-    Figure(
+    MetricSpec(
         "txvbcast_transactions_committed_total",
         "Transactions that this node has submitted, and that are committed",
         ("mode",),
         lambda reading: ((mode.value, each.transactions) for mode, each in reading.figures.committed.items()),
     ),
-    Figure(
+    MetricSpec(
         "txvbcast_transactions_failed_total",
         "Transactions of this node's clients that were not committed, or of which nobody knows",
         ("kind",),
@@ -225,7 +225,7 @@ FIGURES: Final[tuple[Figure | Latencies, ...]] = (
     _one("txvbcast_corruption_detected", "1 if the latest corruption check found different data on some node, else 0",
          lambda reading: int(bool((reading.status["corruption_check"] or {}).get("reason")))),
     # members
-    Figure(
+    MetricSpec(
         "txvbcast_member_standing",
         "1 for the standing that a member has in this node's eyes, else 0",
         ("member", "name", "standing"),
@@ -251,7 +251,7 @@ FIGURES: Final[tuple[Figure | Latencies, ...]] = (
     _of_absences("txvbcast_absences_actual_seconds_total", "How long announced absences took, in sum",
                  "actual_s_total"),
     # clients
-    Figure(
+    MetricSpec(
         "txvbcast_clients",
         "Connections to this node's ports for programs",
         ("port",),
@@ -260,7 +260,7 @@ FIGURES: Final[tuple[Figure | Latencies, ...]] = (
     _status("txvbcast_leases", "Leases that there are", "leases", "count"),
     _one("txvbcast_leases_held", "Leases that stand still because a member is away; only the master knows that",
          lambda reading: sum(each["leases"] for each in (reading.status["leases"] or {"held": ()})["held"])),
-    Figure(
+    MetricSpec(
         "txvbcast_programs_connected",
         "Programs that serve a resource manager and are connected to this node",
         ("rm",),
@@ -274,13 +274,13 @@ FIGURES: Final[tuple[Figure | Latencies, ...]] = (
             per=1000),
     _status("txvbcast_disk_standing_seconds", "For how long the disk of the data directory has not answered", "disk",
             "standing_ms", per=1000),
-    Figure(
+    MetricSpec(
         "txvbcast_adapter_connected",
         "1 if the adapter is connected to its platform, else 0",
         ("adapter",),
         lambda reading: ((each["adapter"], int(each["state"] == "connected")) for each in reading.status["adapters"]),
     ),
-    Figure("txvbcast_hook_runs_total", "Runs of hooks, and events that were dropped", ("outcome",), _hook_runs),
+    MetricSpec("txvbcast_hook_runs_total", "Runs of hooks, and events that were dropped", ("outcome",), _hook_runs),
     _status("txvbcast_certificate_valid_seconds", "How long this node's certificate is valid yet", "security",
             "valid_ms", per=1000),
 )  # fmt: skip
@@ -306,7 +306,7 @@ class Metrics:
     :param clock: has everybody else take a turn while a page is written.
     """
 
-    def __init__(self, node: Node, clock: IReactorTime) -> None:
+    def __init__(self, node: MetricsSource, clock: IReactorTime) -> None:
         self._node = node
         self._clock = clock
         self._process = CollectorRegistry()
@@ -316,9 +316,9 @@ class Metrics:
     async def page(self, accepted: str) -> tuple[bytes, str]:
         """What a request with that field ``Accept`` is answered, and its content type."""
         encode, kind = choose_encoder(accepted)
-        reading = Reading(self._node.status(), self._node.figures)
+        reading = MetricsSample(self._node.status(), self._node.figures)
         text = bytearray()
-        for piece in _pieces(chain((figure.family(reading) for figure in FIGURES), self._process.collect())):
+        for piece in _pieces(chain((figure.family(reading) for figure in METRICS), self._process.collect())):
             await deferLater(self._clock, 0.0)
             text = text.removesuffix(_END) + encode(piece)
         return bytes(text), kind

@@ -48,7 +48,7 @@ class Problem(Exception):
         """The HTTP status."""
         return KINDS[self.kind][0]
 
-    def document(self) -> dict[str, Any]:
+    def to_json(self) -> dict[str, Any]:
         """The JSON object to send."""
         status, title = KINDS[self.kind]
         return {

@@ -47,12 +47,12 @@ class Redactor:
             text = pattern.sub(rf"\1{LEFT_OUT}", text)
         return text
 
-    def document(self, value: Any) -> Any:
+    def redact_json(self, value: Any) -> Any:
         """The same for all texts of a JSON document but the names of its fields."""
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, dict):
-            return {name: self.document(inner) for name, inner in value.items()}
+            return {name: self.redact_json(inner) for name, inner in value.items()}
         if isinstance(value, list | tuple):
-            return [self.document(inner) for inner in value]
+            return [self.redact_json(inner) for inner in value]
         return value

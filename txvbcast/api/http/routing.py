@@ -8,9 +8,9 @@ from typing import Any, TypeVar
 
 from klein import Klein
 
-from txvbcast.api.http.site import visitor_of
+from txvbcast.api.http.site import auth_of
 from txvbcast.security.access import OPEN
-from txvbcast.security.requirements import Need
+from txvbcast.security.requirements import Requirement
 
 Handler = TypeVar("Handler", bound=Callable[..., Any])
 
@@ -23,17 +23,17 @@ class Routes:
 
     def __init__(self) -> None:
         self.app = Klein()
-        self.needs: dict[tuple[str, str], Need] = {}
+        self.needs: dict[tuple[str, str], Requirement] = {}
 
-    def __call__(self, method: str, path: str, need: Need) -> Callable[[Handler], Handler]:
+    def __call__(self, method: str, path: str, need: Requirement) -> Callable[[Handler], Handler]:
         """Have a function answer requests of ``method`` to ``path`` from whoever is allowed ``need``."""
 
         def declare(handler: Handler) -> Handler:
             @functools.wraps(handler)
             def checked(api: Any, request: Any, **found: Any) -> Any:
-                visitor = visitor_of(request)
-                if visitor is not OPEN:
-                    need.check(api.access, visitor)
+                auth = auth_of(request)
+                if auth is not OPEN:
+                    need.check(api.access, auth)
                 return handler(api, request, **found)
 
             self.needs[method, path] = need

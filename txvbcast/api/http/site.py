@@ -17,11 +17,11 @@ from twisted.web.server import Request, Site
 
 from txvbcast.api.http.problems import RETRY_AFTER_S, Problem
 from txvbcast.api.listeners.authentication import Authenticator, Paused
-from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, Places
+from txvbcast.api.listeners.http_channel import REQUEST_S, ApiChannel, ConnectionLimiter
 from txvbcast.api.listeners.http_request import BoundedRequest, other_site
-from txvbcast.api.listeners.receive_budget import Room
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.errors import Overloaded
-from txvbcast.security.access import OPEN, WITHOUT_TLS, Open, Unknown, Visitor
+from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext, Open, Unauthenticated
 
 _log = Logger()
 
@@ -40,7 +40,7 @@ _HEADERS = {
 }
 
 #: Identifies a caller from the value of the ``Authorization`` header and the client's address.
-Authenticate = Callable[[str, str], Awaitable[Visitor]]
+Authenticate = Callable[[str, str], Awaitable[AuthContext]]
 
 
 def encode(document: object) -> bytes:
@@ -51,15 +51,15 @@ def encode(document: object) -> bytes:
 class ApiRequest(BoundedRequest):
     """A request that cannot come from a page of another site.
 
-    :ivar visitor: who asks.
+    :ivar auth: who asks.
     """
 
-    visitor: Visitor = OPEN
+    auth: AuthContext = OPEN
     _client_has_left = False
 
     def too_large(self) -> tuple[bytes, bytes]:
         """What a client is told whose body is too large: content type and body."""
-        return _PROBLEM_KIND, encode(self._too_large().document())
+        return _PROBLEM_KIND, encode(self._too_large().to_json())
 
     def _too_large(self) -> Problem:
         return Problem("too-large", f"the body is larger than {self.bytes_max} bytes")
@@ -71,8 +71,8 @@ class ApiRequest(BoundedRequest):
         if self.is_cut_off:
             return
         channel: Any = self.channel
-        self.visitor = channel.visitor
-        if self.visitor == WITHOUT_TLS and self._is_browser():
+        self.auth = channel.auth
+        if self.auth == WITHOUT_TLS and self._is_browser():
             self.redirect(f"https://{self.field('host') or ''}/".encode("latin-1"))  # type: ignore[no-untyped-call]
             self.finish()  # type: ignore[no-untyped-call]
             return
@@ -81,7 +81,7 @@ class ApiRequest(BoundedRequest):
         except Problem as problem:
             self._refuse(problem)
             return
-        said = None if self.visitor.may_everything else self.field("authorization")
+        said = None if self.auth.may_everything else self.field("authorization")
         if said is None:
             super().process()  # type: ignore[no-untyped-call]
         else:
@@ -99,8 +99,8 @@ class ApiRequest(BoundedRequest):
         """Route the request of whom ``Authorization`` names."""
         client: Any = self.getClientAddress()  # type: ignore[no-untyped-call]
         try:
-            self.visitor = await site.by_authorization(said, str(client.host))
-        except (Unknown, Overloaded) as error:
+            self.auth = await site.by_authorization(said, str(client.host))
+        except (Unauthenticated, Overloaded) as error:
             if not self._client_has_left:
                 self._refuse(_unknown(error))
             return
@@ -119,7 +119,7 @@ class ApiRequest(BoundedRequest):
     def _screen(self) -> None:
         channel: Any = self.channel
         host = self.field("host") or ""
-        if self.visitor == WITHOUT_TLS:
+        if self.auth == WITHOUT_TLS:
             place = host[:_QUOTED_CHARS_MAX] or "HOST:PORT"
             raise Problem("bad-request", f"this port speaks HTTP with TLS alone: use https://{place}")
         if host and not channel.site.is_own_name(host):
@@ -158,7 +158,7 @@ class ApiSite(Site):
     :param body_bytes_max: of one request.
     :param requests_max: that programs may wait for at once.
     :ivar by_authorization: finds out whom the field ``Authorization`` names, given its value and the address from which
-        it came; raises :class:`~txvbcast.security.access.Unknown`.
+        it came; raises :class:`~txvbcast.security.access.Unauthenticated`.
     :ivar is_own_name: whether a client may know this node by that name and port.
     """
 
@@ -179,8 +179,8 @@ class ApiSite(Site):
             resource, parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
         )
         self.body_bytes_max = body_bytes_max
-        self.places = Places(requests_max)
-        self.room = Room(reactor)
+        self.places = ConnectionLimiter(requests_max)
+        self.room = ReceiveBudget(reactor)
         self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_field
         self.is_own_name = is_own_name
 
@@ -193,16 +193,16 @@ class ApiSite(Site):
         """Nothing: hundreds of transactions a second would bury what operators look for."""
 
 
-def visitor_of(request: Any) -> Visitor:
+def auth_of(request: Any) -> AuthContext:
     """Who has sent a request."""
-    visitor: Visitor = request.visitor
-    return visitor
+    auth: AuthContext = request.auth
+    return auth
 
 
 def shows_password(request: Any, name: str) -> bool:
     """Whether whoever has sent a request is that user, and has just shown his password."""
     said = request.field("authorization") or ""
-    return visitor_of(request).user == name and said.strip().lower().startswith("basic ")
+    return auth_of(request).user == name and said.strip().lower().startswith("basic ")
 
 
 def body_of(request: Request) -> bytes:
@@ -259,10 +259,10 @@ def problem_body(request: Request, problem: Problem) -> bytes:
     headers = {} if retry_s is None else {"Retry-After": retry_s}
     if problem.status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = 'Basic realm="txvbcast", charset="UTF-8"'
-    return _answer(request, encode(problem.document()), _PROBLEM_KIND, problem.status, headers)
+    return _answer(request, encode(problem.to_json()), _PROBLEM_KIND, problem.status, headers)
 
 
-def _unknown(error: Unknown | Overloaded) -> Problem:
+def _unknown(error: Unauthenticated | Overloaded) -> Problem:
     """What somebody hears who has not said who he is."""
     if isinstance(error, Overloaded):
         return Problem("overloaded", str(error))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import attrs
 
 from txvbcast.api.http.problems import Problem, of_submission
-from txvbcast.api.interfaces import Node
+from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.wire.messages import Mode
 
@@ -14,7 +14,7 @@ from txvbcast.wire.messages import Mode
 class Submitter:
     """Submits to ``node`` what has no more than ``payload_bytes_max``."""
 
-    node: Node
+    node: ApiHost
     payload_bytes_max: int
 
     async def submit(

@@ -12,7 +12,7 @@ import attrs
 from twisted.internet.threads import deferToThread
 
 from txvbcast.api.http.redaction import LEFT_OUT, Redactor
-from txvbcast.api.interfaces import Node
+from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Config
 
 #: The latest events of those that a node remembers.
@@ -32,7 +32,7 @@ class Support:
 
     def __init__(
         self,
-        node: Node,
+        node: ApiHost,
         config: Callable[[], Config],
         recent_log: Callable[[], str],
         built_in: Collection[str],
@@ -42,7 +42,7 @@ class Support:
         self._recent_log = recent_log
         self._built_in = built_in
 
-    async def document(self) -> Any:
+    async def to_json(self) -> Any:
         """All of it, ready for JSON."""
         settings, words = settings_of(self._config(), self._built_in)
         events = self._node.events
@@ -55,7 +55,7 @@ class Support:
             "history": self._node.history(),
             "log": self._recent_log().splitlines(),
         }
-        return await deferToThread(Redactor(words).document, found)  # which takes its time
+        return await deferToThread(Redactor(words).redact_json, found)  # which takes its time
 
 
 def _versions() -> dict[str, str]:

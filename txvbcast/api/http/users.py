@@ -12,15 +12,15 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import KeyRequests
 from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
-from txvbcast.api.http.site import answer, body_of, shows_password, visitor_of
+from txvbcast.api.http.site import answer, auth_of, body_of, shows_password
 from txvbcast.config.validation import check_name
-from txvbcast.node.user_admin import NotChanged, UserChanges
-from txvbcast.security.access import Right
+from txvbcast.node.user_admin import NotChanged, UserAdmin
+from txvbcast.security.access import Action
 from txvbcast.security.identity import check_user
 from txvbcast.security.permissions import BUILT_IN
 from txvbcast.security.users import Token, User
-from txvbcast.wire.key_names import span_of, span_of_prefix
-from txvbcast.wire.key_range import EVERYTHING, Span
+from txvbcast.wire.key_names import range_of, range_of_prefix
+from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import (
     NOTE_CHARS_MAX,
     AddRole,
@@ -29,16 +29,16 @@ from txvbcast.wire.users import (
     ChangeRole,
     ChangeUser,
     Command,
-    Failure,
     Permission,
     RemoveRole,
     RemoveToken,
     RemoveUser,
+    UserFailure,
 )
 
 Note = Annotated[str, msgspec.Meta(max_length=NOTE_CHARS_MAX)]
 
-_MISSING: Final = (Failure.NO_SUCH_USER, Failure.NO_SUCH_ROLE, Failure.NO_SUCH_TOKEN)
+_MISSING: Final = (UserFailure.NO_SUCH_USER, UserFailure.NO_SUCH_ROLE, UserFailure.NO_SUCH_TOKEN)
 
 
 class _Body(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -68,7 +68,7 @@ class TokenBody(_Body, frozen=True):
     note: Note = ""
 
 
-class SpanBody(_Body, frozen=True):
+class KeyRangeBody(_Body, frozen=True):
     """Some keys: one, all with a prefix, or all from ``key`` to before ``end``, which is empty if all follow."""
 
     key: str | None = None
@@ -85,16 +85,16 @@ class SpanBody(_Body, frozen=True):
         :raises Problem: it says too much or too little.
         """
         if self.key is None and self.key_b64 is None:
-            return span_of_prefix(either("prefix", self.prefix, self.prefix_b64, place))
+            return range_of_prefix(either("prefix", self.prefix, self.prefix_b64, place))
         if self.prefix is not None or self.prefix_b64 is not None:
             raise bad_field(f"{place}prefix", "expected either key or prefix")
         key = either("key", self.key, self.key_b64, place)
         if self.end is None and self.end_b64 is None:
-            return span_of(key)
+            return range_of(key)
         return key, either("end", self.end, self.end_b64, place) or None
 
 
-class PermissionBody(SpanBody, frozen=True, kw_only=True):
+class PermissionBody(KeyRangeBody, frozen=True, kw_only=True):
     """What a role allows for some keys."""
 
     right: Allowed
@@ -115,7 +115,7 @@ class RoleChangeBody(_Body, frozen=True):
     """PUT /v1/roles/NAME."""
 
     allow: tuple[PermissionBody, ...] = ()
-    forbid: tuple[SpanBody, ...] = ()
+    forbid: tuple[KeyRangeBody, ...] = ()
 
 
 class UserRequests:
@@ -124,18 +124,18 @@ class UserRequests:
     :param changes: None: this node has none.
     """
 
-    def __init__(self, keys: KeyRequests, changes: UserChanges | None) -> None:
+    def __init__(self, keys: KeyRequests, changes: UserAdmin | None) -> None:
         self._keys = keys
         self._given = changes
 
     @property
-    def _changes(self) -> UserChanges:
+    def _changes(self) -> UserAdmin:
         """:raises Problem: this node has none."""
         if self._given is None:
             raise Problem("not-found", "this node has no users and roles: ask another one")
         return self._given
 
-    async def _be_current(self, request: Request) -> UserChanges:
+    async def _be_current(self, request: Request) -> UserAdmin:
         query = read_query(request.uri, "consistency", "timeout_ms")
         changes = self._changes
         await self._keys.be_current(query)
@@ -182,7 +182,7 @@ class UserRequests:
         """Give one roles, take some from him, or set his password: that he may do who shows the present one."""
         body = read_body(body_of(request), UserChangeBody)
         if body.grant or body.revoke or not shows_password(request, name):
-            self._changes.users.check(visitor_of(request), Right.ADMIN)
+            self._changes.users.check(auth_of(request), Action.ADMIN)
         password = None if body.password is None else await self._changes.hash(body.password)
         await self._perform(request, ChangeUser(name, body.grant, body.revoke, password))
         return self._told_user(request, name)
@@ -255,7 +255,7 @@ def _allowed(bodies: tuple[PermissionBody, ...]) -> tuple[Permission, ...]:
 def _problem(refusal: NotChanged) -> Problem:
     if refusal.failure in _MISSING:
         return Problem("not-found", str(refusal))
-    return Problem("bad-request" if refusal.failure is Failure.MALFORMED else "aborted", str(refusal))
+    return Problem("bad-request" if refusal.failure is UserFailure.MALFORMED else "aborted", str(refusal))
 
 
 # --- documents ---
@@ -276,12 +276,12 @@ def _token(token: Token) -> dict[str, str]:
 
 def _role(name: str, permissions: tuple[Permission, ...]) -> dict[str, Any]:
     allows: list[Mapping[str, str]] = [
-        {"right": each.allowed.value, **_span(Span(each.key, each.end))} for each in permissions
+        {"right": each.allowed.value, **_span(KeyRange(each.key, each.end))} for each in permissions
     ]
     return {"name": name, "built_in": name in BUILT_IN, "allows": allows}
 
 
-def _span(span: Span) -> dict[str, str]:
+def _span(span: KeyRange) -> dict[str, str]:
     if span == EVERYTHING:
         return {"prefix": ""}
     if span.is_single:

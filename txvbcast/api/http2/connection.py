@@ -14,14 +14,14 @@ from zope.interface import implementer
 
 from txvbcast.api.http2 import frames
 from txvbcast.api.http2.demultiplexer import Demultiplexer
-from txvbcast.api.http2.frames import ConnectionFault, FrameReader, Reason
-from txvbcast.api.http2.headers import Head, HeadReader
-from txvbcast.api.http2.streams import Receiver, Stream
-from txvbcast.api.http2.writer import Outflow
-from txvbcast.api.listeners.http_channel import Places
-from txvbcast.api.listeners.receive_budget import Room
-from txvbcast.runtime.clock import Turn
-from txvbcast.security.access import OPEN, Visitor
+from txvbcast.api.http2.frames import ErrorCode, FrameReader, H2ConnectionError
+from txvbcast.api.http2.headers import HeaderDecoder, RequestHeaders
+from txvbcast.api.http2.streams import Http2Stream, RequestHandler
+from txvbcast.api.http2.writer import FrameWriter
+from txvbcast.api.listeners.http_channel import ConnectionLimiter
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
+from txvbcast.runtime.clock import EndOfTurnQueue
+from txvbcast.security.access import OPEN, AuthContext
 
 log = Logger()
 
@@ -30,7 +30,7 @@ CLOSE_TIMEOUT_S: Final = 1.0
 
 
 @attrs.frozen
-class Shared:
+class Http2Context:
     """What all connections of a port have in common.
 
     :ivar reactor: provides IReactorTime.
@@ -39,40 +39,40 @@ class Shared:
     """
 
     reactor: Any
-    turn: Turn
-    places: Places
-    room: Room
+    turn: EndOfTurnQueue
+    places: ConnectionLimiter
+    room: ReceiveBudget
     streams_max: int
-    open: Callable[[Head, Stream], Receiver]
+    open: Callable[[RequestHeaders, Http2Stream], RequestHandler]
 
 
 @implementer(IPushProducer)
 class Http2Connection(Protocol):
     """A client's.  As the producer of its transport it is told when that is full."""
 
-    visitor = OPEN  # who it is
+    auth = OPEN  # who it is
 
-    def __init__(self, shared: Shared) -> None:
+    def __init__(self, shared: Http2Context) -> None:
         self._shared = shared
         self._frames = FrameReader()
         self._is_closing = False  # nothing is believed any more
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
-        self._outflow: Outflow
+        self._outflow: FrameWriter
         self._streams: Demultiplexer
 
-    def meet(self, visitor: Visitor) -> None:
+    def meet(self, auth: AuthContext) -> None:
         """The port's word who it is that speaks."""
-        self.visitor = visitor
+        self.auth = auth
 
     def connectionMade(self) -> None:
         """Twisted's: the connection stands."""
         shared = self._shared
         self._tcp = self.transport
         peer = self._tcp.getPeer()
-        self._outflow = Outflow(self._tcp, shared.turn)
+        self._outflow = FrameWriter(self._tcp, shared.turn)
         self._streams = Demultiplexer(
-            HeadReader(f"{peer.host}:{peer.port}", self.visitor),
+            HeaderDecoder(f"{peer.host}:{peer.port}", self.auth),
             self._outflow,
             shared.room,
             shared.reactor,
@@ -95,7 +95,7 @@ class Http2Connection(Protocol):
                 self._streams.on_frame(*each)
                 if self._is_closing:
                     return
-        except ConnectionFault as fault:
+        except H2ConnectionError as fault:
             log.warn(
                 "ending the connection of an etcd client at {host}: {fault}", host=self._tcp.getPeer().host, fault=fault
             )
@@ -116,7 +116,7 @@ class Http2Connection(Protocol):
 
     def resumeProducing(self) -> None:
         """The transport's word that it has passed on everything."""
-        self._outflow.on_room()
+        self._outflow.on_budget_available()
         if not self._outflow.is_full:
             self._tcp.resumeProducing()
 
@@ -136,13 +136,13 @@ class Http2Connection(Protocol):
     def close(self) -> None:
         """The node stops: tell whoever waits, and end the connection."""
         self._streams.stop()
-        self._end(Reason.NO_ERROR, "the node stops")
+        self._end(ErrorCode.NO_ERROR, "the node stops")
 
     def timeoutConnection(self) -> None:
         """There are too many connections, and nothing is under way on this one."""
-        self._end(Reason.NO_ERROR, "other clients need the place")
+        self._end(ErrorCode.NO_ERROR, "other clients need the place")
 
-    def _end(self, reason: Reason, words: str) -> None:
+    def _end(self, reason: ErrorCode, words: str) -> None:
         """Say why, end our side behind what waits, and give the client a moment to end its own.
 
         An outright close with unread input would reset the connection, and the client might never

@@ -7,12 +7,12 @@ from collections.abc import Callable
 from typing import Final
 
 from txvbcast.api.http2 import frames
-from txvbcast.api.http2.flood_limits import Overhead
-from txvbcast.api.http2.frames import ConnectionFault, Reason, StreamFault, frame
-from txvbcast.api.http2.headers import HEAD_BYTES_MAX, Head, HeadReader
-from txvbcast.api.http2.streams import CREDIT_BYTES, Receiver, Stream
-from txvbcast.api.http2.writer import Outflow
-from txvbcast.api.listeners.receive_budget import Room
+from txvbcast.api.http2.flood_limits import ControlFrameLimiter
+from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError, H2StreamError, frame
+from txvbcast.api.http2.headers import HEAD_BYTES_MAX, HeaderDecoder, RequestHeaders
+from txvbcast.api.http2.streams import CREDIT_BYTES, Http2Stream, RequestHandler
+from txvbcast.api.http2.writer import FrameWriter
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.runtime.clock import Clock
 
 _SETTING: Final = struct.Struct(">HI")
@@ -28,7 +28,7 @@ _OF_STREAM: Final = frozenset(
 
 
 class Demultiplexer:
-    """Takes frames, and has each request answered by the :class:`Receiver` that ``open`` finds.
+    """Takes frames, and has each request answered by the :class:`RequestHandler` that ``open`` finds.
 
     :param streams_max: that may be open.
     :param on_busy: told whenever the first stream opens, and when the last one is over.
@@ -37,23 +37,23 @@ class Demultiplexer:
 
     def __init__(
         self,
-        heads: HeadReader,
-        outflow: Outflow,
-        room: Room,
+        heads: HeaderDecoder,
+        outflow: FrameWriter,
+        room: ReceiveBudget,
         clock: Clock,
         streams_max: int,
-        open: Callable[[Head, Stream], Receiver],
+        open: Callable[[RequestHeaders, Http2Stream], RequestHandler],
         on_busy: Callable[[bool], None],
     ) -> None:
         self.outflow = outflow
         self.room = room
         self.last_id = 0
         self._heads = heads
-        self._overhead = Overhead(clock)
+        self._overhead = ControlFrameLimiter(clock)
         self._streams_max = streams_max
         self._open = open
         self._on_busy = on_busy
-        self._streams: dict[int, Stream] = {}
+        self._streams: dict[int, Http2Stream] = {}
         self._is_greeted = False  # the client's settings have come
         self._block: tuple[int, int, bytes] | None = None  # header fields to be continued: stream, flags, bytes
         self._credit_bytes = frames.WINDOW_BYTES  # the client may send so much more, on all streams together
@@ -74,14 +74,14 @@ class Demultiplexer:
 
     # --- streams that end ---
 
-    def on_end(self, stream: Stream) -> None:
+    def on_end(self, stream: Http2Stream) -> None:
         """All has been said on ``stream``."""
         self._overhead.count = 0.0
         if not stream.has_ended:  # the client need not go on
-            self.outflow.write(frames.rst_stream(stream.stream_id, Reason.NO_ERROR))
+            self.outflow.write(frames.rst_stream(stream.stream_id, ErrorCode.NO_ERROR))
         self._remove(stream)
 
-    def reset(self, stream: Stream, reason: Reason) -> None:
+    def reset(self, stream: Http2Stream, reason: ErrorCode) -> None:
         """Break ``stream`` off."""
         self.outflow.write(frames.rst_stream(stream.stream_id, reason))
         self._lose(stream)
@@ -96,12 +96,12 @@ class Demultiplexer:
         for stream in tuple(self._streams.values()):
             self._lose(stream)
 
-    def _lose(self, stream: Stream) -> None:
+    def _lose(self, stream: Http2Stream) -> None:
         self._remove(stream)
         self.outflow.drop(stream)
         stream.receiver.lost()
 
-    def _remove(self, stream: Stream) -> None:
+    def _remove(self, stream: Http2Stream) -> None:
         del self._streams[stream.stream_id]
         stream.leave_room()
         if not self._streams:
@@ -112,10 +112,10 @@ class Demultiplexer:
     def on_frame(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:
         """Take in a frame.
 
-        :raises ConnectionFault: the client has broken the protocol so that the connection has to end.
+        :raises H2ConnectionError: the client has broken the protocol so that the connection has to end.
         """
         if self._block is not None and kind != frames.CONTINUATION:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, "header fields are not continued")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "header fields are not continued")
         try:
             if kind == frames.DATA and stream_id:
                 self._on_data(flags, stream_id, body)
@@ -123,12 +123,12 @@ class Demultiplexer:
                 self._on_headers(flags, stream_id, body)
             else:
                 self._on_other(kind, flags, stream_id, body)
-        except StreamFault as fault:
+        except H2StreamError as fault:
             self._on_fault(stream_id, fault.reason)
 
-    def _on_fault(self, stream_id: int, reason: Reason) -> None:
+    def _on_fault(self, stream_id: int, reason: ErrorCode) -> None:
         if not stream_id:
-            raise ConnectionFault(reason, "a frame breaks the protocol for a stream that it does not name")
+            raise H2ConnectionError(reason, "a frame breaks the protocol for a stream that it does not name")
         self._overhead.add()
         stream = self._streams.get(stream_id)
         if stream is None:
@@ -146,7 +146,7 @@ class Demultiplexer:
             return
         stream.came(len(body))
         if stream.has_ended:
-            raise StreamFault(Reason.STREAM_CLOSED)
+            raise H2StreamError(ErrorCode.STREAM_CLOSED)
         has_ended = flags & frames.END_STREAM != 0
         if not body and not has_ended:
             self._overhead.add()
@@ -157,7 +157,9 @@ class Demultiplexer:
         """What comes for a stream that is over was on its way; for one that never was, it breaks the protocol."""
         self._overhead.add()
         if stream_id > self.last_id or stream_id % 2 == 0:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, f"a frame came for stream {stream_id}, which was never opened")
+            raise H2ConnectionError(
+                ErrorCode.PROTOCOL_ERROR, f"a frame came for stream {stream_id}, which was never opened"
+            )
 
     def _grant(self) -> None:
         """Let the client send on: each stream has a bound of its own."""
@@ -175,11 +177,11 @@ class Demultiplexer:
 
     def _on_continuation(self, flags: int, stream_id: int, body: bytes) -> None:
         if self._block is None or self._block[0] != stream_id:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, "header fields are continued that have not begun")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "header fields are continued that have not begun")
         _, first_flags, block = self._block
         block += body
         if len(block) > HEAD_BYTES_MAX:
-            raise ConnectionFault(Reason.ENHANCE_YOUR_CALM, f"header fields have more than {HEAD_BYTES_MAX} bytes")
+            raise H2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"header fields have more than {HEAD_BYTES_MAX} bytes")
         self._overhead.add()
         if flags & frames.END_HEADERS:
             self._block = None
@@ -194,12 +196,14 @@ class Demultiplexer:
             self._on_trailers(stream_id, has_ended)
             return
         if stream_id % 2 == 0:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, f"a client opens streams with odd numbers, not {stream_id}")
+            raise H2ConnectionError(
+                ErrorCode.PROTOCOL_ERROR, f"a client opens streams with odd numbers, not {stream_id}"
+            )
         self.last_id = stream_id
         head = self._heads.read(block)
         if len(self._streams) >= self._streams_max:
-            raise StreamFault(Reason.REFUSED_STREAM)
-        stream = Stream(self, stream_id, self._new_window_bytes)
+            raise H2StreamError(ErrorCode.REFUSED_STREAM)
+        stream = Http2Stream(self, stream_id, self._new_window_bytes)
         if not self._streams:
             self._on_busy(True)
         self._streams[stream_id] = stream
@@ -214,7 +218,7 @@ class Demultiplexer:
         if stream is None:
             self._check_was_open(stream_id)
         elif not has_ended or stream.has_ended:
-            raise StreamFault(Reason.PROTOCOL_ERROR)
+            raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
         else:
             stream.has_ended = True
             stream.receiver.received(b"", True)
@@ -224,17 +228,17 @@ class Demultiplexer:
     def _on_other(self, kind: int, flags: int, stream_id: int, body: bytes) -> None:
         """Any frame but those that make up requests."""
         if not self._is_greeted and kind != frames.SETTINGS:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, "the first frame is not SETTINGS")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         if kind in _OF_CONNECTION and stream_id or kind in _OF_STREAM and not stream_id:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, f"a frame of type {kind} came for stream {stream_id}")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"a frame of type {kind} came for stream {stream_id}")
         if len(body) != _FIXED_BYTES.get(kind, len(body)):
-            raise ConnectionFault(Reason.FRAME_SIZE_ERROR, f"a frame of type {kind} has {len(body)} bytes")
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of type {kind} has {len(body)} bytes")
         if kind == frames.WINDOW_UPDATE:
             self._on_window_update(stream_id, int.from_bytes(body) & frames.WINDOW_BYTES_MAX)
         elif kind == frames.CONTINUATION:
             self._on_continuation(flags, stream_id, body)
         elif kind == frames.PUSH_PROMISE:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, "a client cannot push")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a client cannot push")
         else:
             self._overhead.add()
             if kind == frames.SETTINGS:
@@ -248,12 +252,12 @@ class Demultiplexer:
         stream = self._streams.get(stream_id)
         if stream is not None:
             if not more_bytes:
-                raise StreamFault(Reason.PROTOCOL_ERROR)
+                raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
             self.outflow.on_stream_window(stream, more_bytes)
         elif stream_id:
             self._check_was_open(stream_id)
         elif not more_bytes:
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, "a window grows by nothing")
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a window grows by nothing")
         else:
             self.outflow.on_window(more_bytes)
 
@@ -267,7 +271,7 @@ class Demultiplexer:
     def _on_settings(self, flags: int, body: bytes) -> None:
         self._is_greeted = True
         if len(body) % _SETTING.size or flags & frames.ACK and body:
-            raise ConnectionFault(Reason.FRAME_SIZE_ERROR, f"a frame of SETTINGS has {len(body)} bytes")
+            raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"a frame of SETTINGS has {len(body)} bytes")
         if not flags & frames.ACK:
             self.outflow.write(frame(frames.SETTINGS, frames.ACK, 0))  # before anything that rests on them
         for name, value in _SETTING.iter_unpack(body):
@@ -277,7 +281,7 @@ class Demultiplexer:
     def _on_new_windows(self, size_bytes: int) -> None:
         """The client takes another amount on each stream, also on those that are open."""
         if size_bytes > frames.WINDOW_BYTES_MAX:
-            raise ConnectionFault(Reason.FLOW_CONTROL_ERROR, f"no window can have {size_bytes} bytes")
+            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, f"no window can have {size_bytes} bytes")
         more_bytes = size_bytes - self._new_window_bytes
         self._new_window_bytes = size_bytes
         for stream in tuple(self._streams.values()):

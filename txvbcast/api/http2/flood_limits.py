@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from txvbcast.api.http2.frames import ConnectionFault, Reason
+from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError
 from txvbcast.runtime.clock import Clock
 
 #: So many may come in a row without a call that is answered.
@@ -17,7 +17,7 @@ OVERHEAD_MAX: Final = 10_000
 OVERHEAD_PER_S: Final = 1_000
 
 
-class Overhead:
+class ControlFrameLimiter:
     """Of one connection.
 
     :ivar count: since the last call that was answered, less what is forgiven with time.
@@ -33,13 +33,13 @@ class Overhead:
     def add(self) -> None:
         """One more has come.
 
-        :raises ConnectionFault: that is one too many.
+        :raises H2ConnectionError: that is one too many.
         """
         now_s = self._clock.seconds()
         self.count = max(0.0, self.count - (now_s - self._counted_s) * OVERHEAD_PER_S) + 1
         self._counted_s = now_s
         if self.count > OVERHEAD_MAX:
-            raise ConnectionFault(
-                Reason.ENHANCE_YOUR_CALM,
+            raise H2ConnectionError(
+                ErrorCode.ENHANCE_YOUR_CALM,
                 f"more than {OVERHEAD_MAX} pings, settings, resets and empty frames came, and no call was answered",
             )

@@ -50,7 +50,7 @@ _PRIORITY_BYTES: Final = 5
 Frame = tuple[int, int, int, bytes]
 
 
-class Reason(IntEnum):
+class ErrorCode(IntEnum):
     """Why a stream or a connection ends."""
 
     NO_ERROR = 0
@@ -69,18 +69,18 @@ class Reason(IntEnum):
     HTTP_1_1_REQUIRED = 13
 
 
-class ConnectionFault(Exception):
+class H2ConnectionError(Exception):
     """The client has broken the protocol so that its connection has to end."""
 
-    def __init__(self, reason: Reason, words: str) -> None:
+    def __init__(self, reason: ErrorCode, words: str) -> None:
         super().__init__(words)
         self.reason = reason
 
 
-class StreamFault(Exception):
+class H2StreamError(Exception):
     """The client has broken the protocol for one stream."""
 
-    def __init__(self, reason: Reason) -> None:
+    def __init__(self, reason: ErrorCode) -> None:
         super().__init__(reason.name)
         self.reason = reason
 
@@ -95,7 +95,7 @@ def settings(values: dict[int, int]) -> bytes:
     return frame(SETTINGS, 0, 0, b"".join(struct.pack(">HI", *each) for each in values.items()))
 
 
-def goaway(last_stream_id: int, reason: Reason, words: str) -> bytes:
+def goaway(last_stream_id: int, reason: ErrorCode, words: str) -> bytes:
     """The last frame of a connection."""
     return frame(GOAWAY, 0, 0, struct.pack(">II", last_stream_id, reason) + words.encode())
 
@@ -105,7 +105,7 @@ def window_update(stream_id: int, more_bytes: int) -> bytes:
     return frame(WINDOW_UPDATE, 0, stream_id, more_bytes.to_bytes(4))
 
 
-def rst_stream(stream_id: int, reason: Reason) -> bytes:
+def rst_stream(stream_id: int, reason: ErrorCode) -> bytes:
     """End one stream at once."""
     return frame(RST_STREAM, 0, stream_id, reason.to_bytes(4))
 
@@ -122,7 +122,7 @@ class FrameReader:
 
         To stop before the end loses what is left.
 
-        :raises ConnectionFault: what comes is no frame that may be sent to us.
+        :raises H2ConnectionError: what comes is no frame that may be sent to us.
         """
         if self._left:
             data = self._left + data
@@ -138,7 +138,7 @@ class FrameReader:
             start = at + _HEADER_BYTES
             end = start + (high << 8 | low)
             if end - start > FRAME_BYTES_MAX:
-                raise ConnectionFault(Reason.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
+                raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
             if end > size:
                 break
             at = end
@@ -149,7 +149,9 @@ class FrameReader:
         """Whether the preface is complete."""
         start = data[: len(PREFACE)]
         if not PREFACE.startswith(start):
-            raise ConnectionFault(Reason.PROTOCOL_ERROR, "the connection does not begin with the preface of HTTP/2")
+            raise H2ConnectionError(
+                ErrorCode.PROTOCOL_ERROR, "the connection does not begin with the preface of HTTP/2"
+            )
         self._begun = start == PREFACE
         return self._begun
 
@@ -157,24 +159,24 @@ class FrameReader:
 def unpadded(flags: int, body: bytes) -> bytes:
     """The body of a frame of DATA or HEADERS without its padding.
 
-    :raises ConnectionFault: there is more padding than body.
+    :raises H2ConnectionError: there is more padding than body.
     """
     if not flags & PADDED:
         return body
     padding = body[0] + 1 if body else 1
     if padding > len(body):
-        raise ConnectionFault(Reason.PROTOCOL_ERROR, "a frame has more padding than it has bytes")
+        raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a frame has more padding than it has bytes")
     return body[1 : len(body) - padding + 1]
 
 
 def header_block(flags: int, body: bytes) -> bytes:
     """The part of a block of header fields that is in a frame of HEADERS.
 
-    :raises ConnectionFault: the frame is too short.
+    :raises H2ConnectionError: the frame is too short.
     """
     body = unpadded(flags, body)
     if not flags & HAS_PRIORITY:
         return body
     if len(body) < _PRIORITY_BYTES:
-        raise ConnectionFault(Reason.FRAME_SIZE_ERROR, "a frame of HEADERS is too short for its priority")
+        raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "a frame of HEADERS is too short for its priority")
     return body[_PRIORITY_BYTES:]

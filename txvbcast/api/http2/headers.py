@@ -11,9 +11,9 @@ from typing import Final, TypeVar
 import attrs
 from hpack import Decoder, Encoder, HPACKError
 
-from txvbcast.api.http2.frames import ConnectionFault, Reason, StreamFault
-from txvbcast.api.listeners.caller import Caller
-from txvbcast.security.access import OPEN, Visitor
+from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError, H2StreamError
+from txvbcast.api.listeners.caller import CallInfo
+from txvbcast.security.access import OPEN, AuthContext
 
 #: The most that the fields of a request may have, as HTTP/2 counts it: 32 bytes for each beside name and value.
 HEAD_BYTES_MAX: Final = 16_384
@@ -38,7 +38,7 @@ _Key = TypeVar("_Key", bytes, Fields)
 
 
 @attrs.frozen
-class Head:
+class RequestHeaders:
     """What a request says before its body.
 
     :ivar path: with its query.
@@ -50,29 +50,29 @@ class Head:
     path: str
     host: str
     fields: Mapping[str, str]
-    caller: Caller
+    caller: CallInfo
     timeout: str = ""
 
 
-class HeadReader:
+class HeaderDecoder:
     """Reads the heads of one connection's requests.
 
     :param peer: the client's address.
-    :param visitor: who it is.
+    :param auth: who it is.
     """
 
-    def __init__(self, peer: str, visitor: Visitor = OPEN) -> None:
+    def __init__(self, peer: str, auth: AuthContext = OPEN) -> None:
         self._peer = peer
-        self._visitor = visitor
+        self._auth = auth
         self._decoder = Decoder(HEAD_BYTES_MAX)
-        self._by_block: dict[bytes, Head] = {}  # as long as the header table stays as it is
-        self._by_fields: dict[Fields, Head] = {}
+        self._by_block: dict[bytes, RequestHeaders] = {}  # as long as the header table stays as it is
+        self._by_fields: dict[Fields, RequestHeaders] = {}
 
-    def read(self, block: bytes) -> Head:
+    def read(self, block: bytes) -> RequestHeaders:
         """The head in a whole block of header fields.
 
-        :raises ConnectionFault: it cannot be decoded, nor can any later one.
-        :raises StreamFault: the request is malformed.
+        :raises H2ConnectionError: it cannot be decoded, nor can any later one.
+        :raises H2StreamError: the request is malformed.
         """
         head = self._by_block.get(block)
         if head is None:
@@ -85,12 +85,12 @@ class HeadReader:
     def decode(self, block: bytes) -> tuple[Fields, bool]:
         """The fields in ``block``, and whether the header table stays as it was.
 
-        :raises ConnectionFault: see :meth:`read`.
+        :raises H2ConnectionError: see :meth:`read`.
         """
         try:
             return self._decode(block)
         except HPACKError as error:
-            raise ConnectionFault(Reason.COMPRESSION_ERROR, f"header fields cannot be decoded: {error}") from None
+            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, f"header fields cannot be decoded: {error}") from None
 
     def _decode(self, block: bytes) -> tuple[Fields, bool]:
         """Look up the fields at the beginning that are in the header table; let the library decode the others."""
@@ -109,45 +109,45 @@ class HeadReader:
             self._by_block.clear()
         return tuple(fields), is_same
 
-    def _known(self, fields: Fields) -> Head:
+    def _known(self, fields: Fields) -> RequestHeaders:
         """The head with these fields, whose parts may be those of another one."""
         timeout = b"".join(value for name, value in fields if name == _TIMEOUT_NAME)
         if timeout:
             fields = tuple(field for field in fields if field[0] != _TIMEOUT_NAME)
         head = self._by_fields.get(fields)
         if head is None:
-            head = _head(fields, self._peer, self._visitor)
+            head = _head(fields, self._peer, self._auth)
             _keep(self._by_fields, fields, head)
         if not timeout:
             return head
-        return Head(head.verb, head.path, head.host, head.fields, head.caller, timeout.decode("latin-1"))
+        return RequestHeaders(head.verb, head.path, head.host, head.fields, head.caller, timeout.decode("latin-1"))
 
 
-def _keep(known: dict[_Key, Head], key: _Key, head: Head) -> None:
+def _keep(known: dict[_Key, RequestHeaders], key: _Key, head: RequestHeaders) -> None:
     if len(known) == _KNOWN_MAX:
         known.clear()
     known[key] = head
 
 
-def _head(fields: Fields, peer: str, visitor: Visitor) -> Head:
+def _head(fields: Fields, peer: str, auth: AuthContext) -> RequestHeaders:
     if sum(len(name) + len(value) + _FIELD_BYTES for name, value in fields) > HEAD_BYTES_MAX:
-        raise StreamFault(Reason.ENHANCE_YOUR_CALM)
+        raise H2StreamError(ErrorCode.ENHANCE_YOUR_CALM)
     pseudo: dict[bytes, str] = {}
     plain: dict[str, str] = {}
     for name, value in fields:
         if name.startswith(b":"):
             if plain or name in pseudo or name not in _PSEUDO_FIELDS:
-                raise StreamFault(Reason.PROTOCOL_ERROR)
+                raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
             pseudo[name] = value.decode("latin-1")
             continue
         if name in _FIELDS_OF_HTTP_1 or name != name.lower():
-            raise StreamFault(Reason.PROTOCOL_ERROR)
+            raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
         key, text = name.decode("latin-1"), value.decode("latin-1")
         plain[key] = f"{plain[key]},{text}" if key in plain else text
     if not (pseudo.get(b":method") and pseudo.get(b":path") and b":scheme" in pseudo):
-        raise StreamFault(Reason.PROTOCOL_ERROR)
+        raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
     host = pseudo.get(b":authority") or plain.get("host", "")
-    return Head(pseudo[b":method"], pseudo[b":path"], host, plain, Caller(plain, peer, visitor))
+    return RequestHeaders(pseudo[b":method"], pseudo[b":path"], host, plain, CallInfo(plain, peer, auth))
 
 
 def block_of(fields: Iterable[tuple[str, str]]) -> bytes:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from txvbcast.api.http2.frames import END_HEADERS, HEADERS, WINDOW_BYTES, Reason, StreamFault, frame, window_update
-from txvbcast.api.http2.writer import Outflow, OutStream
-from txvbcast.api.listeners.receive_budget import Room
+from txvbcast.api.http2.frames import END_HEADERS, HEADERS, WINDOW_BYTES, ErrorCode, H2StreamError, frame, window_update
+from txvbcast.api.http2.writer import FrameWriter, OutStream
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
 #: What a client may send of a request without being asked for more.  So many streams of one client hold so much.
 CREDIT_BYTES: Final = 16_384
@@ -19,7 +19,7 @@ _CREDIT_BYTES_MIN: Final = CREDIT_BYTES - WINDOW_BYTES
 FULL_BYTES: Final = 1 << 16
 
 
-class Receiver(Protocol):
+class RequestHandler(Protocol):
     """Takes in a request, and answers on its stream."""
 
     def opened(self) -> None:
@@ -38,25 +38,25 @@ class Receiver(Protocol):
         """The node stops: tell the client, and end the stream."""
 
 
-class Owner(Protocol):
+class StreamOwner(Protocol):
     """The connection of a stream."""
 
     @property
-    def outflow(self) -> Outflow:
+    def outflow(self) -> FrameWriter:
         """Sends what its streams say."""
 
     @property
-    def room(self) -> Room:
+    def room(self) -> ReceiveBudget:
         """For large messages of which only a part has come."""
 
-    def on_end(self, stream: Stream, /) -> None:
+    def on_end(self, stream: Http2Stream, /) -> None:
         """All has been said on ``stream``."""
 
-    def reset(self, stream: Stream, reason: Reason, /) -> None:
+    def reset(self, stream: Http2Stream, reason: ErrorCode, /) -> None:
         """Break ``stream`` off."""
 
 
-class Stream(OutStream):
+class Http2Stream(OutStream):
     """A stream that a client has opened.
 
     :ivar has_ended: the request is complete.
@@ -64,9 +64,9 @@ class Stream(OutStream):
 
     __slots__ = ("_credit_bytes", "_is_guest", "_owner", "_wanted_bytes", "has_ended", "receiver")
 
-    receiver: Receiver
+    receiver: RequestHandler
 
-    def __init__(self, owner: Owner, stream_id: int, window_bytes: int) -> None:
+    def __init__(self, owner: StreamOwner, stream_id: int, window_bytes: int) -> None:
         super().__init__(stream_id, window_bytes)
         self._owner = owner
         self._is_guest = False  # a large message has room, or waits for it
@@ -114,28 +114,28 @@ class Stream(OutStream):
             self._is_guest = True
             self._wanted_bytes = size_bytes
             if self._owner.room.enter(self, size_bytes):
-                self.on_room()
+                self.on_budget_available()
         elif self._credit_bytes < max(size_bytes, CREDIT_BYTES // 2):
             self._grant(CREDIT_BYTES)
 
     def came(self, size_bytes: int) -> None:
         """The client has sent so much.
 
-        :raises StreamFault: more than it may.
+        :raises H2StreamError: more than it may.
         """
         self._credit_bytes -= size_bytes
         if self._credit_bytes < _CREDIT_BYTES_MIN:
-            raise StreamFault(Reason.FLOW_CONTROL_ERROR)
+            raise H2StreamError(ErrorCode.FLOW_CONTROL_ERROR)
         if self._is_guest:
             self._owner.room.heard(self)
 
-    def on_room(self) -> None:
+    def on_budget_available(self) -> None:
         """The room's word that the rest of a large message may come."""
         self._grant(self._wanted_bytes)
 
-    def on_still(self) -> None:
+    def on_stalled(self) -> None:
         """The room's word that others wait for the place of a message that does not come."""
-        self._owner.reset(self, Reason.ENHANCE_YOUR_CALM)
+        self._owner.reset(self, ErrorCode.ENHANCE_YOUR_CALM)
 
     def leave_room(self) -> None:
         """No large message is coming any more."""

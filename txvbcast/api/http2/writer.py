@@ -13,12 +13,12 @@ from txvbcast.api.http2.frames import (
     HEADERS,
     WINDOW_BYTES,
     WINDOW_BYTES_MAX,
-    ConnectionFault,
-    Reason,
-    StreamFault,
+    ErrorCode,
+    H2ConnectionError,
+    H2StreamError,
     frame,
 )
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import send
 
 #: Frames of one turn are written together up to about so many bytes.
@@ -49,7 +49,7 @@ class OutStream:
         """All that waited has left, and ``last`` too if there is one."""
 
 
-class Outflow:
+class FrameWriter:
     """All streams of a connection.
 
     :ivar is_full: the client does not read: nothing leaves but what is not counted by windows.
@@ -57,7 +57,7 @@ class Outflow:
     :ivar unsent_bytes: what waits, on all streams together.
     """
 
-    def __init__(self, transport: Any, turn: Turn) -> None:
+    def __init__(self, transport: Any, turn: EndOfTurnQueue) -> None:
         self._transport = transport
         self._turn = turn
         self._gathered: list[bytes] = []
@@ -162,26 +162,26 @@ class Outflow:
     def on_window(self, more_bytes: int) -> None:
         """The client takes more, on all streams together.
 
-        :raises ConnectionFault: that is more than there is.
+        :raises H2ConnectionError: that is more than there is.
         """
         self.window_bytes += more_bytes
         if self.window_bytes > WINDOW_BYTES_MAX:
-            raise ConnectionFault(Reason.FLOW_CONTROL_ERROR, "the window of the connection has grown too large")
+            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "the window of the connection has grown too large")
         self._go_on()
 
     def on_stream_window(self, stream: OutStream, more_bytes: int) -> None:
         """The client takes more (or, by its settings, less) on one stream.
 
-        :raises StreamFault: that is more than there is.
+        :raises H2StreamError: that is more than there is.
         """
         stream.window_bytes += more_bytes
         if stream.window_bytes > WINDOW_BYTES_MAX:
-            raise StreamFault(Reason.FLOW_CONTROL_ERROR)
+            raise H2StreamError(ErrorCode.FLOW_CONTROL_ERROR)
         if stream.unsent and stream.window_bytes > 0:
             self._ready[stream] = None
             self._go_on()
 
-    def on_room(self) -> None:
+    def on_budget_available(self) -> None:
         """The client reads again."""
         self.is_full = False
         self._go_on()

@@ -16,8 +16,8 @@ from twisted.internet.defer import DeferredSemaphore
 from twisted.logger import Logger
 
 from txvbcast.runtime.clock import Clock
-from txvbcast.security.access import Access, Unknown, Visitor
-from txvbcast.security.log_once import Once
+from txvbcast.security.access import Access, AuthContext, Unauthenticated
+from txvbcast.security.log_once import LogOnce
 
 log = Logger()
 
@@ -38,7 +38,7 @@ WAITING_MAX: Final = 256
 _NETWORK_BITS: Final = 64
 
 
-class Paused(Unknown):
+class Paused(Unauthenticated):
     """Too much that was wrong has come from there, or too much at once.
 
     :ivar wait_s: try again after so many seconds.
@@ -64,7 +64,7 @@ class Attempts:
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._failures: dict[str, _Failures] = {}  # the address that has failed last is the last one
-        self._is_new = Once(clock.seconds)
+        self._is_new = LogOnce(clock.seconds)
 
     def check(self, address: str) -> None:
         """Whether it may try.
@@ -110,23 +110,23 @@ class Authenticator:
         self._attempts = Attempts(clock)
         self._checks = DeferredSemaphore(CHECKS_MAX)
 
-    def by_token(self, token: str, address: str) -> Visitor:
+    def by_token(self, token: str, address: str) -> AuthContext:
         """Whose token that is.
 
         :param address: from which it came.
-        :raises Unknown: nobody's.
+        :raises Unauthenticated: nobody's.
         """
         try:
             return self._access.by_token(token)
-        except Unknown:
+        except Unauthenticated:
             self._attempts.check(address)
             self._attempts.fail(address)
             raise
 
-    async def by_password(self, name: str, password: str, address: str) -> Visitor:
+    async def by_password(self, name: str, password: str, address: str) -> AuthContext:
         """The user of that name, if that is his password.
 
-        :raises Unknown: he is not there, or it is another one.
+        :raises Unauthenticated: he is not there, or it is another one.
         """
         self._attempts.check(address)
         if len(self._checks.waiting) >= WAITING_MAX:
@@ -137,26 +137,26 @@ class Authenticator:
             return await self._access.by_password(name, password)
         except Paused:
             raise
-        except Unknown:
+        except Unauthenticated:
             self._attempts.fail(address)
             raise
         finally:
             self._checks.release()
 
-    async def by_field(self, said: str, address: str) -> Visitor:
+    async def by_field(self, said: str, address: str) -> AuthContext:
         """Whom the field ``Authorization`` of HTTP names.
 
-        :raises Unknown: nobody.
+        :raises Unauthenticated: nobody.
         """
         scheme, _, rest = said.strip().partition(" ")
         if scheme.lower() == "bearer":
             return self.by_token(rest.strip(), address)
         if scheme.lower() != "basic":
-            raise Unknown("Authorization must be Bearer and a token, or Basic with a name and a password")
+            raise Unauthenticated("Authorization must be Bearer and a token, or Basic with a name and a password")
         try:
             name, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
         except ValueError:
             colon = ""
         if not colon:
-            raise Unknown("Authorization must have NAME:PASSWORD in UTF-8 and base64 behind Basic")
+            raise Unauthenticated("Authorization must have NAME:PASSWORD in UTF-8 and base64 behind Basic")
         return await self.by_password(name, password, address)

@@ -6,19 +6,19 @@ from collections.abc import Mapping
 
 import attrs
 
-from txvbcast.security.access import OPEN, Visitor
+from txvbcast.security.access import OPEN, AuthContext
 
 
 @attrs.frozen
-class Caller:
+class CallInfo:
     """Who calls.  Calls with the same header fields may share one.
 
     :ivar metadata: by lower-case name; of a JSON request the header fields ``Grpc-Metadata-*``, without that prefix,
         and ``authorization``.
     :ivar peer: the client's address, ``HOST:PORT``.
-    :ivar visitor: who it is.
+    :ivar auth: who it is.
     """
 
     metadata: Mapping[str, str]
     peer: str
-    visitor: Visitor = OPEN
+    auth: AuthContext = OPEN

@@ -12,8 +12,8 @@ from twisted.logger import Logger, LogPublisher
 from twisted.python.failure import Failure
 from twisted.web.http import HTTPChannel
 
-from txvbcast.api.listeners.receive_budget import Room
-from txvbcast.security.access import OPEN, Visitor
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
+from txvbcast.security.access import OPEN, AuthContext
 
 #: How long a connection may be idle, and a request may take to come from its first byte on.
 REQUEST_S: Final = 60.0
@@ -26,11 +26,11 @@ class ApiChannel(HTTPChannel):
     """Twisted's, with a time limit for a whole request instead of one for each piece of it.
 
     :ivar site: set by Twisted: the :class:`~txvbcast.api.http.site.ApiSite`, which has ``places`` and ``room``.
-    :ivar visitor: who is at the other end.
+    :ivar auth: who is at the other end.
     """
 
     site: Any
-    visitor: Visitor = OPEN
+    auth: AuthContext = OPEN
     transport: Any
     _begun = False
     _log = Logger(observer=LogPublisher())  # tells nobody: idle connections end all the time
@@ -40,21 +40,21 @@ class ApiChannel(HTTPChannel):
         super().connectionMade()  # type: ignore[no-untyped-call]
         self.site.places.opened(self)
 
-    def meet(self, visitor: Visitor) -> None:
+    def meet(self, auth: AuthContext) -> None:
         """The port's word who it is that begins to speak."""
-        self.visitor = visitor
+        self.auth = auth
 
     def make_room(self, body_bytes: int) -> None:
         """A request with a body of that size comes: read on as soon as there is room for it."""
-        room: Room = self.site.room
+        room: ReceiveBudget = self.site.room
         if not room.enter(self, body_bytes):
             self.transport.pauseProducing()
 
-    def on_room(self) -> None:
+    def on_budget_available(self) -> None:
         """The site's word that there is room for the body."""
         self.transport.resumeProducing()
 
-    def on_still(self) -> None:
+    def on_stalled(self) -> None:
         """The site's word that others wait for the room of a body that does not come."""
         self.site.room.leave(self)
         self.timeoutConnection()
@@ -94,14 +94,14 @@ class ApiChannel(HTTPChannel):
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
 
-class Connection(Protocol):
+class LimitedConnection(Protocol):
     """One that has a place."""
 
     def timeoutConnection(self) -> None:
         """It is without a complete request, and has to go: another one needs the place."""
 
 
-class Places:
+class ConnectionLimiter:
     """Who is connected.
 
     :param requests_max: that programs may wait for at once.
@@ -109,8 +109,8 @@ class Places:
 
     def __init__(self, requests_max: int) -> None:
         self._requests_max = requests_max
-        self._idle: dict[Connection, None] = {}  # without a complete request; the one heard least recently first
-        self._waiting: set[Connection] = set()
+        self._idle: dict[LimitedConnection, None] = {}  # without a complete request; the one heard least recently first
+        self._waiting: set[LimitedConnection] = set()
         self.is_over = False  #: whether connections are to end: nobody is served any more
 
     @property
@@ -123,7 +123,7 @@ class Places:
         """Whether more requests wait for answers than programs may have."""
         return len(self._waiting) > self._requests_max
 
-    def opened(self, channel: Connection) -> None:
+    def opened(self, channel: LimitedConnection) -> None:
         """A connection stands; if there are too many now, the one that was idle for longest ends."""
         self._idle[channel] = None
         if self.is_over:
@@ -133,23 +133,23 @@ class Places:
             del self._idle[longest]
             longest.timeoutConnection()
 
-    def heard(self, channel: Connection) -> None:
+    def heard(self, channel: LimitedConnection) -> None:
         """A request begins to come in."""
         if channel in self._idle:
             del self._idle[channel]
             self._idle[channel] = None
 
-    def asked(self, channel: Connection) -> None:
+    def asked(self, channel: LimitedConnection) -> None:
         """A request waits for its answer."""
         self._idle.pop(channel, None)
         self._waiting.add(channel)
 
-    def answered(self, channel: Connection) -> None:
+    def answered(self, channel: LimitedConnection) -> None:
         """It has it."""
         self._waiting.discard(channel)
         self._idle[channel] = None
 
-    def gone(self, channel: Connection) -> None:
+    def gone(self, channel: LimitedConnection) -> None:
         """The connection is no more."""
         self._idle.pop(channel, None)
         self._waiting.discard(channel)

@@ -11,13 +11,13 @@ from twisted.internet.error import CannotListenError
 
 from txvbcast.api.listeners import local_socket
 from txvbcast.api.listeners.http_request import is_own_name
-from txvbcast.api.listeners.tls_sniffer import Entrance
+from txvbcast.api.listeners.tls_sniffer import TlsSniffer
 from txvbcast.config import Address
-from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, Visitor
+from txvbcast.security.access import LOCAL, OPEN, WITHOUT_TLS, AuthContext
 from txvbcast.security.ca import hosts_of
 from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
 from txvbcast.security.credentials import Credentials
-from txvbcast.security.log_once import Once
+from txvbcast.security.log_once import LogOnce
 
 #: Addresses that are remembered from which programs come without TLS.
 PLAIN_MAX: Final = 32
@@ -40,7 +40,7 @@ _NO_TLS: Final = (
 )
 
 
-class Doors:
+class ListenerSet:
     """Those of one node.
 
     :param reactor: provides IReactorTime.
@@ -67,7 +67,7 @@ class Doors:
         self._names = self._own_names()
         self._is_member = is_member
         self._tell = tell
-        self._is_new = Once(reactor.seconds)
+        self._is_new = LogOnce(reactor.seconds)
         self._contexts: list[PortTLS] = []
         self._came_plain: dict[tuple[str, str], float] = {}  # by address and port, the latest last
         self._from: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # connections without TLS
@@ -79,36 +79,36 @@ class Doors:
         for tls in self._contexts:
             tls.use(credentials)
 
-    def of_clients(self, port: Any) -> Entrance:
+    def of_clients(self, port: Any) -> TlsSniffer:
         """In front of the port for clients, which itself tells who begins TLS where there is none."""
         return self._entrance("client", port, (), tls12=False)
 
-    def of_http(self, site: Any) -> Entrance:
+    def of_http(self, site: Any) -> TlsSniffer:
         """In front of the HTTP interface."""
         return self._entrance("http", site, (_HTTP_1,), tls12=True, no_tls=_NO_TLS)
 
-    def of_etcd(self, port: Any) -> Entrance:
+    def of_etcd(self, port: Any) -> TlsSniffer:
         """In front of the port for programs that speak etcd's protocol."""
         return self._entrance("etcd", port, HTTP_PROTOCOLS, tls12=True, no_tls=_NO_TLS)
 
-    def of_machine(self, site: Any) -> Entrance:
+    def of_machine(self, site: Any) -> TlsSniffer:
         """In front of the HTTP interface on the socket for this machine, where root and the node's user may do all."""
 
-        def visitor(transport: Any) -> Visitor:
+        def auth(transport: Any) -> AuthContext:
             if local_socket.is_own(local_socket.uid_of(transport.socket)):
                 return LOCAL
             self._from[transport] = "another user of this machine"
             return self._plain
 
-        return Entrance(site, self._reactor, visitor, no_tls=_NO_TLS)
+        return TlsSniffer(site, self._reactor, auth, no_tls=_NO_TLS)
 
     def _entrance(
         self, name: str, inside: Any, protocols: Sequence[bytes], tls12: bool, no_tls: bytes = b""
-    ) -> Entrance:
+    ) -> TlsSniffer:
         if self._credentials is None:
-            return Entrance(inside, self._reactor, no_tls=no_tls)
+            return TlsSniffer(inside, self._reactor, no_tls=no_tls)
 
-        def plain(transport: Any) -> Visitor:
+        def plain(transport: Any) -> AuthContext:
             host = str(transport.getPeer().host)
             self._from[transport] = f"{host} ({name})"
             self._note_plain(host, name)
@@ -118,10 +118,10 @@ class Doors:
 
         tls = PortTLS(self._credentials, protocols, tls12)
         self._contexts.append(tls)
-        return Entrance(inside, self._reactor, plain, tls, is_member=self._is_member)
+        return TlsSniffer(inside, self._reactor, plain, tls, is_member=self._is_member)
 
     @property
-    def _plain(self) -> Visitor:
+    def _plain(self) -> AuthContext:
         """Who it is that comes without TLS."""
         return OPEN if self._is_open else WITHOUT_TLS
 
@@ -162,7 +162,7 @@ class Doors:
         return (self._http_host, *certified)
 
 
-def listen_on_machine(reactor: Any, listen: Address, entrance: Entrance, backlog: int) -> Any:
+def listen_on_machine(reactor: Any, listen: Address, entrance: TlsSniffer, backlog: int) -> Any:
     """Open the socket for this machine.
 
     :param listen: where the node listens for HTTP.

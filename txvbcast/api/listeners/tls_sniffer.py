@@ -21,12 +21,12 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.security.access import LOCAL, NOBODY, OPEN, Trust, Visitor
+from txvbcast.security.access import LOCAL, NOBODY, OPEN, AuthContext, Trust
 from txvbcast.security.contexts import PortTLS, peer_of
 from txvbcast.security.credentials import WARNED, told
 from txvbcast.security.expiry import now
-from txvbcast.security.identity import Principal, User
-from txvbcast.security.log_once import Once
+from txvbcast.security.identity import Principal, UserIdentity
+from txvbcast.security.log_once import LogOnce
 from txvbcast.security.tls_errors import TLS_ERRORS, explain
 from txvbcast.security.transport import start_tls
 
@@ -45,10 +45,10 @@ LAST_WORDS_S: Final = 1.0
 HANDSHAKES_MAX: Final = 512
 
 
-class Entrance(Factory):
+class TlsSniffer(Factory):
     """Listen with this in front of a port's own factory.
 
-    :param inside: makes the port's own protocols.  Each has a method ``meet``, which is told the :class:`Visitor`
+    :param inside: makes the port's own protocols.  Each has a method ``meet``, which is told the :class:`AuthContext`
         before anything that he says.  Where TLS begins, ``makeConnection`` is called again, with the transport that
         counts from then on.
     :param reactor: provides IReactorTime.
@@ -64,7 +64,7 @@ class Entrance(Factory):
         self,
         inside: Any,
         reactor: Any,
-        plain: Callable[[Any], Visitor] = lambda transport: OPEN,
+        plain: Callable[[Any], AuthContext] = lambda transport: OPEN,
         tls: PortTLS | None = None,
         no_tls: bytes = b"",
         is_member: Callable[[int], bool] = lambda node_id: False,
@@ -76,7 +76,7 @@ class Entrance(Factory):
         self._reactor = reactor
         self._is_member = is_member
         self._handshakes: Counter[str] = Counter()  # by address
-        self._is_new = Once(reactor.seconds)
+        self._is_new = LogOnce(reactor.seconds)
 
     def logPrefix(self) -> str:
         """Twisted's: what the log calls the port."""
@@ -94,7 +94,7 @@ class Entrance(Factory):
     def buildProtocol(self, addr: IAddress | None) -> Protocol | None:
         """Twisted's: someone has connected."""
         own = self._inside.buildProtocol(addr)
-        return None if own is None else _Newcomer(self, own)
+        return None if own is None else _SniffingProtocol(self, own)
 
     # --- what the connections tell ---
 
@@ -119,17 +119,17 @@ class Entrance(Factory):
 
     def look_at_end(self, certificate: crypto.X509 | None, peer: Principal | None) -> None:
         """Whoever issues certificates hears of one that a user should have renewed soon."""
-        if certificate is None or not isinstance(peer, User):
+        if certificate is None or not isinstance(peer, UserIdentity):
             return
         end = certificate.to_cryptography().not_valid_after_utc
         if end <= now() + WARNED and self._is_new((peer, end)):
             words = "the certificate of user {name} expires on {end}: renew it with vbcast cert renew"
             log.warn(words, name=peer.name, end=told(end))
 
-    def known(self, peer: Principal | None, host: str) -> Visitor:
+    def known(self, peer: Principal | None, host: str) -> AuthContext:
         """Who has shown that certificate, from there."""
-        if isinstance(peer, User):
-            return Visitor(Trust.NAMED, peer.name)
+        if isinstance(peer, UserIdentity):
+            return AuthContext(Trust.NAMED, peer.name)
         if peer is None:
             return NOBODY
         if self._is_member(peer.node_id):
@@ -141,7 +141,7 @@ class Entrance(Factory):
 
 
 @implementer(IHandshakeListener)
-class _Newcomer(Protocol):
+class _SniffingProtocol(Protocol):
     """A connection of which nothing has come yet, or whose handshake is under way.
 
     :param own: the port's own protocol.
@@ -149,7 +149,7 @@ class _Newcomer(Protocol):
 
     transport: Any
 
-    def __init__(self, entrance: Entrance, own: Any) -> None:
+    def __init__(self, entrance: TlsSniffer, own: Any) -> None:
         self._entrance = entrance
         self._own = own
         self._host = ""
@@ -183,7 +183,7 @@ class _Newcomer(Protocol):
         tcp.unregisterProducer()
         start_tls(self, tls, is_client=False)
         self._below = self.transport.transport
-        self.transport.transport = _LastWords(tcp, self._below, self.transport, self._late)
+        self.transport.transport = _RejectProtocol(tcp, self._below, self.transport, self._late)
         self._own.makeConnection(self.transport)
         self.transport.dataReceived(data)
 
@@ -213,7 +213,7 @@ class _Newcomer(Protocol):
         self._own.connectionLost(reason)
 
 
-class _LastWords:
+class _RejectProtocol:
     """A connection with a handshake under way, as TLS sees it: when that has failed, the other end may hear why.
 
     A program thinks that the handshake is done before its certificate has been looked at, and speaks on.  An outright

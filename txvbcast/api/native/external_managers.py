@@ -6,17 +6,17 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
-from txvbcast.api.interfaces import ProgramManager
+from txvbcast.api.interfaces import ExternalManagerView
 from txvbcast.wire import client_messages as m
 
 
-class Served:
+class ExternalManagerHost:
     """A resource manager that programs serve, and those of them that wait for something to do.
 
     :param later: calls a function at the end of the present turn, when every entry is performed as a whole.
     """
 
-    def __init__(self, manager: ProgramManager, later: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(self, manager: ExternalManagerView, later: Callable[[Callable[[], None]], None]) -> None:
         self.manager = manager
         self._later = later
         self._waiting: dict[Callable[[], None], None] = {}
@@ -43,12 +43,14 @@ class Served:
             wake()
 
 
-def served(managers: Iterable[ProgramManager], later: Callable[[Callable[[], None]], None]) -> Mapping[str, Served]:
+def served(
+    managers: Iterable[ExternalManagerView], later: Callable[[Callable[[], None]], None]
+) -> Mapping[str, ExternalManagerHost]:
     """Those of a node by name."""
-    return {manager.name: Served(manager, later) for manager in managers}
+    return {manager.name: ExternalManagerHost(manager, later) for manager in managers}
 
 
-class ProgramQueries:
+class ExternalManagerQueries:
     """What programs ask over one connection.
 
     :param ready: takes a query that may be answered now; it comes back through :meth:`ask_work` when the client reads.
@@ -56,11 +58,11 @@ class ProgramQueries:
 
     def __init__(self, ready: Callable[[m.AskWork], None]) -> None:
         self._ready = ready
-        self._engaged: dict[Any, Served] = {}
+        self._engaged: dict[Any, ExternalManagerHost] = {}
         self._asked: dict[int, Any] = {}  # the engagement of each query that is not answered yet
         self._waiting: dict[int, Callable[[], None]] = {}
 
-    def ask_work(self, served: Served, query: m.AskWork, applied: int) -> m.Work | None:
+    def ask_work(self, served: ExternalManagerHost, query: m.AskWork, applied: int) -> m.Work | None:
         """What there is to do; None: it will be told, if the program does not go on over another connection."""
         engagement = self._asked.get(query.query)
         if engagement is None:

@@ -8,18 +8,18 @@ from typing import Any, Final
 import attrs
 from twisted.internet.defer import Deferred
 
-from txvbcast.api.interfaces import Leases
+from txvbcast.api.interfaces import LeaseControl
 from txvbcast.kv.change_feed import BYTES_AT_ONCE, CHANGES_AT_ONCE, parts
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.kv.txn_results import read
 from txvbcast.kv.waiters import KeyWaiters, Waiter
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
-from txvbcast.wire.key_names import key_of, span_of_prefix
-from txvbcast.wire.key_range import Span
+from txvbcast.wire.key_names import key_of, range_of_prefix
+from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv import decode_operation
-from txvbcast.wire.kv_operations import OPERATIONS_MAX, Transaction, encode_outcome, not_yet
-from txvbcast.wire.kv_values import Value
+from txvbcast.wire.kv_operations import OPERATIONS_MAX, TxnCommand, encode_outcome, not_yet
+from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LeaseTime
 
 #: The spans in one answer have about so many bytes; others have to be asked for again.
@@ -28,13 +28,15 @@ SPANS_BYTES_MAX: Final = 8 * 1024 * 1024
 WATCHES_MAX: Final = 1024
 
 
-class Store:
+class WatchedKv:
     """A key-value store that clients may read, and who waits for changes of it.
 
     :ivar leases: the clock of its leases; None: nobody counts their time.
     """
 
-    def __init__(self, kv: KeyValueManager, leases: Leases | None, later: Callable[[Callable[[], None]], None]) -> None:
+    def __init__(
+        self, kv: KeyValueManager, leases: LeaseControl | None, later: Callable[[Callable[[], None]], None]
+    ) -> None:
         self.kv = kv
         self.leases = leases
         self.waiters = KeyWaiters(kv, later)
@@ -46,17 +48,17 @@ class Store:
 
 
 def stores(
-    key_values: Iterable[KeyValueManager], leases: Leases | None, later: Callable[[Callable[[], None]], None]
-) -> Mapping[str, Store]:
+    key_values: Iterable[KeyValueManager], leases: LeaseControl | None, later: Callable[[Callable[[], None]], None]
+) -> Mapping[str, WatchedKv]:
     """Those of a node by name: the clock is that of the first one."""
-    return {kv.name: Store(kv, None if place else leases, later) for place, kv in enumerate(key_values)}
+    return {kv.name: WatchedKv(kv, None if place else leases, later) for place, kv in enumerate(key_values)}
 
 
 @attrs.define(eq=False)
 class _Watch:
     """A query for changes that waits for one."""
 
-    store: Store
+    store: WatchedKv
     waiter: Waiter
 
 
@@ -86,7 +88,7 @@ class KeyQueries:
 
     # --- changes --------------------------------------------------------------------------------
 
-    def ask_changes(self, store: Store, query: m.AskChanges, applied: int) -> ToClient | None:
+    def ask_changes(self, store: WatchedKv, query: m.AskChanges, applied: int) -> ToClient | None:
         """Return the changes that the query asks for, or None if it has to wait for some.
 
         :param applied: the last applied seq. A query that starts beyond it must have passed a read barrier, so that
@@ -110,20 +112,20 @@ class KeyQueries:
         self._wait(store, query, seen)
         return None
 
-    def _wait(self, store: Store, query: m.AskChanges, seen: int) -> None:
+    def _wait(self, store: WatchedKv, query: m.AskChanges, seen: int) -> None:
         def wake(waiter: Waiter) -> None:
             del self._watches[query.query]
             self._seen[query.query] = waiter.seen
             self._ready(query)
 
-        waiter = Waiter(Span(*span_of_prefix(query.prefix.encode())), seen, wake)
+        waiter = Waiter(KeyRange(*range_of_prefix(query.prefix.encode())), seen, wake)
         self._watches[query.query] = _Watch(store, waiter)
         store.waiters.add(waiter)
 
 
 def _changes(query: m.AskChanges, history: Any, seen: int) -> m.Changes:
     """What comes behind the entry ``seen``, as much as one answer holds."""
-    begin = entry_begin = history.place_behind_entry(seen)
+    begin = entry_begin = history.position_after_entry(seen)
     found: list[m.Changed] = []
     size_bytes = 0
     told = query.told
@@ -139,7 +141,7 @@ def _changes(query: m.AskChanges, history: Any, seen: int) -> m.Changes:
     return m.Changes(query.query, seen + 1, tuple(found))
 
 
-def state_of(name: str, value: Value) -> m.KeyState:
+def state_of(name: str, value: StoredValue) -> m.KeyState:
     """What a client is told of a key."""
     if not value.count:
         return m.KeyState(key_of(name), b"", 0, value.modified)
@@ -150,7 +152,7 @@ def state_of(name: str, value: Value) -> m.KeyState:
 # --- what was there, and leases ----------------------------------------------------------------------
 
 
-def read_spans(store: Store, query: m.ReadSpans, applied: int) -> ToClient:
+def read_spans(store: WatchedKv, query: m.ReadSpans, applied: int) -> ToClient:
     """The first keys of each span, as far as one answer holds them, and what comes of a transaction that only looks."""
     if not store.kv.store.revision:
         return m.QueryFailed(query.query, FailureKind.ABORTED, not_yet("transactions on several keys"))
@@ -160,7 +162,7 @@ def read_spans(store: Store, query: m.ReadSpans, applied: int) -> ToClient:
     result = None
     if query.transaction is not None:
         transaction = decode_operation(query.transaction)
-        if not isinstance(transaction, Transaction) or not transaction.changes_nothing:
+        if not isinstance(transaction, TxnCommand) or not transaction.changes_nothing:
             reason = "only a transaction that changes nothing can be asked for: submit the others"
             return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)
         result = encode_outcome(store.kv.look(transaction))
@@ -174,14 +176,14 @@ def read_spans(store: Store, query: m.ReadSpans, applied: int) -> ToClient:
     return m.Spans(query.query, applied, tuple(found), result)
 
 
-def _read(store: Store, span: m.KeySpan) -> m.SpanRead:
+def _read(store: WatchedKv, span: m.KeySpan) -> m.SpanRead:
     found, more = read(store.kv.store, span.key, span.end, span.place)
     if found is None:
         return m.SpanRead(forgotten=True)
     return m.SpanRead(tuple(state_of(name, value) for name, value in found), more)
 
 
-def ask_lease(store: Store, query: m.AskLease) -> Deferred[LeaseTime] | m.QueryFailed:
+def ask_lease(store: WatchedKv, query: m.AskLease) -> Deferred[LeaseTime] | m.QueryFailed:
     """Fires when the master has said it."""
     if store.leases is None:
         reason = f"nobody counts the time of leases of the store {store.kv.name}: use the first one of the node"

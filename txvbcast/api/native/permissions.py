@@ -5,24 +5,24 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from txvbcast.api.native.kv import Store
-from txvbcast.security.access import Access, Right, Visitor
+from txvbcast.api.native.kv import WatchedKv
+from txvbcast.security.access import Access, Action, AuthContext
 from txvbcast.security.requirements import (
     ANY,
     ASK_LEASE,
     NOTHING,
     READ_KEYS,
     WRITE_ALL,
-    Need,
+    Requirement,
     check_keeping,
     check_operation,
 )
 from txvbcast.wire import client_messages as m
-from txvbcast.wire.key_names import span_of
-from txvbcast.wire.key_range import EVERYTHING, Span, with_prefix
+from txvbcast.wire.key_names import range_of
+from txvbcast.wire.key_range import EVERYTHING, KeyRange, with_prefix
 from txvbcast.wire.kv import decode_operation
 
-NEEDS: Final[Mapping[type, Need]] = {
+NEEDS: Final[Mapping[type, Requirement]] = {
     m.GetKeys: READ_KEYS,
     m.ListKeys: READ_KEYS,
     m.ReadSpans: READ_KEYS,
@@ -37,34 +37,34 @@ NEEDS: Final[Mapping[type, Need]] = {
 }
 
 
-def check_query(access: Access, visitor: Visitor, query: Any, stores: Mapping[str, Store]) -> None:
+def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[str, WatchedKv]) -> None:
     """Whether a client may ask that.
 
     :raises Forbidden: it may not.
     """
-    NEEDS[type(query)].check(access, visitor)
+    NEEDS[type(query)].check(access, auth)
     match query:
         case m.GetKeys():
             for key in query.keys:
-                access.check(visitor, Right.READ, Span(*span_of(key.encode())))
+                access.check(auth, Action.READ, KeyRange(*range_of(key.encode())))
         case m.ListKeys() | m.AskChanges():
-            access.check(visitor, Right.READ, with_prefix(query.prefix.encode()))
+            access.check(auth, Action.READ, with_prefix(query.prefix.encode()))
         case m.ReadSpans():
             for span in query.spans:
-                access.check(visitor, Right.READ, Span(span.key, span.end))
+                access.check(auth, Action.READ, KeyRange(span.key, span.end))
             if query.transaction is not None:
-                check_operation(access, visitor, decode_operation(query.transaction), lambda lease: ())
+                check_operation(access, auth, decode_operation(query.transaction), lambda lease: ())
         case m.AskLease(renews=True) if query.rm in stores:
-            check_keeping(access, visitor, stores[query.rm].keys_of(query.lease))
+            check_keeping(access, auth, stores[query.rm].keys_of(query.lease))
 
 
-def lasting(query: Any) -> tuple[Right | None, Span] | None:
+def lasting(query: Any) -> tuple[Action | None, KeyRange] | None:
     """What a client has to be allowed for as long as it waits for the answers; None: for a moment only."""
     match query:
         case m.AskChanges():
-            return Right.READ, with_prefix(query.prefix.encode())
+            return Action.READ, with_prefix(query.prefix.encode())
         case m.AskWork():
-            return Right.WRITE, EVERYTHING
+            return Action.WRITE, EVERYTHING
         case m.Follow():
             return None, EVERYTHING
     return None

@@ -21,13 +21,13 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
-from txvbcast.api.listeners.receive_budget import Room
+from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import ClientConnection
 from txvbcast.errors import RemoteProtocolError
-from txvbcast.runtime.clock import Turn
+from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare, send
-from txvbcast.security.access import Visitor
+from txvbcast.security.access import AuthContext
 from txvbcast.wire.client_messages import ClientMessage, ToClient
 from txvbcast.wire.codec import CLIENTS, FrameDecoder, encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
@@ -102,9 +102,9 @@ class ClientProtocol(TwistedProtocol):
         self._set_deadline(self._port.hello_timeout_s, self._hello_is_late)
         self._port.opened(self)
 
-    def meet(self, visitor: Visitor) -> None:
+    def meet(self, auth: AuthContext) -> None:
         """The port's word who it is that begins to speak."""
-        self._connection.visitor = visitor
+        self._connection.auth = auth
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         """Twisted's: the connection is gone."""
@@ -135,9 +135,9 @@ class ClientProtocol(TwistedProtocol):
         self._leave(reason)
         self._tcp.abortConnection()
 
-    def turn_away(self, reason: str) -> None:
+    def reject(self, reason: str) -> None:
         """End the connection before its client has said who it is."""
-        self._connection.turn_away(reason)
+        self._connection.reject(reason)
 
     def _leave(self, reason: str) -> None:
         """The one place where a connection begins to end; ``reason`` is empty when nothing was wrong."""
@@ -202,14 +202,14 @@ class ClientProtocol(TwistedProtocol):
             self._half = True
             self._set_deadline(FRAME_S, self._frame_is_late)
 
-    def on_room(self) -> None:
+    def on_budget_available(self) -> None:
         """The port's word that there is room for the rest of a frame."""
         self._waits = False
         if not self._full:
             self._on_half()
             self._tcp.resumeProducing()
 
-    def on_still(self) -> None:
+    def on_stalled(self) -> None:
         """The port's word that others wait for the room of a frame that does not come."""
         if not self._full:  # else it is this side that does not read
             self._connection.refuse(
@@ -330,16 +330,16 @@ class ClientPort(Factory):
         hello_timeout_s: float = HELLO_TIMEOUT_S,
         unread_bytes_max: int = UNREAD_BYTES_MAX,
         unread_s: float = UNREAD_S,
-        turn: Turn | None = None,
+        turn: EndOfTurnQueue | None = None,
     ) -> None:
         self.connections = connections
         self.reactor = reactor
-        self.turn = turn or Turn(reactor)
+        self.turn = turn or EndOfTurnQueue(reactor)
         self.hello_timeout_s = hello_timeout_s
         self.unread_bytes_max = unread_bytes_max
         self.unread_s = unread_s
         self.frame_bytes_max = min(connections.facts.payload_bytes_max + FRAME_SPARE_BYTES, FRAME_BYTES_MAX)
-        self.room = Room(reactor)
+        self.room = ReceiveBudget(reactor)
         self._open: dict[ClientProtocol, None] = {}
         self._strangers: dict[ClientProtocol, None] = {}  # those without ClientHello, oldest first
         self._closing: dict[ClientProtocol, None] = {}  # those that hear the last words, oldest first
@@ -377,7 +377,7 @@ class ClientPort(Factory):
         That is one who uses another node; else the one who has said nothing for longest, and may never say anything.
         """
         if not self.connections.give_way():
-            next(iter(self._strangers)).turn_away(
+            next(iter(self._strangers)).reject(
                 f"{len(self._strangers)} connections to this node have not said ClientHello yet, and limits.clients "
                 f"allows {self.connections.facts.clients_max} clients: connect to another node, or raise it"
             )

@@ -19,11 +19,11 @@ from twisted.python.failure import Failure
 
 from txvbcast import errors
 from txvbcast.api import interfaces
-from txvbcast.api.native.external_managers import ProgramQueries, Served
-from txvbcast.api.native.kv import KeyQueries, Store, ask_lease, read_spans
+from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
+from txvbcast.api.native.kv import KeyQueries, WatchedKv, ask_lease, read_spans
 from txvbcast.api.native.permissions import check_query, lasting
-from txvbcast.kv.cooperative import arranged
-from txvbcast.security.access import Access, Visitor
+from txvbcast.kv.cooperative import sort_cooperatively
+from txvbcast.security.access import Access, AuthContext
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.limits import TIMEOUT_MS_MAX
@@ -69,11 +69,11 @@ class QueryNode(Protocol):
         """The last seq that this node has performed."""
 
     @property
-    def events(self) -> interfaces.EventLog:
+    def events(self) -> interfaces.EventSource:
         """What happened in the cluster, as this node saw it."""
 
     @property
-    def absences(self) -> interfaces.Absences:
+    def absences(self) -> interfaces.AbsenceControl:
         """The absences announced here."""
 
     def outcome(self, request_id: str) -> errors.Committed | None:
@@ -99,7 +99,7 @@ class _BadRequest(Exception):
 
 
 @attrs.define
-class _Follower:
+class _Subscriber:
     """:ivar told: the last event that it was told of, by this node's count.
 
     :ivar due: older ones, which are still to be told to it.
@@ -109,7 +109,7 @@ class _Follower:
     due: deque[interfaces.Event] = attrs.field(factory=deque)
 
 
-class Queries:
+class QueryHandler:
     """Those of one connection.
 
     :param say: sends an answer; :meth:`hold` may be called in the middle of it.
@@ -120,12 +120,12 @@ class Queries:
     def __init__(
         self,
         node: QueryNode,
-        key_values: Mapping[str, Store],
-        served: Mapping[str, Served],
+        key_values: Mapping[str, WatchedKv],
+        served: Mapping[str, ExternalManagerHost],
         say: Callable[[ToClient], None],
         life: str,
         access: Access,
-        who: Callable[[], Visitor],
+        who: Callable[[], AuthContext],
     ) -> None:
         self._node = node
         self._access = access
@@ -138,9 +138,9 @@ class Queries:
         self._held = False
         self._barriers: dict[int, Deferred[Any]] = {}
         self._due: deque[Any] = deque()  # those that could be answered, if the client read
-        self._followers: dict[int, _Follower] = {}
+        self._followers: dict[int, _Subscriber] = {}
         self._keys = KeyQueries(self._ready)
-        self._programs = ProgramQueries(self._ready)
+        self._programs = ExternalManagerQueries(self._ready)
         self._answers: dict[type, Callable[[Any], ToClient | None]] = {
             m.GetKeys: self._get_keys,
             m.ListKeys: self._list_keys,
@@ -219,7 +219,7 @@ class Queries:
     def _arrange(self, _: object, rm: str) -> Deferred[Any] | None:
         """Put the keys of a store in order."""
         store = self._key_values.get(rm)
-        return arranged(store.kv) if store is not None else None
+        return sort_cooperatively(store.kv) if store is not None else None
 
     def _passed(self, _: object, query: Any) -> None:
         del self._barriers[query.query]
@@ -250,9 +250,9 @@ class Queries:
             self._answer(query)
 
     def _answer(self, query: Any) -> None:
-        visitor = self._who()
-        if not visitor.may_everything:
-            self._answer_named(query, visitor)
+        auth = self._who()
+        if not auth.may_everything:
+            self._answer_named(query, auth)
             return
         answer = self._find(query)
         if answer is not None:
@@ -266,11 +266,11 @@ class Queries:
 
     # --- who may ask -----------------------------------------------------------------------
 
-    def _answer_named(self, query: Any, visitor: Visitor) -> None:
+    def _answer_named(self, query: Any, auth: AuthContext) -> None:
         """Answer somebody who may not do everything."""
         self._let_go(query.query)
         try:
-            check_query(self._access, visitor, query, self._key_values)
+            check_query(self._access, auth, query, self._key_values)
         except errors.Forbidden as error:
             self._lose(query.query, error)
             return
@@ -278,7 +278,7 @@ class Queries:
         if answer is not None:
             self._say(answer)
         elif allowed is not None:
-            self._allowed[query.query] = self._access.hold(visitor, *allowed, partial(self._lose, query.query))
+            self._allowed[query.query] = self._access.hold(auth, *allowed, partial(self._lose, query.query))
 
     def _let_go(self, query: int) -> None:
         self._allowed.pop(query, _nothing)()
@@ -290,7 +290,7 @@ class Queries:
 
     # --- keys and values -------------------------------------------------------------------
 
-    def _store(self, name: str) -> Store:
+    def _store(self, name: str) -> WatchedKv:
         store = self._key_values.get(name)
         if store is None:
             known = ", ".join(self._key_values) or "none"
@@ -338,7 +338,7 @@ class Queries:
 
     # --- programs that serve ---------------------------------------------------------------
 
-    def _manager(self, name: str) -> Served:
+    def _manager(self, name: str) -> ExternalManagerHost:
         served = self._served.get(name)
         if served is None:
             known = ", ".join(self._served) or "none"
@@ -387,18 +387,18 @@ class Queries:
         self._tell_events(query.query)
         return None
 
-    def _begin(self, query: m.Follow) -> _Follower:
+    def _begin(self, query: m.Follow) -> _Subscriber:
         """Find out from where on a follower is told, and let it know if it wants to."""
         log, place = self._node.events, query.place
-        follower = _Follower(log.newest_id if query.after is None else max(0, query.after))
+        follower = _Subscriber(log.newest_id if query.after is None else max(0, query.after))
         if place is None:
             return follower
         if not place.seq:
             place = self._newest_place() if query.after is None else m.Place(seq=1)
         elif place.life == self._life:
-            follower = _Follower(place.event)
+            follower = _Subscriber(place.event)
         else:
-            follower = _Follower(log.newest_id, deque(_behind(log, place)))
+            follower = _Subscriber(log.newest_id, deque(_behind(log, place)))
         event = follower.due[0]["id"] - 1 if follower.due else follower.told
         self._say(m.Following(query.query, msgspec.structs.replace(place, life=self._life, event=event)))
         return follower
@@ -469,7 +469,7 @@ def _message(query: int, event: interfaces.Event, missed: int = 0) -> m.Event:
     return m.Event(query, msgspec.json.encode(event), missed)
 
 
-def _behind(log: interfaces.EventLog, place: m.Place) -> list[interfaces.Event]:
+def _behind(log: interfaces.EventSource, place: m.Place) -> list[interfaces.Event]:
     """The kept events that other nodes have too, as far as they lie behind ``place``.
 
     A member's absence may be announced before the log speaks of it: such an event is as new as the next one about

@@ -5,12 +5,12 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterable
 
-from txvbcast.api.interfaces import Event, Leases, ProgramManager
+from txvbcast.api.interfaces import Event, ExternalManagerView, LeaseControl
 from txvbcast.api.native.external_managers import served
 from txvbcast.api.native.kv import stores
-from txvbcast.api.native.session import ClientConnection, ClientNode, PortFacts
+from txvbcast.api.native.session import ClientConnection, ClientNode, PortInfo
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.security.access import OPEN, Access, Open, Visitor
+from txvbcast.security.access import OPEN, Access, AuthContext, Open
 from txvbcast.wire.client_messages import Leaving, ToClient
 
 
@@ -25,19 +25,19 @@ class ClientConnections:
     :param managers: the external resource managers.
     :param access: checks permissions; by default everything is allowed.
     :param by_token: identifies a caller from a token and the client's address, or raises
-        :class:`~txvbcast.security.access.Unknown`.
+        :class:`~txvbcast.security.access.Unauthenticated`.
     """
 
     def __init__(
         self,
         node: ClientNode,
         key_values: Iterable[KeyValueManager],
-        facts: PortFacts,
-        leases: Leases | None = None,
+        facts: PortInfo,
+        leases: LeaseControl | None = None,
         later: Callable[[Callable[[], None]], None] = lambda call: call(),
-        managers: Iterable[ProgramManager] = (),
+        managers: Iterable[ExternalManagerView] = (),
         access: Access | None = None,
-        by_token: Callable[[str, str], Visitor] = lambda token, address: OPEN,
+        by_token: Callable[[str, str], AuthContext] = lambda token, address: OPEN,
     ) -> None:
         self.node = node
         self.access = access or Open()
@@ -141,12 +141,12 @@ class ClientConnections:
 
     def _expected_ms(self) -> int:
         """Return the longest expected duration of this node's absences in progress."""
-        under_way = (
+        in_progress = (
             each["expected_ms"]
             for each in self.node.absences.documents()
             if each["outcome"] is None and each["member"] == self.facts.node_id
         )
-        return max(under_way, default=0)
+        return max(in_progress, default=0)
 
     def _tell_leaving(self, reason: str, expected_ms: int) -> None:
         message = Leaving(reason, expected_ms)

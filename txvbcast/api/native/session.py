@@ -1,7 +1,7 @@
 """One client's session on the native port: handshake, authentication and transaction submission.
 
 A session does no I/O and has no clock, so the real port and the simulator both drive it with messages.  It submits
-transactions to the driver in batches, and :class:`Batch` receives their results.  All other requests go to
+transactions to the driver in batches, and :class:`SubmitSink` receives their results.  All other requests go to
 :mod:`txvbcast.api.native.queries`.
 """
 
@@ -13,12 +13,12 @@ from typing import Final, Protocol
 import attrs
 import msgspec
 
-from txvbcast.api.interfaces import EventLog
-from txvbcast.api.native.external_managers import Served
-from txvbcast.api.native.kv import Store
-from txvbcast.api.native.queries import Queries, QueryNode, kind_of
+from txvbcast.api.interfaces import EventSource
+from txvbcast.api.native.external_managers import ExternalManagerHost
+from txvbcast.api.native.kv import WatchedKv
+from txvbcast.api.native.queries import QueryHandler, QueryNode, kind_of
 from txvbcast.errors import Forbidden, SubmissionError
-from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, Unknown, Visitor
+from txvbcast.security.access import NOBODY, OPEN, WITHOUT_TLS, Access, AuthContext, Unauthenticated
 from txvbcast.security.requirements import check_manager, check_transaction, may_all
 from txvbcast.wire.client_messages import (
     CLIENT_OPCODES,
@@ -66,11 +66,11 @@ class ClientNode(QueryNode, Protocol):
     """The part of the driver that the native port uses.  The driver documents the contracts and errors."""
 
     @property
-    def events(self) -> EventLog:
+    def events(self) -> EventSource:
         """The cluster's events, as this node observed them."""
 
-    def hand_in(
-        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: Batch
+    def submit_validated(
+        self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: SubmitSink
     ) -> int:
         """Submit transactions and return a ticket.  ``sink`` receives one result for each."""
 
@@ -79,7 +79,7 @@ class ClientNode(QueryNode, Protocol):
 
 
 @attrs.frozen
-class PortFacts:
+class PortInfo:
     """The identity and the limits that a node reports to its clients.
 
     :ivar outstanding_max: the maximum number of outstanding transactions per connection.
@@ -103,10 +103,10 @@ class ConnectionRegistry(Protocol):
 
     node: ClientNode
     access: Access
-    by_token: Callable[[str, str], Visitor]
-    key_values: Mapping[str, Store]
-    served: Mapping[str, Served]
-    facts: PortFacts
+    by_token: Callable[[str, str], AuthContext]
+    key_values: Mapping[str, WatchedKv]
+    served: Mapping[str, ExternalManagerHost]
+    facts: PortInfo
     life: str
 
     def enter(self, connection: ClientConnection, standby: bool) -> str:
@@ -122,7 +122,7 @@ class ConnectionRegistry(Protocol):
         """Return whether the node serves transactions itself, and whether it forwards them instead."""
 
 
-class Batch:
+class SubmitSink:
     """The driver's sink for the results of one ``Submit`` message, or of a part of one.
 
     :param begin: the offset of the first transaction in that message.
@@ -173,7 +173,7 @@ class ClientConnection:
     :ivar session: the session ID that the client chose, or an empty string before the handshake.
     :ivar program: the application name that the client reported.
     :ivar closed: whether the session has ended; it then neither receives nor sends messages.
-    :ivar visitor: the authenticated caller.
+    :ivar auth: the authenticated caller.
     """
 
     def __init__(
@@ -188,15 +188,15 @@ class ClientConnection:
         self.program = ""
         self.closed = False
         self.refusal = ""
-        self.visitor = OPEN
-        self.queries = Queries(
+        self.auth = OPEN
+        self.queries = QueryHandler(
             connections.node,
             connections.key_values,
             connections.served,
             self.say,
             connections.life,
             connections.access,
-            lambda: self.visitor,
+            lambda: self.auth,
         )
         self._connections = connections
         self._host = host
@@ -204,7 +204,7 @@ class ClientConnection:
         self._say = say
         self._hang_up = hang_up
         self._nodes: tuple[NodeLine, ...] = ()  # the list last sent to the client
-        self._batches: dict[int, Batch] = {}
+        self._batches: dict[int, SubmitSink] = {}
         self._outstanding = 0
         self._last_number = {"batch": 0, "query": 0}
 
@@ -235,7 +235,7 @@ class ClientConnection:
         """Send the reason for rejecting the client, and close the connection."""
         self._end(Refused(reason), reason)
 
-    def turn_away(self, reason: str, tell: bool = True) -> None:
+    def reject(self, reason: str, tell: bool = True) -> None:
         """Reject a client that another node may accept, and send it the list of nodes.
 
         :param tell: whether to log the rejection.
@@ -294,7 +294,7 @@ class ClientConnection:
             return
         no_place = self._connections.enter(self, hello.standby)
         if no_place:
-            self.turn_away(no_place, tell=not hello.standby)
+            self.reject(no_place, tell=not hello.standby)
             return
         self.session, self.program = hello.session, hello.program[:_QUOTED_CHARS_MAX]
         facts = self._connections.facts
@@ -318,17 +318,17 @@ class ClientConnection:
 
     def _identify(self, token: str) -> str:
         """Authenticate the client by its token.  Return the reason for rejecting it, or an empty string."""
-        if self.visitor == WITHOUT_TLS:
+        if self.auth == WITHOUT_TLS:
             return (
                 "this port takes clients with TLS alone: give connect() the argument tls=, with the files of this "
                 "cluster (docs/client.md)"
             )
-        if token and not self.visitor.may_everything:
+        if token and not self.auth.may_everything:
             try:
-                self.visitor = self._connections.by_token(token, self._peer)
-            except Unknown as error:
+                self.auth = self._connections.by_token(token, self._peer)
+            except Unauthenticated as error:
                 return str(error)
-        if self.visitor == NOBODY:
+        if self.auth == NOBODY:
             return "the client does not say who it is: give it a certificate of this cluster, or a token"
         return ""
 
@@ -375,29 +375,29 @@ class ClientConnection:
                 f"would be more than the {outstanding_max} that may",
             )
             return
-        if not count or may_all(self._connections.access, self.visitor):
-            self._hand_in(wanted, 0)
+        if not count or may_all(self._connections.access, self.auth):
+            self._submit_validated(wanted, 0)
             return
         for begin, part in tuple(self._allowed(wanted)):
-            self._hand_in(part, begin)
+            self._submit_validated(part, begin)
 
     def _allowed(self, wanted: Submit) -> Iterator[tuple[int, Submit]]:
         """Yield each run of permitted transactions with its offset, and report the others as forbidden."""
-        access, visitor, store = self._connections.access, self.visitor, self._connections.key_values.get(wanted.rm)
+        access, auth, store = self._connections.access, self.auth, self._connections.key_values.get(wanted.rm)
         found = []
         for place, payload in enumerate(wanted.payloads):
             try:
-                check_transaction(access, visitor, payload, None if store is None else store.keys_of)
+                check_transaction(access, auth, payload, None if store is None else store.keys_of)
                 found.append(place)
             except Forbidden as error:
                 self.say(Failed(wanted.batch, (place,), FailureKind.FORBIDDEN, error.reason))
         for piece in neighbours(found):
             yield piece.start, _part(wanted, piece)
 
-    def _hand_in(self, wanted: Submit, begin: int) -> None:
+    def _submit_validated(self, wanted: Submit, begin: int) -> None:
         """Submit transactions that start at offset ``begin`` of the client's message."""
         count = len(wanted.payloads)
-        batch = Batch(self, wanted.batch, count, begin)
+        batch = SubmitSink(self, wanted.batch, count, begin)
         self._outstanding += count
         try:
             batch.ticket = self._submit(wanted, batch)
@@ -412,13 +412,13 @@ class ClientConnection:
         else:
             self._batches[batch.ticket] = batch
 
-    def _submit(self, wanted: Submit, batch: Batch) -> int:
+    def _submit(self, wanted: Submit, batch: SubmitSink) -> int:
         if wanted.timeout_ms > TIMEOUT_MS_MAX:
             raise ValueError(f"the timeout is {wanted.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}")
         if not wanted.payloads:
             raise ValueError("there is no transaction: the list of payloads is empty")
         check_manager(wanted.rm)
-        return self._connections.node.hand_in(
+        return self._connections.node.submit_validated(
             wanted.payloads, self._labels(wanted), wanted.mode, wanted.timeout_ms / 1000, batch
         )
 
@@ -434,7 +434,7 @@ class ClientConnection:
     def _fail(self, wanted: Submit, kind: FailureKind, reason: str, begin: int = 0) -> None:
         self.say(Failed(wanted.batch, tuple(range(begin, begin + len(wanted.payloads))), kind, reason))
 
-    def answered(self, batch: Batch, count: int) -> None:
+    def answered(self, batch: SubmitSink, count: int) -> None:
         """Record that ``count`` transactions of ``batch`` have a result."""
         self._outstanding -= count
         if not batch.left:

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import attrs
 
-from txvbcast.cli.demo.load import Outcome, Write
+from txvbcast.cli.demo.load import DemoWrite, WriteOutcome
 from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry
 
@@ -36,19 +36,21 @@ class Comparison:
     broken: tuple[str, ...]
 
 
-def compare(logs: Mapping[int, Sequence[Entry]], states: Mapping[int, State], writes: Sequence[Write]) -> Comparison:
+def compare(
+    logs: Mapping[int, Sequence[Entry]], states: Mapping[int, State], writes: Sequence[DemoWrite]
+) -> Comparison:
     """Hold every node's log and keys, by node id, against each other and against what clients heard."""
-    by_outcome = {outcome: [write for write in writes if write.outcome is outcome] for outcome in Outcome}
+    by_outcome = {outcome: [write for write in writes if write.outcome is outcome] for outcome in WriteOutcome}
     first = min(logs)
     broken = [*different_logs(logs), *_different_states(states)]
-    broken += _lost(by_outcome[Outcome.COMMITTED], _places(logs[first]), states)
+    broken += _lost(by_outcome[WriteOutcome.COMMITTED], _places(logs[first]), states)
     broken += _uncalled(by_outcome, states)
     return Comparison(
         entries=len(logs[first]),
-        committed=len(by_outcome[Outcome.COMMITTED]),
-        failed=len(by_outcome[Outcome.FAILED]),
-        unknown=len(by_outcome[Outcome.UNKNOWN]),
-        unknown_there=sum(write.key in states[min(states)] for write in by_outcome[Outcome.UNKNOWN]),
+        committed=len(by_outcome[WriteOutcome.COMMITTED]),
+        failed=len(by_outcome[WriteOutcome.FAILED]),
+        unknown=len(by_outcome[WriteOutcome.UNKNOWN]),
+        unknown_there=sum(write.key in states[min(states)] for write in by_outcome[WriteOutcome.UNKNOWN]),
         broken=tuple(broken),
     )
 
@@ -105,7 +107,7 @@ def _places(log: Iterable[Entry]) -> Mapping[str, list[int]]:
     return places
 
 
-def _lost(committed: Iterable[Write], places: Mapping[str, list[int]], states: Mapping[int, State]) -> list[str]:
+def _lost(committed: Iterable[DemoWrite], places: Mapping[str, list[int]], states: Mapping[int, State]) -> list[str]:
     """Committed writes that are not where their clients were told, on any node, or took effect again later."""
     found = []
     for write in committed:
@@ -123,9 +125,9 @@ def _lost(committed: Iterable[Write], places: Mapping[str, list[int]], states: M
     return shortened(found)
 
 
-def _uncalled(by_outcome: Mapping[Outcome, Iterable[Write]], states: Mapping[int, State]) -> list[str]:
+def _uncalled(by_outcome: Mapping[WriteOutcome, Iterable[DemoWrite]], states: Mapping[int, State]) -> list[str]:
     """Keys that no client wrote, or that one wrote and heard that it did not happen."""
-    failed = {write.key for write in by_outcome[Outcome.FAILED]}
+    failed = {write.key for write in by_outcome[WriteOutcome.FAILED]}
     known = failed.union(*({write.key for write in writes} for writes in by_outcome.values()))
     found = []
     for node_id, state in sorted(states.items()):

@@ -19,8 +19,8 @@ import attrs
 import click
 from rich.console import Console
 
-from txvbcast.cli.demo.show import Show
-from txvbcast.cli.exit_codes import Exit
+from txvbcast.cli.demo.show import Demo
+from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.local_cluster import ENDS, LocalCluster, LocalNode, ended_like_interrupted
 from txvbcast.cli.session import NODE_VARIABLE
 from txvbcast.cli.tables import console
@@ -69,17 +69,17 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
     out = console(on_stderr=as_json)
     with ended_like_interrupted():
         try:
-            report = _run(Stage(nodes, directory, keep, out))
+            report = _run(DemoContext(nodes, directory, keep, out))
         except KeyboardInterrupt:
             out.print("Interrupted; every node has ended.")
             raise
     if as_json:
         click.echo(json.dumps(report))
-    return Exit.DONE if report["ok"] else Exit.REFUSED
+    return ExitCode.DONE if report["ok"] else ExitCode.REFUSED
 
 
 @attrs.frozen
-class Stage:
+class DemoContext:
     """What the show is given."""
 
     nodes: int
@@ -88,7 +88,7 @@ class Stage:
     console: Console
 
 
-def _run(stage: Stage) -> dict[str, Any]:
+def _run(stage: DemoContext) -> dict[str, Any]:
     """Make the cluster, show everything, and leave nothing behind that was not asked for.
 
     :raises click.UsageError: the directory cannot be used.
@@ -99,7 +99,7 @@ def _run(stage: Stage) -> dict[str, Any]:
             directory = Path(tempfile.mkdtemp(prefix="vbcast-demo-"))
             files.callback(shutil.rmtree, directory)
         cluster = _cluster(directory.absolute(), stage.nodes)
-        show = Show(cluster, stage.console)
+        show = Demo(cluster, stage.console)
         with ExitStack() as processes:
             processes.callback(end_nodes, cluster.nodes.values(), END_S)
             show.run()

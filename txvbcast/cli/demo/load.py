@@ -19,7 +19,7 @@ from urllib.parse import quote
 
 import attrs
 
-from txvbcast.cli.exit_codes import TYPE_PREFIX, Failed
+from txvbcast.cli.exit_codes import TYPE_PREFIX, CommandError
 from txvbcast.cli.http_client import Api
 
 #: What every key begins with.
@@ -41,7 +41,7 @@ RETRY_PAUSE_S = 0.1
 _OPEN = ("outcome-unknown", "internal-error")
 
 
-class Outcome(enum.Enum):
+class WriteOutcome(enum.Enum):
     """What a client heard in the end."""
 
     COMMITTED = "committed"
@@ -50,7 +50,7 @@ class Outcome(enum.Enum):
 
 
 @attrs.define(eq=False)
-class Write:
+class DemoWrite:
     """One write, of a key of its own.
 
     :ivar home: the node whose client it is.
@@ -65,7 +65,7 @@ class Write:
     number: int
     home: int
     created_s: float
-    outcome: Outcome | None = None
+    outcome: WriteOutcome | None = None
     seq: int = 0
     found_version: int = 0
     repeats: int = 0
@@ -96,7 +96,7 @@ class Commit:
 
 
 @attrs.frozen
-class Answer:
+class WriteResponse:
     """What came of one request: ``committed``, ``unreachable`` (it never left), or the kind of a problem document."""
 
     kind: str
@@ -105,7 +105,7 @@ class Answer:
     reason: str = ""
 
 
-class Client:
+class DemoClient:
     """Sends one write at a time; keeps a connection to every node that it has had to do with."""
 
     def __init__(self, nodes: Mapping[int, Api], timeout_s: float = CLIENT_TIMEOUT_S) -> None:
@@ -113,12 +113,12 @@ class Client:
         self._timeout_s = timeout_s
         self._connections: dict[int, http.client.HTTPConnection] = {}
 
-    def put(self, node_id: int, write: Write) -> Answer:
+    def put(self, node_id: int, write: DemoWrite) -> WriteResponse:
         """Send ``write`` to a node and wait for its answer."""
         try:
             connection = self._connected(node_id)
-        except Failed as failed:
-            return Answer("unreachable", reason=f"node {node_id}: {failed.message}")
+        except CommandError as failed:
+            return WriteResponse("unreachable", reason=f"node {node_id}: {failed.message}")
         query = f"request_id={write.request_id}&timeout_ms={NODE_TIMEOUT_S * 1000:.0f}"
         try:
             connection.request("PUT", f"/v1/kv/{quote(write.key)}?{query}", write.value.encode())
@@ -126,7 +126,7 @@ class Client:
             return _answer(response.status, json.loads(response.read()))
         except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
             self._connections.pop(node_id).close()
-            return Answer("outcome-unknown", reason=f"node {node_id}: {error or type(error).__name__}")
+            return WriteResponse("outcome-unknown", reason=f"node {node_id}: {error or type(error).__name__}")
 
     def _connected(self, node_id: int) -> http.client.HTTPConnection:
         connection = self._connections.get(node_id)
@@ -135,13 +135,13 @@ class Client:
         return connection
 
 
-def _answer(status: int, document: dict[str, object]) -> Answer:
+def _answer(status: int, document: dict[str, object]) -> WriteResponse:
     if status == 200:
-        return Answer("committed", int(str(document["seq"])), int(str(document["found_version"])))
-    return Answer(str(document["type"]).removeprefix(TYPE_PREFIX), reason=str(document["detail"]))
+        return WriteResponse("committed", int(str(document["seq"])), int(str(document["found_version"])))
+    return WriteResponse(str(document["type"]).removeprefix(TYPE_PREFIX), reason=str(document["detail"]))
 
 
-class Load:
+class DemoLoad:
     """The writers of all nodes.
 
     :ivar writes: in the order in which they fell due.
@@ -149,14 +149,14 @@ class Load:
     """
 
     def __init__(self, nodes: Mapping[int, Api], timeout_s: float = CLIENT_TIMEOUT_S) -> None:
-        self.writes: list[Write] = []
+        self.writes: list[DemoWrite] = []
         self.commits: list[Commit] = []
         self._nodes = dict(nodes)
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
         self._open = dict.fromkeys(nodes, 0)
         self._stopping = threading.Event()
-        self._waiting: dict[int, queue.SimpleQueue[Write | None]] = {k: queue.SimpleQueue() for k in nodes}
+        self._waiting: dict[int, queue.SimpleQueue[DemoWrite | None]] = {k: queue.SimpleQueue() for k in nodes}
         self._threads = [threading.Thread(target=self._pace, name="demo-pace", daemon=True)]
         for home in nodes:
             for _ in range(CLIENTS_PER_NODE):
@@ -182,7 +182,7 @@ class Load:
 
     # --- what came of it ---------------------------------------------------------------
 
-    def created(self, begin_s: float, end_s: float) -> list[Write]:
+    def created(self, begin_s: float, end_s: float) -> list[DemoWrite]:
         """The writes that fell due from ``begin_s`` to before ``end_s``."""
         first, last = (bisect_left(self.writes, time_s, key=attrgetter("created_s")) for time_s in (begin_s, end_s))
         return self.writes[first:last]
@@ -221,18 +221,18 @@ class Load:
             number += 1
             home = homes[number % len(homes)]
             if self._waiting[home].qsize() < WAITING_MAX:
-                self._create(Write(number, home, time.monotonic()))
+                self._create(DemoWrite(number, home, time.monotonic()))
         for waiting in self._waiting.values():
             for _ in range(CLIENTS_PER_NODE):
                 waiting.put(None)
 
     def _serve(self, home: int) -> None:
         """One client of node ``home``."""
-        client = Client(self._nodes, self._timeout_s)
+        client = DemoClient(self._nodes, self._timeout_s)
         while (write := self._waiting[home].get()) is not None:
             self._carry_out(client, write)
 
-    def _carry_out(self, client: Client, write: Write) -> None:
+    def _carry_out(self, client: DemoClient, write: DemoWrite) -> None:
         """Ask until somebody knows: first at home, then at the other nodes."""
         others = sorted(set(self._nodes) - {write.home})
         give_up_at_s = time.monotonic() + self._timeout_s
@@ -249,27 +249,29 @@ class Load:
                     write.reason = f"{answer.kind}: {answer.reason}"
                 if answer.kind not in (*_OPEN, "unreachable") and not is_open:
                     # once a request is in doubt, no later one's failure can tell what became of it
-                    self._give_up(write, Outcome.FAILED, f"{answer.kind}: {answer.reason}")
+                    self._give_up(write, WriteOutcome.FAILED, f"{answer.kind}: {answer.reason}")
                     return
             if time.monotonic() > give_up_at_s:
-                self._give_up(write, Outcome.UNKNOWN if is_open else Outcome.FAILED, f"{answer.kind}: {answer.reason}")
+                self._give_up(
+                    write, WriteOutcome.UNKNOWN if is_open else WriteOutcome.FAILED, f"{answer.kind}: {answer.reason}"
+                )
                 return
             time.sleep(RETRY_PAUSE_S)
 
-    def _create(self, write: Write) -> None:
+    def _create(self, write: DemoWrite) -> None:
         with self._lock:
             self._open[write.home] += 1
         self.writes.append(write)
         self._waiting[write.home].put(write)
 
-    def _commit(self, write: Write, answer: Answer, by: int) -> None:
+    def _commit(self, write: DemoWrite, answer: WriteResponse, by: int) -> None:
         write.seq, write.found_version = answer.seq, answer.found_version
         with self._lock:
             self.commits.append(Commit(time.monotonic(), by))
             self._open[write.home] -= 1
-        write.outcome = Outcome.COMMITTED
+        write.outcome = WriteOutcome.COMMITTED
 
-    def _give_up(self, write: Write, outcome: Outcome, reason: str) -> None:
+    def _give_up(self, write: DemoWrite, outcome: WriteOutcome, reason: str) -> None:
         write.reason = reason
         with self._lock:
             self._open[write.home] -= 1

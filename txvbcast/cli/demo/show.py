@@ -12,10 +12,10 @@ from rich.table import Table
 from rich.text import Text
 
 from txvbcast.cli.demo.check import Comparison, State, changed_logs, compare, shortened
-from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, Load, Outcome, Write
-from txvbcast.cli.demo.steps import CALM_S, Absence, How, Plan, Result
-from txvbcast.cli.demo.view import View, Watch
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.demo.load import PREFIX, WRITES_PER_S, DemoLoad, DemoWrite, WriteOutcome
+from txvbcast.cli.demo.steps import CALM_S, AbsenceKind, DemoStep, StepCost, StepRunner
+from txvbcast.cli.demo.view import StatusPoller, View
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.cli.tables import table
 from txvbcast.errors import VbcastError
@@ -37,17 +37,17 @@ _HEADINGS = (
 )
 
 
-def plans(nodes: int) -> list[Plan]:
+def plans(nodes: int) -> list[DemoStep]:
     """The absences, in order; the last node goes without a word, the second one says so."""
     return [
-        Plan("a", 1, How.ANNOUNCED, is_master=True),
-        Plan("b", 2, How.ANNOUNCED, is_master=False),
-        Plan("c", nodes, How.FROZEN, is_master=False),
-        Plan("d", 1, How.KILLED, is_master=True),
+        DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True),
+        DemoStep("b", 2, AbsenceKind.ANNOUNCED, is_master=False),
+        DemoStep("c", nodes, AbsenceKind.FROZEN, is_master=False),
+        DemoStep("d", 1, AbsenceKind.KILLED, is_master=True),
     ]
 
 
-class Show:
+class Demo:
     """One run with a cluster whose nodes do not run yet.
 
     :ivar load: the writers.
@@ -58,16 +58,16 @@ class Show:
     """
 
     def __init__(self, cluster: LocalCluster, console: Console) -> None:
-        self.results: list[Result] = []
+        self.results: list[StepCost] = []
         self.comparison: Comparison | None = None
         self.broken: list[str] = []
         self._cluster = cluster
         self._logs: dict[int, list[Entry]] = {}
         self._stopped = False
-        self.of_absences: set[Write] = set()
+        self.of_absences: set[DemoWrite] = set()
         apis = {k: node.api for k, node in cluster.nodes.items()}
-        self.load = Load(apis)
-        self._watch = Watch(apis)
+        self.load = DemoLoad(apis)
+        self._watch = StatusPoller(apis)
         self._view = View(console, self._watch, self.load, cluster.nodes)
         self._began_s = time.monotonic()
 
@@ -82,7 +82,7 @@ class Show:
         try:
             with self._view.shown():
                 self._go_through()
-        except (Failed, VbcastError, RuntimeError, TimeoutError) as error:
+        except (CommandError, VbcastError, RuntimeError, TimeoutError) as error:
             self.broken.append(f"it could not be shown to the end: {error}")
         finally:
             self.load.stop()
@@ -114,7 +114,7 @@ class Show:
 
     def strays(self) -> list[str]:
         """Writes that were not committed although every node was normal, in words."""
-        bad = [write for write in self.load.writes if write.outcome is not Outcome.COMMITTED]
+        bad = [write for write in self.load.writes if write.outcome is not WriteOutcome.COMMITTED]
         return shortened(
             [
                 f"with every node normal a client of node {write.home} heard of {write.key}: {write.reason}"
@@ -140,7 +140,7 @@ class Show:
         self._view.say(f"All are normal and node {self._watch.master()} is master. From now on {rate}.")
         for plan in plans(len(cluster.nodes)):
             time.sleep(CALM_S)
-            absence = Absence(plan, cluster, self.load, self._watch, self._view)
+            absence = StepRunner(plan, cluster, self.load, self._watch, self._view)
             result = absence.run()
             self.of_absences.update(absence.writes)
             self.results.append(result)
@@ -195,11 +195,11 @@ def _state(node: LocalNode) -> State:
     return {item["key"]: (item["value"], item["version"]) for item in answer.field("items", list)}
 
 
-def _table(results: Sequence[Result]) -> Table:
+def _table(results: Sequence[StepCost]) -> Table:
     return table(_HEADINGS, [_row(result) for result in results])
 
 
-def _row(result: Result) -> list[object]:
+def _row(result: StepCost) -> list[object]:
     return [
         f"({result.step}) {result.role}, {result.how.value}",
         result.commits,
@@ -211,5 +211,5 @@ def _row(result: Result) -> list[object]:
     ]
 
 
-def _masters(result: Result) -> tuple[int | None, ...]:
+def _masters(result: StepCost) -> tuple[int | None, ...]:
     return result.master_before, result.master_during, result.master_after

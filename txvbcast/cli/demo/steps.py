@@ -10,10 +10,10 @@ from typing import Any
 import attrs
 
 from txvbcast.cli.demo.check import shortened
-from txvbcast.cli.demo.load import Load, Outcome, Write
-from txvbcast.cli.demo.view import View, Watch
-from txvbcast.cli.exit_codes import Failed
-from txvbcast.cli.local_cluster import LOOK_S, LocalCluster
+from txvbcast.cli.demo.load import DemoLoad, DemoWrite, WriteOutcome
+from txvbcast.cli.demo.view import StatusPoller, View
+from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.local_cluster import POLL_INTERVAL_S, LocalCluster
 
 #: How long a node is frozen, and how long a killed one stays away.
 FREEZE_S = 4.0
@@ -26,7 +26,7 @@ CONFIRM_S = 5.0
 TIMEOUT_S = 20.0
 
 
-class How(enum.Enum):
+class AbsenceKind(enum.Enum):
     """What is done to a node."""
 
     ANNOUNCED = "announced"
@@ -35,12 +35,12 @@ class How(enum.Enum):
 
 
 @attrs.frozen
-class Plan:
+class DemoStep:
     """One absence to be shown."""
 
     letter: str
     node_id: int
-    how: How
+    how: AbsenceKind
     is_master: bool
 
     @property
@@ -52,15 +52,15 @@ class Plan:
     def title(self) -> str:
         """What is about to happen, for people."""
         who = f"({self.letter}) Node {self.node_id}, {'the master' if self.is_master else 'a follower'},"
-        if self.how is How.KILLED:
+        if self.how is AbsenceKind.KILLED:
             return f"{who} is killed with SIGKILL, and started again {DEAD_S:.0f} s later."
-        if self.how is How.FROZEN:
+        if self.how is AbsenceKind.FROZEN:
             return f"{who} is frozen for {FREEZE_S:.0f} s without a word, as if by a fault."
         return f"{who} announces that it will be frozen for {FREEZE_S:.0f} s, and is."
 
 
 @attrs.frozen
-class Result:
+class StepCost:
     """What one absence cost; times in milliseconds.
 
     :ivar absent_ms: from the freeze or kill to the thaw or restart.
@@ -76,7 +76,7 @@ class Result:
     step: str
     node_id: int
     role: str
-    how: How
+    how: AbsenceKind
     absent_ms: int
     commits: int
     longest_gap_ms: int
@@ -91,30 +91,30 @@ class Result:
     broken: tuple[str, ...]
 
 
-class Absence:
-    """Carries out one :class:`Plan` with a running cluster under load.
+class StepRunner:
+    """Carries out one :class:`DemoStep` with a running cluster under load.
 
     :ivar writes: those that fell due meanwhile; known when it has run.
     """
 
-    def __init__(self, plan: Plan, cluster: LocalCluster, load: Load, watch: Watch, view: View) -> None:
+    def __init__(self, plan: DemoStep, cluster: LocalCluster, load: DemoLoad, watch: StatusPoller, view: View) -> None:
         self._plan = plan
         self._cluster = cluster
         self._node = cluster[plan.node_id]
         self._load = load
         self._watch = watch
         self._view = view
-        self.writes: list[Write] = []
+        self.writes: list[DemoWrite] = []
         self._broken: list[str] = []
         self._change_id: int | None = None
         self._is_over = False
         self._others = [k for k in cluster.nodes if k != plan.node_id]
         self._marks: dict[int, int] = {}
 
-    def run(self) -> Result:
+    def run(self) -> StepCost:
         """Have it happen, and wait until all is as before, or is given up.
 
-        :raises Failed: the node cannot be told what it should hear.
+        :raises CommandError: the node cannot be told what it should hear.
         :raises RuntimeError: its process has ended.
         """
         self._marks = {k: _newest(self._events_of(k, 0)) for k in self._cluster.nodes}
@@ -122,7 +122,7 @@ class Absence:
         began_s, before = time.monotonic(), self._watch.master()
         self._take_away()
         gone_s = time.monotonic()
-        time.sleep(DEAD_S if self._plan.how is How.KILLED else FREEZE_S)
+        time.sleep(DEAD_S if self._plan.how is AbsenceKind.KILLED else FREEZE_S)
         during = self._watch.master()
         back_s, back_unix_s = time.monotonic(), time.time()
         self._bring_back()
@@ -130,10 +130,10 @@ class Absence:
         ended_s = time.monotonic()
         self.writes = self._answered(began_s, ended_s)
         events = self._events()
-        if self._plan.how is How.ANNOUNCED:
+        if self._plan.how is AbsenceKind.ANNOUNCED:
             for promise in broken_promises(self._plan, self.writes, events):
                 self._break(promise)
-        result = Result(
+        result = StepCost(
             step=self._plan.letter,
             node_id=self._plan.node_id,
             role=self._plan.role,
@@ -141,8 +141,8 @@ class Absence:
             absent_ms=_ms(back_s - gone_s),
             commits=sum(commit.by != self._plan.node_id for commit in self._load.commits_of(gone_s, back_s)),
             longest_gap_ms=_ms(self._load.longest_gap_s(began_s, ended_s, self._plan.node_id)),
-            failed=_count(self.writes, Outcome.FAILED),
-            unknown=_count(self.writes, Outcome.UNKNOWN),
+            failed=_count(self.writes, WriteOutcome.FAILED),
+            unknown=_count(self.writes, WriteOutcome.UNKNOWN),
             repeated=sum(write.repeats > 0 for write in self.writes),
             master_before=before,
             master_during=during,
@@ -158,11 +158,11 @@ class Absence:
 
     def _take_away(self) -> None:
         plan, node = self._plan, self._node
-        if plan.how is How.KILLED:
+        if plan.how is AbsenceKind.KILLED:
             node.kill()
             self._is_now("killed")
             return
-        if plan.how is How.ANNOUNCED:
+        if plan.how is AbsenceKind.ANNOUNCED:
             self._announce()
         node.freeze()
         self._is_now("frozen")
@@ -177,11 +177,11 @@ class Absence:
             self._view.say(f"The cluster has confirmed it after {took_ms} ms.")
         else:
             self._break(
-                f"the cluster did not confirm the announcement: {answer.document().get('unsafe') or 'no answer'}"
+                f"the cluster did not confirm the announcement: {answer.to_json().get('unsafe') or 'no answer'}"
             )
 
     def _bring_back(self) -> None:
-        if self._plan.how is How.KILLED:
+        if self._plan.how is AbsenceKind.KILLED:
             self._node.start()
             self._is_now("running")
             return
@@ -193,13 +193,13 @@ class Absence:
     def _end(self, change_id: int) -> None:
         try:
             self._node.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": "done"})
-        except Failed as failed:
+        except CommandError as failed:
             if failed.kind != "not-found":  # else its time limit was quicker
                 raise
 
     def _is_now(self, word: str) -> None:
         self._view.processes[self._plan.node_id] = word
-        returned = "is started again" if self._plan.how is How.KILLED else "goes on (SIGCONT)"
+        returned = "is started again" if self._plan.how is AbsenceKind.KILLED else "goes on (SIGCONT)"
         done = {"frozen": "is frozen now (SIGSTOP)", "killed": "is dead now", "running": returned}[word]
         self._view.say(f"Node {self._plan.node_id} {done}.")
 
@@ -223,18 +223,18 @@ class Absence:
         except TimeoutError as error:
             self._break(str(error))
 
-    def _answered(self, began_s: float, ended_s: float) -> list[Write]:
+    def _answered(self, began_s: float, ended_s: float) -> list[DemoWrite]:
         """The writes of that time, once all have an answer; a client gives up before long."""
         writes = self._load.created(began_s, ended_s)
         while any(write.outcome is None for write in writes):
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
         return writes
 
     # --- what came of it ---------------------------------------------------------------
 
     def _events(self) -> dict[int, list[dict[str, Any]]]:
         """What every node but a killed one has noted since the step began."""
-        heard = self._others if self._plan.how is How.KILLED else list(self._cluster.nodes)
+        heard = self._others if self._plan.how is AbsenceKind.KILLED else list(self._cluster.nodes)
         return {node_id: self._events_of(node_id, self._marks[node_id] + 1) for node_id in heard}
 
     def _events_of(self, node_id: int, first: int) -> list[dict[str, Any]]:
@@ -251,7 +251,7 @@ class Absence:
         # a node that was never ordered out, for want of a quorum, is not ordered in again either
         return _ms(max(took_s if time_s is None else time_s - back_unix_s for time_s in seen_s))
 
-    def _tell(self, result: Result) -> None:
+    def _tell(self, result: StepCost) -> None:
         failed, unknown = (count or "none" for count in (result.failed, result.unknown))
         again = f"; {result.repeated} got no answer and were sent to another node" if result.repeated else ""
         self._view.say(f"Meanwhile the others committed {result.commits} writes. {_return(result)}")
@@ -265,14 +265,14 @@ class Absence:
 
 
 def broken_promises(
-    plan: Plan, writes: Iterable[Write], events: Mapping[int, Sequence[Mapping[str, Any]]]
+    plan: DemoStep, writes: Iterable[DemoWrite], events: Mapping[int, Sequence[Mapping[str, Any]]]
 ) -> list[str]:
     """What an announced absence cost that it should not have.
 
     :param writes: those that fell due from the announcement until all was as before.
     :param events: what each node has noted in that time.
     """
-    bad = [write for write in writes if write.outcome is not Outcome.COMMITTED or write.repeats]
+    bad = [write for write in writes if write.outcome is not WriteOutcome.COMMITTED or write.repeats]
     found = shortened([f"a client of node {write.home} heard of {write.key}: {write.reason}" for write in bad])
     for node_id, noted in events.items():
         failed = [event for event in noted if event["kind"] == "node_failed"]
@@ -286,10 +286,10 @@ def broken_promises(
     return found
 
 
-def _return(result: Result) -> str:
+def _return(result: StepCost) -> str:
     if result.catch_up_ms is None:
         return f"Node {result.node_id} is not normal yet."
-    returned = "its start" if result.how is How.KILLED else "it went on"
+    returned = "its start" if result.how is AbsenceKind.KILLED else "it went on"
     return f"Node {result.node_id} was normal {result.catch_up_ms} ms after {returned}."
 
 
@@ -313,7 +313,7 @@ def _masters(events: Iterable[Mapping[str, Any]]) -> tuple[int, ...]:
     return tuple(event["master"] for event in events if event["kind"] == "master_changed")
 
 
-def _count(writes: Iterable[Write], outcome: Outcome) -> int:
+def _count(writes: Iterable[DemoWrite], outcome: WriteOutcome) -> int:
     return sum(write.outcome is outcome for write in writes)
 
 

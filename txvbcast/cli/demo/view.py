@@ -15,8 +15,8 @@ from rich.live import Live
 from rich.padding import Padding
 from rich.text import Text
 
-from txvbcast.cli.demo.load import Load
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.demo.load import DemoLoad
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.tables import table
 
@@ -37,7 +37,7 @@ _HEADINGS = (">node", "process", "standing", "", ">follows", ">committed", ">com
 
 
 @attrs.frozen
-class Sighting:
+class StatusSample:
     """What a node said of the cluster, and the monotonic time at which it was asked."""
 
     asked_s: float
@@ -49,14 +49,14 @@ class Sighting:
         return time.monotonic() - self.asked_s < FRESH_S
 
 
-class Watch:
+class StatusPoller:
     """Asks every node for its status, over and over; a node that does not answer delays nobody.
 
     :ivar sightings: the latest of each node.
     """
 
     def __init__(self, apis: Mapping[int, Api]) -> None:
-        self.sightings = dict.fromkeys(apis, Sighting(-math.inf, {}))
+        self.sightings = dict.fromkeys(apis, StatusSample(-math.inf, {}))
         self._ended = threading.Event()
         self._threads = [threading.Thread(target=self._ask, args=pair, daemon=True) for pair in apis.items()]
 
@@ -83,10 +83,10 @@ class Watch:
             while not self._ended.wait(ASK_EVERY_S):
                 asked_s = time.monotonic()
                 try:
-                    document = node.get("/v1/status").document()
-                except Failed:
+                    document = node.get("/v1/status").to_json()
+                except CommandError:
                     continue  # its last sighting gets old
-                self.sightings[node_id] = Sighting(asked_s, document)
+                self.sightings[node_id] = StatusSample(asked_s, document)
 
 
 class View:
@@ -95,7 +95,7 @@ class View:
     :ivar processes: what was done to each node's process, in one word.
     """
 
-    def __init__(self, console: Console, watch: Watch, load: Load, node_ids: Iterable[int]) -> None:
+    def __init__(self, console: Console, watch: StatusPoller, load: DemoLoad, node_ids: Iterable[int]) -> None:
         self.console = console
         self.processes = dict.fromkeys(node_ids, "starting")
         self._watch = watch

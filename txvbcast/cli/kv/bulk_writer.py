@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import attrs
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.kv.jsonl import KeyLine
 from txvbcast.cli.session import printable, to_ms
@@ -34,13 +34,13 @@ class KeyWriter:
     if_absent: bool
     written: int = 0
     left_alone: int = 0
-    _failures: list[Failed] = attrs.field(factory=list)
+    _failures: list[CommandError] = attrs.field(factory=list)
     _lock: Lock = attrs.field(factory=Lock)
 
     def write(self, lines: Sequence[KeyLine]) -> None:
         """Set the keys of ``lines``, each of which is there once.
 
-        :raises Failed: not all are set; it says how many are.
+        :raises CommandError: not all are set; it says how many are.
         """
         # The largest goes first, and alone: if the cluster does not take it, nothing has been changed.
         ordered = sorted(lines, key=lambda line: line.payload_bytes, reverse=True)
@@ -60,7 +60,7 @@ class KeyWriter:
                 for writer in writers:
                     writer.result()
             except KeyboardInterrupt:
-                self._failures.append(Failed("interrupted", "interrupted", code=Exit.INTERRUPTED))
+                self._failures.append(CommandError("interrupted", "interrupted", code=ExitCode.INTERRUPTED))
             finally:
                 started.set()
 
@@ -78,7 +78,7 @@ class KeyWriter:
         query = {"timeout_ms": to_ms(timeout_s), "if_version": 0 if self.if_absent else None, "request_id": named}
         try:
             nodes.ask(lambda api: api.send("PUT", path, query, line.value, timeout_s))
-        except Failed as failed:
+        except CommandError as failed:
             if "found_version" not in failed.document:
                 where = f"line {line.number}, key {printable(line.key)}"
                 self._failures.append(failed.saying(f"{where}: {failed.message}"))
@@ -89,7 +89,7 @@ class KeyWriter:
             with self._lock:
                 self.written += 1
 
-    def _failure(self, keys: int) -> Failed:
+    def _failure(self, keys: int) -> CommandError:
         """The failure that leaves the most open, and how far the writes have come."""
         worst = max(self._failures, key=lambda failed: failed.code)
         so_far = f"{self.written} of {keys} keys are set"

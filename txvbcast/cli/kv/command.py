@@ -10,8 +10,8 @@ from urllib.parse import quote
 import click
 
 from txvbcast.cli.atomic_file import whole_file
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.http_client import GRACE_S, Answer
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.http_client import GRACE_S, ApiResponse
 from txvbcast.cli.kv.bulk_writer import KeyWriter
 from txvbcast.cli.kv.jsonl import listed, read_key_lines
 from txvbcast.cli.kv.lease import lease
@@ -20,7 +20,7 @@ from txvbcast.cli.kv.txn import txn
 from txvbcast.cli.kv.watch import watch
 from txvbcast.cli.session import (
     LEASE_ID,
-    Session,
+    CommandSession,
     node_command,
     prefix_option,
     printable,
@@ -69,14 +69,16 @@ kv.add_command(watch)
 @timeout_option
 @request_id_option
 @node_command
-def put(session: Session, key: str, value: str | None, file: str | None, lease: int | None, **options: Any) -> None:
+def put(
+    session: CommandSession, key: str, value: str | None, file: str | None, lease: int | None, **options: Any
+) -> None:
     """Set KEY to VALUE; - reads it from stdin.
 
     A value that starts with a dash goes after two dashes: vbcast kv put temperature -- -5
     """
     content = read_input(value, file, "value")
     answer = _write(session, "PUT", key, content, lease=lease, **options)
-    session.emit(answer.document(), f"{printable(key)}: version {answer.field('version', int)}")
+    session.emit(answer.to_json(), f"{printable(key)}: version {answer.field('version', int)}")
 
 
 @kv.command()
@@ -86,10 +88,10 @@ def put(session: Session, key: str, value: str | None, file: str | None, lease: 
 @timeout_option
 @request_id_option
 @node_command
-def delete(session: Session, key: str, **options: Any) -> None:
+def delete(session: CommandSession, key: str, **options: Any) -> None:
     """Remove KEY; exit code 1 if it is not there."""
     answer = _write(session, "DELETE", key, None, **options)
-    session.emit(answer.document(), f"{printable(key)}: deleted, it had version {answer.field('found_version', int)}")
+    session.emit(answer.to_json(), f"{printable(key)}: deleted, it had version {answer.field('found_version', int)}")
 
 
 @kv.command()
@@ -97,7 +99,7 @@ def delete(session: Session, key: str, **options: Any) -> None:
 @consistency_option
 @timeout_option
 @node_command
-def get(session: Session, key: str, consistency: str, timeout: float) -> None:
+def get(session: CommandSession, key: str, consistency: str, timeout: float) -> None:
     """Print the value of KEY, byte by byte; exit code 1 if it is not there."""
     query = {"consistency": consistency, "timeout_ms": to_ms(timeout)}
     answer = session.api.get(_path(key), query, timeout)
@@ -114,12 +116,12 @@ def get(session: Session, key: str, consistency: str, timeout: float) -> None:
 @consistency_option
 @timeout_option
 @node_command
-def list_keys(session: Session, prefix: str, consistency: str, timeout: float) -> None:
+def list_keys(session: CommandSession, prefix: str, consistency: str, timeout: float) -> None:
     """List keys with their versions and the beginnings of their values."""
     answer = session.api.get("/v1/kv", _listing_query(prefix, consistency, timeout), timeout)
     items = answer.field("items", list)
     if session.json:
-        session.emit(answer.document(), "")
+        session.emit(answer.to_json(), "")
         return
     from txvbcast.cli.tables import console, table  # not at the top: it takes long to load, and only lists need it
 
@@ -132,7 +134,7 @@ def list_keys(session: Session, prefix: str, consistency: str, timeout: float) -
 @consistency_option
 @timeout_option
 @node_command
-def export(session: Session, file: str, prefix: str, consistency: str, timeout: float) -> None:
+def export(session: CommandSession, file: str, prefix: str, consistency: str, timeout: float) -> None:
     """Write keys and values to FILE, or to stdout, as lines of JSON.
 
     Each line is {"key": ..., "value": ..., "version": N}, in the order of the keys; a value that is not UTF-8
@@ -151,7 +153,7 @@ def export(session: Session, file: str, prefix: str, consistency: str, timeout: 
                 keys += 1
     except OSError as error:
         detail = f"cannot write {file!r}: {error.strerror}"
-        raise Failed("output-failed", detail, code=Exit.OUTPUT_FAILED) from error
+        raise CommandError("output-failed", detail, code=ExitCode.OUTPUT_FAILED) from error
     session.emit({"file": file, "keys": keys}, f"{printable(file)}: keys written: {keys}")
 
 
@@ -160,7 +162,7 @@ def export(session: Session, file: str, prefix: str, consistency: str, timeout: 
 @click.option("--if-absent", is_flag=True, help="Leave keys alone that are there.")
 @timeout_option
 @node_command
-def import_keys(session: Session, file: str, if_absent: bool, timeout: float) -> None:
+def import_keys(session: CommandSession, file: str, if_absent: bool, timeout: float) -> None:
     """Set the keys in FILE, which has lines as vbcast kv export writes them; - for stdin.
 
     A line needs "key", and "value" or "value_b64"; other fields are passed over, also "version": keys get new ones.
@@ -191,7 +193,7 @@ def _write_out(lines: Iterable[bytes]) -> None:
         for line in lines:
             sys.stdout.buffer.write(line)
             keys += 1
-    except Failed as failed:
+    except CommandError as failed:
         raise failed.saying(f"{failed.message}; the output is not complete, it has {keys} keys") from failed
     finally:
         sys.stdout.buffer.flush()
@@ -202,7 +204,7 @@ def _listing_query(prefix: str, consistency: str, timeout: float) -> dict[str, A
 
 
 def _write(
-    session: Session,
+    session: CommandSession,
     method: str,
     key: str,
     content: bytes | None,
@@ -212,12 +214,12 @@ def _write(
     timeout: float,
     request_id: str | None,
     lease: int | None = None,
-) -> Answer:
+) -> ApiResponse:
     named = request_id or new_request_id()
     query = {"mode": mode, "if_version": if_version, "timeout_ms": to_ms(timeout), "request_id": named, "lease": lease}
     try:
         return session.api.send(method, _path(key), query, content, timeout)
-    except Failed as failed:
+    except CommandError as failed:
         raise with_request_id(failed, named) from failed
 
 
@@ -227,7 +229,7 @@ def _path(key: str) -> str:
     return "/v1/kv/" + quote(text_argument(key, "key"), safe="")
 
 
-def _row(answer: Answer, item: object) -> tuple[object, ...]:
+def _row(answer: ApiResponse, item: object) -> tuple[object, ...]:
     if not isinstance(item, dict):
         raise answer.not_understood("an item is not a JSON object")
     value = item.get("value")

@@ -14,7 +14,7 @@ from typing import IO, Any
 import attrs
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.wire.kv import put_payload
 
@@ -44,7 +44,7 @@ class KeyLine:
 def listed(api: Api, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
     """A line for each key, as they come: a node writes each item of a listing on a line of its own.
 
-    :raises Failed: the node cannot be reached, says no, or has not sent all.
+    :raises CommandError: the node cannot be reached, says no, or has not sent all.
     """
     lines = api.lines("/v1/kv", query, silence_s)
     if next(lines, b"") != b'{"items":[\n':
@@ -54,7 +54,7 @@ def listed(api: Api, query: Mapping[str, Any], silence_s: float) -> Iterator[byt
             return
         if line != b"\n":
             yield _exported(api, line)
-    raise Failed("unreachable", f"{api.url} ended the listing before its end")
+    raise CommandError("unreachable", f"{api.url} ended the listing before its end")
 
 
 def _exported(api: Api, line: bytes) -> bytes:
@@ -65,9 +65,9 @@ def _exported(api: Api, line: bytes) -> bytes:
     return json.dumps(item, ensure_ascii=False).encode() + b"\n"
 
 
-def _not_a_listing(api: Api) -> Failed:
+def _not_a_listing(api: Api) -> CommandError:
     why = "it is not a listing of keys; is it a node of this version of txvbcast?"
-    return Failed("not-understood", f"the answer of {api.url} is not understood: {why}")
+    return CommandError("not-understood", f"the answer of {api.url} is not understood: {why}")
 
 
 # --- in --------------------------------------------------------------------------------------------
@@ -77,7 +77,7 @@ def read_key_lines(name: str) -> list[KeyLine]:
     """All lines of a file (``-``: of stdin) that are not blank.
 
     :raises click.UsageError: it cannot be read.
-    :raises Failed: there are lines that do not say a key and its value.
+    :raises CommandError: there are lines that do not say a key and its value.
     """
     found: list[KeyLine] = []
     problems: list[str] = []
@@ -116,13 +116,13 @@ def _lines(file: IO[bytes]) -> Iterable[bytes]:
         raise click.UsageError(f"the file begins as UTF-16 and is not: {error.reason}; save it as UTF-8") from error
 
 
-def _bad_lines(name: str, problems: list[str]) -> Failed:
+def _bad_lines(name: str, problems: list[str]) -> CommandError:
     told = problems[:TOLD_MAX]
     more = len(problems) - len(told)
     where = "stdin" if name == "-" else name
     head = f"{where}: nothing was changed, because not every line is a JSON object with a key and its value"
     rest = [f"and {more} more"] if more else []
-    return Failed("bad-request", "\n".join([head, *told, *rest]), {"bad_lines": len(problems)}, Exit.USAGE)
+    return CommandError("bad-request", "\n".join([head, *told, *rest]), {"bad_lines": len(problems)}, ExitCode.USAGE)
 
 
 def _key_and_value(text: bytes) -> tuple[str, bytes]:

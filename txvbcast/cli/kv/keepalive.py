@@ -9,14 +9,14 @@ from collections.abc import Callable
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
+from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.session import to_ms
 from txvbcast.config.units import format_duration
 
 
-class HeldLease:
+class RenewedLease:
     """Begins a lease, and ends it when the block is left; in between a thread keeps it alive.
 
     :ivar id: of the lease.
@@ -24,7 +24,7 @@ class HeldLease:
 
     def __init__(self, nodes: Failover, ttl_s: float) -> None:
         from txvbcast.client.keepalive import (
-            Keeping,  # not at the top: Twisted comes along, which no other command needs
+            LeaseKeepAlive,  # not at the top: Twisted comes along, which no other command needs
         )
 
         self._nodes = nodes
@@ -32,7 +32,7 @@ class HeldLease:
         self._on_lost: Callable[[], None] = lambda: None
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._keep, daemon=True)
-        self._keeping = Keeping(ttl_s, time.monotonic())
+        self._keeping = LeaseKeepAlive(ttl_s, time.monotonic())
         self.id = 0
 
     @property
@@ -40,8 +40,8 @@ class HeldLease:
         """Why it is gone, or may be; empty as long as it is held."""
         return self._keeping.lost
 
-    def __enter__(self) -> HeldLease:
-        """:raises Failed: no lease was granted."""
+    def __enter__(self) -> RenewedLease:
+        """:raises CommandError: no lease was granted."""
         granted = self._nodes.ask(lambda api: api.send("POST", "/v1/leases", body={"ttl_s": int(self._ttl_s)}))
         self.id = granted.field("lease", int)
         self._thread.start()
@@ -53,8 +53,8 @@ class HeldLease:
             return
         try:
             self._nodes.ask(lambda api: api.send("DELETE", f"/v1/leases/{self.id}"))
-        except Failed as failed:
-            if failed.code is not Exit.REFUSED:
+        except CommandError as failed:
+            if failed.code is not ExitCode.REFUSED:
                 left = format_duration(self._ttl_s)
                 click.echo(f"vbcast: {failed.message}; lease {self.id} runs out by itself within {left}", err=True)
 
@@ -70,8 +70,8 @@ class HeldLease:
             asked_s = time.monotonic()
             try:
                 self._nodes.ask(self._ask)
-            except Failed as failed:
-                if failed.code is Exit.REFUSED:
+            except CommandError as failed:
+                if failed.code is ExitCode.REFUSED:
                     keeping.on_gone(failed.message)
                 else:
                     keeping.on_failed(asked_s, failed.message)

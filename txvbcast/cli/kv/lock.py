@@ -15,13 +15,13 @@ from typing import Any, NoReturn
 import attrs
 import click
 
-from txvbcast.cli.exit_codes import Failed
+from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import Failover
-from txvbcast.cli.http_client import Answer
-from txvbcast.cli.kv.keepalive import HeldLease
+from txvbcast.cli.http_client import ApiResponse
+from txvbcast.cli.kv.keepalive import RenewedLease
 from txvbcast.cli.kv.lease import TTL
 from txvbcast.cli.kv.watch import AGAIN_S, KeyEvents
-from txvbcast.cli.session import DURATION, Session, node_command, printable, text_argument
+from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, text_argument
 from txvbcast.cli.submit import new_request_id
 from txvbcast.cli.subprocesses import CommandRun
 from txvbcast.config.units import format_duration
@@ -29,7 +29,7 @@ from txvbcast.runtime.threads import wait_interruptibly
 
 
 @attrs.frozen
-class Place:
+class LockPosition:
     """That of a key among all that wait for a lock: the first one created has it.
 
     :ivar token: the revision at which the key was created.
@@ -42,10 +42,10 @@ class Place:
     seq: int
 
 
-class Lock:
+class CommandLock:
     """A key with a lease, below the name of the lock: as ``etcdctl lock`` has it, so both respect each other."""
 
-    def __init__(self, nodes: Failover, name: str, lease: HeldLease) -> None:
+    def __init__(self, nodes: Failover, name: str, lease: RenewedLease) -> None:
         self._nodes = nodes
         self._name = name
         self._lease = lease
@@ -54,7 +54,7 @@ class Lock:
     def take(self, wait_s: float | None) -> int:
         """Wait for the lock; its fencing token.
 
-        :raises Failed: somebody else has it for longer than ``wait_s``, or the lease was lost.
+        :raises CommandError: somebody else has it for longer than ``wait_s``, or the lease was lost.
         """
         until_s = None if wait_s is None else time.monotonic() + wait_s
         put = {"put": self.key, "value": f"{socket.gethostname()}, process {os.getpid()}", "lease": self._lease.id}
@@ -67,7 +67,7 @@ class Lock:
             place = self._place([], [])
         return place.token
 
-    def _place(self, conditions: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]) -> Place:
+    def _place(self, conditions: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]) -> LockPosition:
         """Do ``steps`` if the conditions hold, and look where this key stands."""
         look = {"list": f"{self._name}/"}
         body = {"if": conditions, "then": [*steps, look], "else": [look]}
@@ -75,22 +75,24 @@ class Lock:
         answer = self._nodes.ask(lambda api: api.send("POST", "/v1/kv", query, body))
         return self._read(answer)
 
-    def _read(self, answer: Answer) -> Place:
+    def _read(self, answer: ApiResponse) -> LockPosition:
         listed = answer.objects("results")[-1]
         if listed.get("more"):
-            raise Failed("overloaded", f"too many wait for the lock {self._name!r}: try again later")
+            raise CommandError("overloaded", f"too many wait for the lock {self._name!r}: try again later")
         created = {item["create_revision"]: item for item in listed["items"]}
         token = next((revision for revision, item in created.items() if item.get("key") == self.key), None)
         if token is None:
-            raise Failed("aborted", f"the lock {self._name!r} was not got: {self._lease.lost or 'the lease has ended'}")
+            raise CommandError(
+                "aborted", f"the lock {self._name!r} was not got: {self._lease.lost or 'the lease has ended'}"
+            )
         before = max((revision for revision in created if revision < token), default=None)
-        return Place(token, None if before is None else created[before], answer.field("seq", int))
+        return LockPosition(token, None if before is None else created[before], answer.field("seq", int))
 
-    def _taken(self, holder: Mapping[str, Any], wait_s: float) -> Failed:
+    def _taken(self, holder: Mapping[str, Any], wait_s: float) -> CommandError:
         who = holder.get("value") or f"the key {holder.get('key')}"
         facts = {"lock": self._name, "holder": who}
         waited = f" after {format_duration(wait_s)}" if wait_s else ""
-        return Failed("aborted", f"the lock {self._name!r} is not free{waited}: {who} is before", facts)
+        return CommandError("aborted", f"the lock {self._name!r} is not free{waited}: {who} is before", facts)
 
     def _wait(self, key: str, first: int, left_s: float | None) -> None:
         """Return when ``key`` may be gone since the entry ``first``, the lease is lost, or the time is over."""
@@ -102,7 +104,7 @@ class Lock:
                     changes = event.get("changes", [{"key": key}])  # a gap says nothing of it: look again
                     if any(change.get("key") == key and not change.get("version") for change in changes):
                         break
-            except Failed:
+            except CommandError:
                 time.sleep(AGAIN_S)
             over.set()
 
@@ -119,7 +121,7 @@ class Lock:
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @node_command
-def lock(session: Session, name: str, command: tuple[str, ...], ttl: float, wait: float | None) -> int:
+def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: float, wait: float | None) -> int:
     """Run CMD while nobody else has the lock NAME.
 
     Exits with CMD's own code if it ran; 1 if the lock was not free in time. CMD gets SIGTERM when the lock is lost.
@@ -133,9 +135,9 @@ def lock(session: Session, name: str, command: tuple[str, ...], ttl: float, wait
     name, command = text_argument(name, "name of the lock"), _without_dashes(command)
     if not name:
         raise click.UsageError("the name of the lock is empty")
-    with HeldLease(session.nodes, ttl) as lease:
+    with RenewedLease(session.nodes, ttl) as lease:
         signal.signal(signal.SIGTERM, _end)
-        held = Lock(session.nodes, name, lease)
+        held = CommandLock(session.nodes, name, lease)
         token = held.take(wait)
         told = {"VBCAST_LOCK_KEY": held.key, "VBCAST_LOCK_TOKEN": str(token)}
         run = CommandRun(command, session.json, told)

@@ -7,8 +7,8 @@ from typing import Any
 
 import click
 
-from txvbcast.cli.exit_codes import Exit, Failed
-from txvbcast.cli.session import Session, node_command, printable, read_input, to_ms
+from txvbcast.cli.exit_codes import CommandError, ExitCode
+from txvbcast.cli.session import CommandSession, node_command, printable, read_input, to_ms
 from txvbcast.cli.submit import mode_option, new_request_id, request_id_option, timeout_option, with_request_id
 
 
@@ -18,7 +18,7 @@ from txvbcast.cli.submit import mode_option, new_request_id, request_id_option, 
 @timeout_option
 @request_id_option
 @node_command
-def txn(session: Session, file: str, mode: str, timeout: float, request_id: str | None) -> int:
+def txn(session: CommandSession, file: str, mode: str, timeout: float, request_id: str | None) -> int:
     """Do several things to keys as one change, if some conditions hold; FILE says what, - is stdin.
 
     \b
@@ -38,13 +38,13 @@ def txn(session: Session, file: str, mode: str, timeout: float, request_id: str 
     query = {"mode": mode, "timeout_ms": to_ms(timeout), "request_id": named}
     try:
         answer = session.api.send("POST", "/v1/kv", query, content, timeout)
-    except Failed as failed:
+    except CommandError as failed:
         raise with_request_id(failed, named) from failed
     succeeded, results = answer.field("succeeded", bool), answer.objects("results")
     what = "the conditions hold" if succeeded else "the conditions do not hold"
     lines = [what, *(line for result in results for line in _lines(result))]
-    session.emit(answer.document(), "\n".join(lines))
-    return Exit.DONE if succeeded else Exit.REFUSED
+    session.emit(answer.to_json(), "\n".join(lines))
+    return ExitCode.DONE if succeeded else ExitCode.REFUSED
 
 
 def _lines(result: dict[str, Any]) -> Iterator[str]:

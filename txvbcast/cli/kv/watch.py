@@ -11,9 +11,9 @@ from typing import Any, Final, NoReturn
 import attrs
 import click
 
-from txvbcast.cli.exit_codes import Failed
-from txvbcast.cli.http_client import STREAM_SILENCE_S, Answer, Api
-from txvbcast.cli.session import Number, Session, node_command, prefix_option, printable, text_argument
+from txvbcast.cli.exit_codes import CommandError
+from txvbcast.cli.http_client import STREAM_SILENCE_S, Api, ApiResponse
+from txvbcast.cli.session import CommandSession, Number, node_command, prefix_option, printable, text_argument
 
 #: After all nodes have ended a watch, the first is asked again this soon.
 AGAIN_S: Final = 0.5
@@ -36,7 +36,7 @@ class KeyEvents:
     def __iter__(self) -> Iterator[dict[str, Any]]:
         """The documents of the events, until the node ends the stream; an entry that comes in parts is one.
 
-        :raises Failed: the node cannot be reached, says no, or does not give a sign of life any more.
+        :raises CommandError: the node cannot be reached, says no, or does not give a sign of life any more.
         """
         query = {"watch": 1, "prefix": self.prefix, "from": self.first}
         seen: int | None = None
@@ -45,7 +45,7 @@ class KeyEvents:
             if line.startswith(b"id: ") and line[4:].strip().isdigit():
                 seen = int(line[4:])
             elif line.startswith(b"data: "):
-                event = Answer(self.api.url, {}, line[6:], changes=False).document()
+                event = ApiResponse(self.api.url, {}, line[6:], changes=False).to_json()
                 begun += event.get("changes", ())
                 if event.pop("more", False):
                     continue
@@ -61,7 +61,7 @@ class KeyEvents:
 @prefix_option
 @click.option("--from", "first", type=SEQ, metavar="SEQ", help="Begin with that entry of the log.")
 @node_command
-def watch(session: Session, prefix: str, first: int | None) -> None:
+def watch(session: CommandSession, prefix: str, first: int | None) -> None:
     """Show what becomes of keys, until Ctrl-C.
 
     Each line begins with the seq of the entry of the log that has changed the key, which is its version. Without
@@ -74,21 +74,21 @@ def watch(session: Session, prefix: str, first: int | None) -> None:
             events.has_begun = False
             try:
                 session.nodes.ask(partial(_tell, session, events))
-            except Failed as failed:
+            except CommandError as failed:
                 if not (events.has_begun and session.nodes.has_others):
                     raise failed.saying(f"{failed.message}{_how_to_go_on(events)}") from failed
             time.sleep(AGAIN_S)
 
 
-def _tell(session: Session, events: KeyEvents, api: Api) -> NoReturn:
+def _tell(session: CommandSession, events: KeyEvents, api: Api) -> NoReturn:
     """Show what one node tells.
 
-    :raises Failed: it does not go on.
+    :raises CommandError: it does not go on.
     """
     events.api = api
     for event in events:
         session.emit(event, "\n".join(_lines(event)))
-    raise Failed("unreachable", f"{api.url} ended the watch: it is stopping")
+    raise CommandError("unreachable", f"{api.url} ended the watch: it is stopping")
 
 
 def _how_to_go_on(events: KeyEvents) -> str:

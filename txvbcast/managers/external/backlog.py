@@ -8,7 +8,7 @@ from itertools import accumulate
 from operator import attrgetter
 from typing import Any, Final
 
-from txvbcast.wire.external_messages import ProgramTx
+from txvbcast.wire.external_messages import ExternalTx
 
 #: What a transaction takes besides its payload.
 TX_BYTES: Final = 300
@@ -20,22 +20,22 @@ EMPTY_MIN: Final = 10_000
 _seq_of = attrgetter("seq")
 
 
-class ProgramBacklog:
+class ExternalBacklog:
     """Those of one resource manager.  What is dropped when follows from the log alone."""
 
     def __init__(self) -> None:
         self._kept: list[Any] = []  # with None in the places before the first
         self._ends: list[int] = [0]  # how many bytes there are up to each of them
         self._first = 0
-        self._changed: dict[str, ProgramTx | None] = {}
+        self._changed: dict[str, ExternalTx | None] = {}
 
-    def add(self, tx: ProgramTx) -> None:
+    def add(self, tx: ExternalTx) -> None:
         """The next one of the log."""
         self._kept.append(tx)
         self._ends.append(self._ends[-1] + _size(tx))
         self._changed[_key(tx)] = tx
 
-    def since(self, seq: int, bytes_max: int) -> Sequence[ProgramTx]:
+    def since(self, seq: int, bytes_max: int) -> Sequence[ExternalTx]:
         """Those behind entry ``seq``: whole entries of about so many bytes, and one at least."""
         begin = self._place_behind(seq)
         end = bisect_right(self._ends, self._ends[begin] + bytes_max) - 1
@@ -67,16 +67,16 @@ class ProgramBacklog:
             del self._kept[: self._first], self._ends[: self._first]
             self._first = 0
 
-    def changed_rows(self) -> dict[str, ProgramTx | None]:
+    def changed_rows(self) -> dict[str, ExternalTx | None]:
         """What was added or dropped since the last call."""
         changed, self._changed = self._changed, {}
         return changed
 
-    def all_rows(self) -> Iterator[tuple[str, ProgramTx]]:
+    def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
         """Return all transactions that are kept now."""
         return ((_key(tx), tx) for tx in self._kept[self._first :])
 
-    def restore_rows(self, rows: dict[str, ProgramTx]) -> None:
+    def restore_rows(self, rows: dict[str, ExternalTx]) -> None:
         """Replace all by ``rows``."""
         self._kept = [rows[key] for key in sorted(rows)]
         self._ends = list(accumulate(map(_size, self._kept), initial=0))
@@ -87,10 +87,10 @@ class ProgramBacklog:
         return bisect_right(self._kept, seq, lo=self._first, key=_seq_of)
 
 
-def _key(tx: ProgramTx) -> str:
+def _key(tx: ExternalTx) -> str:
     """Names the row; the order of the names is that of the log."""
     return f"{tx.seq:016x}.{tx.index:08x}"
 
 
-def _size(tx: ProgramTx) -> int:
+def _size(tx: ExternalTx) -> int:
     return len(tx.payload) + TX_BYTES

@@ -22,12 +22,12 @@ from txvbcast.interfaces import (
     PrepareAnswer,
     Tx,
 )
-from txvbcast.managers.external.backlog import ProgramBacklog
-from txvbcast.managers.external.snapshot import ProgramState
-from txvbcast.managers.external.votes import Engagement, ProgramVotes
+from txvbcast.managers.external.backlog import ExternalBacklog
+from txvbcast.managers.external.snapshot import ExternalSnapshot
+from txvbcast.managers.external.votes import ExternalVotes, Registration
 from txvbcast.managers.external.work import begins_state, state_for, work_for
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
-from txvbcast.wire.external_messages import ProgramTx
+from txvbcast.wire.external_messages import ExternalTx
 
 #: So much is kept for programs besides a state, if nothing else is said.
 KEEP_BYTES: Final = 64 << 20
@@ -35,7 +35,7 @@ KEEP_BYTES_MIN: Final = 1 << 20
 
 
 @implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows)
-class ProgramManager:
+class ExternalManager:
     """Keeps transactions for the programs that serve it.
 
     :param keep_bytes: a program should give its state when there is more than that.
@@ -43,14 +43,14 @@ class ProgramManager:
     :ivar state: the resource manager through which programs give their state.
     """
 
-    row_type = ProgramTx
+    row_type = ExternalTx
 
     def __init__(self, name: str, keep_bytes: int = KEEP_BYTES, waits: bool = False) -> None:
         self.name = name
         self.applied_seq = 0
-        self._backlog = ProgramBacklog()
-        self.state = ProgramState(name, keep_bytes, self._backlog)
-        self._votes = ProgramVotes(name, waits, self._tell)
+        self._backlog = ExternalBacklog()
+        self.state = ExternalSnapshot(name, keep_bytes, self._backlog)
+        self._votes = ExternalVotes(name, waits, self._tell)
         self._listeners: list[Callable[[], None]] = []
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
@@ -58,15 +58,15 @@ class ProgramManager:
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
-    def engage(self, life: str, holder: object) -> Engagement:
+    def engage(self, life: str, holder: object) -> Registration:
         """A program has come that serves this; see :meth:`ProgramVotes.engage`."""
         return self._votes.engage(life, holder)
 
-    def leave(self, engagement: Engagement, holder: object) -> None:
+    def leave(self, engagement: Registration, holder: object) -> None:
         """It has gone."""
         self._votes.leave(engagement, holder)
 
-    def work(self, engagement: Engagement, query: AskWork, applied: int) -> Work | None:
+    def work(self, engagement: Registration, query: AskWork, applied: int) -> Work | None:
         """What a program has to do next, None: nothing yet.
 
         :param applied: the last entry of the log that this node has performed.
@@ -82,7 +82,7 @@ class ProgramManager:
         for vote in votes:
             self._votes.cast(life, (vote.flight, vote.index), vote.refusal)
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """What ``status`` shows of it."""
         return {
             "name": self.name,
@@ -113,7 +113,7 @@ class ProgramManager:
 
     def commit(self, tx: Tx) -> bytes:
         """Keep ``tx`` for the programs.  The result is empty, because nobody waits for them."""
-        self._backlog.add(ProgramTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
+        self._backlog.add(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
         self._backlog.drop(self.state.seq)
         self._votes.on_committed(tx)
         self._tell()
@@ -133,15 +133,15 @@ class ProgramManager:
 
     # --- IIncrementalResourceManager ---
 
-    def changed_rows(self) -> dict[str, ProgramTx | None]:
+    def changed_rows(self) -> dict[str, ExternalTx | None]:
         """What was kept or dropped since the last call."""
         return self._backlog.changed_rows()
 
-    def all_rows(self) -> Iterator[tuple[str, ProgramTx]]:
+    def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
         """Return the backlog as it is now."""
         return self._backlog.all_rows()
 
-    def restore_rows(self, rows: dict[str, ProgramTx], seq: int) -> None:
+    def restore_rows(self, rows: dict[str, ExternalTx], seq: int) -> None:
         """Replace the backlog by ``rows``."""
         self._backlog.restore_rows(rows)
         self.applied_seq = seq
@@ -149,7 +149,7 @@ class ProgramManager:
 
 
 @implementer(IResourceManagerFactory)
-class ProgramFactory:
+class ExternalManagerFactory:
     """Makes resource managers that programs serve; ``docs/serving.md`` tells of the options."""
 
     plugin = "program"
@@ -166,7 +166,7 @@ class ProgramFactory:
         if away not in ("refuse", "wait"):
             raise ValueError(f"away: expected refuse or wait, got {away!r}")
         keep_bytes = _size(options["keep"]) if "keep" in options else KEEP_BYTES
-        manager: IResourceManager = ProgramManager(name, keep_bytes, waits=away == "wait")
+        manager: IResourceManager = ExternalManager(name, keep_bytes, waits=away == "wait")
         return manager
 
 

@@ -9,8 +9,8 @@ import msgspec
 from zope.interface import implementer
 
 from txvbcast.interfaces import IIncrementalResourceManager, IScannableRows, Tx
-from txvbcast.managers.external.backlog import ProgramBacklog
-from txvbcast.wire.external_messages import STATE_BYTES_MAX, Offer, Piece, decode_state_message, state_manager
+from txvbcast.managers.external.backlog import ExternalBacklog
+from txvbcast.wire.external_messages import STATE_BYTES_MAX, Chunk, Offer, decode_state_message, state_manager
 
 #: Whoever has begun to give a state has time until the backlog has grown by so many times what is to be kept.
 GIVING: Final = 1
@@ -22,7 +22,7 @@ _NOT_WANTED: Final = b""
 _GIVER: Final = "giver"
 
 
-class StateRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SnapshotRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A piece of a state as of entry ``number``; or who gives one, and how much was kept when that began."""
 
     number: int
@@ -30,7 +30,7 @@ class StateRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 @implementer(IIncrementalResourceManager, IScannableRows)
-class ProgramState:
+class ExternalSnapshot:
     """Takes states in pieces, each a transaction; the backlog before a whole one can go.
 
     :param keep_bytes: this node asks for a state when there is more than that in the backlog.
@@ -38,9 +38,9 @@ class ProgramState:
     :ivar pieces: what it consists of.
     """
 
-    row_type = StateRow
+    row_type = SnapshotRow
 
-    def __init__(self, rm: str, keep_bytes: int, backlog: ProgramBacklog) -> None:
+    def __init__(self, rm: str, keep_bytes: int, backlog: ExternalBacklog) -> None:
         self.name = state_manager(rm)
         self.applied_seq = 0
         self.seq = 0
@@ -51,7 +51,7 @@ class ProgramState:
         self._begun_at_bytes = 0
         self._coming_seq = 0
         self._coming: list[bytes] = []
-        self._changed: dict[str, StateRow | None] = {}
+        self._changed: dict[str, SnapshotRow | None] = {}
 
     @property
     def kept_bytes(self) -> int:
@@ -88,7 +88,7 @@ class ProgramState:
         match decode_state_message(tx.payload):
             case Offer(giver, keep_bytes) if self.is_wanted(keep_bytes):
                 return self._begin(giver)
-            case Piece() as piece if self._fits(piece) and piece.seq < tx.seq:
+            case Chunk() as piece if self._fits(piece) and piece.seq < tx.seq:
                 return self._take(piece)
         return _NOT_WANTED
 
@@ -96,19 +96,19 @@ class ProgramState:
         self._forget("coming", self._coming)
         self._coming = []
         self._giver, self._begun_at_bytes = giver, self.kept_bytes
-        self._changed[_GIVER] = StateRow(self._begun_at_bytes, giver.encode())
+        self._changed[_GIVER] = SnapshotRow(self._begun_at_bytes, giver.encode())
         return _TAKEN
 
-    def _fits(self, piece: Piece) -> bool:
+    def _fits(self, piece: Chunk) -> bool:
         """Whether it is the next one of the state that is being given."""
         is_next = piece.giver == self._giver != "" and piece.place == len(self._coming)
         is_of_same_state = piece.seq > self.seq if not self._coming else piece.seq == self._coming_seq
         return is_next and is_of_same_state and sum(map(len, self._coming)) + len(piece.data) <= STATE_BYTES_MAX
 
-    def _take(self, piece: Piece) -> bytes:
+    def _take(self, piece: Chunk) -> bytes:
         self._coming_seq = piece.seq
         self._coming.append(piece.data)
-        self._changed[_key("coming", piece.place)] = StateRow(piece.seq, piece.data)
+        self._changed[_key("coming", piece.place)] = SnapshotRow(piece.seq, piece.data)
         if piece.is_last:
             self._replace()
         return _TAKEN
@@ -118,7 +118,7 @@ class ProgramState:
         self._forget("state", self.pieces)
         self._forget("coming", self._coming)
         self.seq, self.pieces, self._coming = self._coming_seq, self._coming, []
-        self._changed |= {_key("state", place): StateRow(self.seq, data) for place, data in enumerate(self.pieces)}
+        self._changed |= {_key("state", place): SnapshotRow(self.seq, data) for place, data in enumerate(self.pieces)}
         self._changed[_GIVER], self._giver = None, ""
 
     def _forget(self, which: str, pieces: list[bytes]) -> None:
@@ -134,21 +134,21 @@ class ProgramState:
 
     # --- IIncrementalResourceManager ---
 
-    def changed_rows(self) -> dict[str, StateRow | None]:
+    def changed_rows(self) -> dict[str, SnapshotRow | None]:
         """The pieces that have come or gone since the last call."""
         changed, self._changed = self._changed, {}
         return changed
 
-    def all_rows(self) -> Iterator[tuple[str, StateRow]]:
+    def all_rows(self) -> Iterator[tuple[str, SnapshotRow]]:
         """Return all chunks as they are now, and who is sending more."""
-        rows = [(_GIVER, StateRow(self._begun_at_bytes, self._giver.encode()))] if self._giver else []
+        rows = [(_GIVER, SnapshotRow(self._begun_at_bytes, self._giver.encode()))] if self._giver else []
         for which, seq, pieces in (("state", self.seq, self.pieces), ("coming", self._coming_seq, self._coming)):
-            rows += [(_key(which, place), StateRow(seq, data)) for place, data in enumerate(pieces)]
+            rows += [(_key(which, place), SnapshotRow(seq, data)) for place, data in enumerate(pieces)]
         return iter(rows)
 
-    def restore_rows(self, rows: dict[str, StateRow], seq: int) -> None:
+    def restore_rows(self, rows: dict[str, SnapshotRow], seq: int) -> None:
         """Replace all by ``rows``."""
-        giver = rows.get(_GIVER, StateRow(0, b""))
+        giver = rows.get(_GIVER, SnapshotRow(0, b""))
         self._giver, self._begun_at_bytes = giver.data.decode(), giver.number
         self._coming_seq, self._coming = _pieces("coming", rows)
         self.seq, self.pieces = _pieces("state", rows)
@@ -161,7 +161,7 @@ def _key(which: str, place: int) -> str:
     return f"{which} {place:08x}"
 
 
-def _pieces(which: str, rows: dict[str, StateRow]) -> tuple[int, list[bytes]]:
+def _pieces(which: str, rows: dict[str, SnapshotRow]) -> tuple[int, list[bytes]]:
     """What entry they are of, and their data in order."""
     found = [rows[key] for key in sorted(rows) if key.startswith(f"{which} ")]
     return (found[0].number if found else 0), [row.data for row in found]

@@ -15,7 +15,7 @@ import attrs
 from twisted.internet.defer import Deferred
 
 from txvbcast.interfaces import PrepareAnswer, Refused, Tx
-from txvbcast.wire.external_messages import ProgramTx
+from txvbcast.wire.external_messages import ExternalTx
 
 #: Transactions that may wait for the votes of programs, or for what the others say.
 VOTES_MAX: Final = 10_000
@@ -26,7 +26,7 @@ _Key = tuple[str, int]
 
 
 @attrs.define(eq=False)
-class Vote:
+class PendingVote:
     """A transaction on which programs vote.
 
     :ivar asked: who may have prepared it; due: whose answers are missing.
@@ -34,21 +34,21 @@ class Vote:
     :ivar is_over: it was performed or given up.
     """
 
-    tx: ProgramTx
+    tx: ExternalTx
     answer: Deferred[PrepareAnswer] = attrs.field(factory=Deferred)
-    asked: set[Engagement] = attrs.field(factory=set)
-    due: set[Engagement] = attrs.field(factory=set)
+    asked: set[Registration] = attrs.field(factory=set)
+    due: set[Registration] = attrs.field(factory=set)
     has_yes: bool = False
     is_answered: bool = False
     is_over: bool = False
 
 
 @attrs.define(eq=False)
-class Order:
+class Instruction:
     """Something that a program is told: to vote, or that a transaction is given up."""
 
     number: int
-    vote: Vote
+    vote: PendingVote
     is_given_up: bool
 
 
@@ -57,7 +57,7 @@ def _new_life() -> str:
 
 
 @attrs.define(eq=False)
-class Engagement:
+class Registration:
     """A program that serves here, or has done so.
 
     :ivar holder: who can reach it now; None: nobody.
@@ -70,12 +70,12 @@ class Engagement:
     holder: object = None
     newest: int = 0
     round: object = None
-    _orders: deque[Order] = attrs.field(factory=deque)
+    _orders: deque[Instruction] = attrs.field(factory=deque)
 
-    def tell(self, vote: Vote, is_given_up: bool) -> None:
+    def tell(self, vote: PendingVote, is_given_up: bool) -> None:
         """One more order."""
         self.newest += 1
-        self._orders.append(Order(self.newest, vote, is_given_up))
+        self._orders.append(Instruction(self.newest, vote, is_given_up))
 
     def begin_anew(self) -> None:
         """The program knows of nothing."""
@@ -88,12 +88,12 @@ class Engagement:
             self._orders.popleft()
 
     @property
-    def orders(self) -> list[Order]:
+    def orders(self) -> list[Instruction]:
         """What it has not heard yet, by its own word, and should."""
         return [order for order in self._orders if order.is_given_up or not order.vote.is_over]
 
 
-class ProgramVotes:
+class ExternalVotes:
     """Those on the transactions of one resource manager.
 
     :param waits: while no program is here, votes wait for one; else they are refused.
@@ -104,19 +104,19 @@ class ProgramVotes:
         self._name = name
         self._waits = waits
         self._tell = tell
-        self._open: dict[_Key, Vote] = {}
-        self._engagements: dict[str, Engagement] = {}
+        self._open: dict[_Key, PendingVote] = {}
+        self._engagements: dict[str, Registration] = {}
 
     # --- programs come and go ---
 
     @property
-    def here(self) -> list[Engagement]:
+    def here(self) -> list[Registration]:
         """The programs that serve at this node now."""
         return [engagement for engagement in self._engagements.values() if engagement.holder is not None]
 
-    def engage(self, life: str, holder: object) -> Engagement:
+    def engage(self, life: str, holder: object) -> Registration:
         """A program is here, and ``holder`` can reach it: the engagement that it names, or a new one."""
-        engagement = self._engagements.pop(life, None) or Engagement()
+        engagement = self._engagements.pop(life, None) or Registration()
         self._engagements[engagement.life] = engagement
         if engagement.holder is not holder:
             engagement.holder, engagement.round = holder, None
@@ -125,7 +125,7 @@ class ProgramVotes:
                     self._put(vote, engagement)
         return engagement
 
-    def renew(self, engagement: Engagement) -> None:
+    def renew(self, engagement: Registration) -> None:
         """Have the program release all that it has prepared, and vote anew on what is not decided."""
         del self._engagements[engagement.life]
         engagement.begin_anew()
@@ -135,7 +135,7 @@ class ProgramVotes:
             if not vote.is_answered:
                 self._put(vote, engagement)
 
-    def leave(self, engagement: Engagement, holder: object) -> None:
+    def leave(self, engagement: Registration, holder: object) -> None:
         """``holder`` cannot reach it any more.  It may come back, or be reached by another one already."""
         if engagement.holder is not holder:
             return
@@ -159,7 +159,7 @@ class ProgramVotes:
             return Refused(f"no program that serves {self._name!r} is connected to this node")
         if len(self._open) >= VOTES_MAX:
             return Refused(f"{VOTES_MAX} transactions wait for the programs that serve {self._name!r} at this node")
-        vote = Vote(ProgramTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id))
+        vote = PendingVote(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id))
         self._open[tx.flight, tx.index] = vote
         for engagement in here:
             self._put(vote, engagement)
@@ -191,21 +191,21 @@ class ProgramVotes:
 
     # --- inside ---
 
-    def _put(self, vote: Vote, engagement: Engagement) -> None:
+    def _put(self, vote: PendingVote, engagement: Registration) -> None:
         vote.asked.add(engagement)
         vote.due.add(engagement)
         engagement.tell(vote, is_given_up=False)
 
-    def _look(self, vote: Vote) -> None:
+    def _look(self, vote: PendingVote) -> None:
         if vote.has_yes and not vote.due:
             vote.is_answered = True
             vote.answer.callback(True)
 
-    def _refuse(self, vote: Vote, reason: str) -> None:
+    def _refuse(self, vote: PendingVote, reason: str) -> None:
         self._give_up(vote)
         vote.answer.callback(Refused(reason))
 
-    def _give_up(self, vote: Vote) -> None:
+    def _give_up(self, vote: PendingVote) -> None:
         del self._open[vote.tx.flight, vote.tx.index]
         vote.is_over = True
         for engagement in vote.asked:

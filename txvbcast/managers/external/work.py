@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from typing import Final
 
-from txvbcast.managers.external.backlog import ProgramBacklog
-from txvbcast.managers.external.snapshot import ProgramState
-from txvbcast.managers.external.votes import Engagement
+from txvbcast.managers.external.backlog import ExternalBacklog
+from txvbcast.managers.external.snapshot import ExternalSnapshot
+from txvbcast.managers.external.votes import Registration
 from txvbcast.wire.client_messages import AskWork, TxName, Work
 
 #: One answer holds transactions, or pieces of a state, of about so many bytes.
 WORK_BYTES: Final = 4 << 20
 
 
-def state_for(engagement: Engagement, query: AskWork, state: ProgramState) -> Work:
+def state_for(engagement: Registration, query: AskWork, state: ExternalSnapshot) -> Work:
     """The next pieces of the state, for a program that has missed what the backlog does not have any more."""
     begin = end = _begin(query, state)
     size_bytes = 0
@@ -30,17 +30,17 @@ def state_for(engagement: Engagement, query: AskWork, state: ProgramState) -> Wo
     )
 
 
-def begins_state(query: AskWork, state: ProgramState) -> bool:
+def begins_state(query: AskWork, state: ExternalSnapshot) -> bool:
     """Whether a program has nothing of the state yet."""
     return not _begin(query, state)
 
 
-def _begin(query: AskWork, state: ProgramState) -> int:
+def _begin(query: AskWork, state: ExternalSnapshot) -> int:
     return query.pieces if query.state_seq == state.seq else 0
 
 
 def work_for(
-    engagement: Engagement, query: AskWork, applied: int, backlog: ProgramBacklog, state: ProgramState
+    engagement: Registration, query: AskWork, applied: int, backlog: ExternalBacklog, state: ExternalSnapshot
 ) -> Work | None:
     """What a program has to do that has asked; None: nothing yet.
 

@@ -6,15 +6,15 @@ and always on; they raise :class:`Violation`, which names the invariant.
 
 from __future__ import annotations
 
-from txvbcast.sim.checks.absences import Absences
+from txvbcast.sim.checks.absences import AbsenceCheck
 from txvbcast.sim.checks.agreement import Agreement
-from txvbcast.sim.checks.bounds import Bounds, EqualStates
-from txvbcast.sim.checks.facts import Facts
+from txvbcast.sim.checks.bounds import EqualSnapshots, LimitCheck
+from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.histories import NoFalseAlarm, SingleHistory
 from txvbcast.sim.checks.outcomes import check_outcomes
 from txvbcast.sim.checks.promises import Promises
-from txvbcast.sim.checks.reads import Reads
-from txvbcast.sim.checks.standings import Standings
+from txvbcast.sim.checks.reads import ReadCheck
+from txvbcast.sim.checks.standings import StandingCheck
 from txvbcast.sim.checks.steps import Steps
 from txvbcast.sim.checks.terms import Terms
 from txvbcast.sim.checks.votes import Everywhere, Votes
@@ -31,14 +31,14 @@ def all_checks(lossy: bool = False) -> tuple[Watcher, ...]:
     """
     if lossy:
         return (SingleHistory(),)
-    facts = Facts()
+    facts = Observations()
     checks = (
         Promises(facts),
         Terms(facts),
-        Standings(facts),
-        Absences(facts),
+        StandingCheck(facts),
+        AbsenceCheck(facts),
         Votes(facts),
         Everywhere(facts),
-        Bounds(facts),
+        LimitCheck(facts),
     )
-    return (Steps(facts, checks), Agreement(), *checks, EqualStates(), Reads(), NoFalseAlarm())
+    return (Steps(facts, checks), Agreement(), *checks, EqualSnapshots(), ReadCheck(), NoFalseAlarm())

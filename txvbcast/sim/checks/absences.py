@@ -8,8 +8,8 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Install, Persist, Send
-from txvbcast.core.inputs import PeerUp, Received, StateLoaded, TimerFired
-from txvbcast.sim.checks.facts import Facts
+from txvbcast.core.inputs import PeerUp, Received, SnapshotLoaded, TimerFired
+from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -48,7 +48,7 @@ class Announcement:
 
 
 @attrs.define
-class Ear:
+class ObservedAnnouncements:
     """What one life of a node has heard, all in its own time.
 
     :ivar awake_s: since when it runs without a long pause.
@@ -64,12 +64,12 @@ class Ear:
         return self.announcements.setdefault(member, Announcement())
 
 
-class Absences(Check):
+class AbsenceCheck(Check):
     """Keeps, for each node, who was heard when and who has announced what, and judges each accusation by it."""
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._ears: dict[int, Ear] = {}
+        self._ears: dict[int, ObservedAnnouncements] = {}
         self._calm: bool | None = None
         self._term_s: float | None = None
 
@@ -82,7 +82,7 @@ class Absences(Check):
             Resumed: self._on_back,
             Normal: self._on_back,
             AbsenceOver: self._on_over,
-            StateLoaded: self._on_state,
+            SnapshotLoaded: self._on_state,
         }
 
     def looks_at_effects(self) -> Mapping[type, Look]:
@@ -99,7 +99,7 @@ class Absences(Check):
     def on_life(self, node: SimNode) -> None:
         """A new life has heard nothing."""
         now_s = node.clock.seconds()
-        self._ears[node.node_id] = Ear(now_s, now_s)
+        self._ears[node.node_id] = ObservedAnnouncements(now_s, now_s)
 
     def on_delivery(self, sender: int, to: int, sent_s: float, message: Message, by_link: bool) -> None:
         """Whatever comes from a member is a sign of life."""
@@ -175,7 +175,7 @@ class Absences(Check):
         for row in entry.members.rows if entry.members else ():
             self._read(node, StandingEntry(row.node_id, row.standing, row.voter, row.incarnation, row.change_id))
 
-    def _on_state(self, node: SimNode, event: StateLoaded | Install) -> None:
+    def _on_state(self, node: SimNode, event: SnapshotLoaded | Install) -> None:
         """The log goes on from a state, which has what the entries before it said."""
         for member in node.driver.replica.journal.applied_table.members:
             if member.since:

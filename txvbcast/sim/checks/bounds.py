@@ -15,7 +15,7 @@ from txvbcast.sim.watch import Watcher
 from txvbcast.wire.messages import Forward, Order, Propose
 
 
-class Bounds(Check):
+class LimitCheck(Check):
     """Measures each queue of a replica when something has come into it."""
 
     def looks_at_inputs(self) -> Mapping[type, Look]:
@@ -35,7 +35,7 @@ class Bounds(Check):
         submissions = node.driver.replica.submissions
         waiting = [each for queue in submissions.making.values() for each in queue]
         gathered, gathered_bytes = sum(each.share.count for each in waiting), sum(each.flight_bytes for each in waiting)
-        flying = sum(flight.core.waiting_clients for flight in submissions.under_way.values())
+        flying = sum(flight.core.waiting_clients for flight in submissions.in_progress.values())
         forwarded = submissions.forwarding.waiting_clients
         _check(node, "clients' transactions", gathered + flying + forwarded, node.driver.config.limits.pending)
         if (gathered, gathered_bytes) != (submissions.gathered, submissions.gathered_bytes):
@@ -59,8 +59,8 @@ class Bounds(Check):
 
     def _on_proposed(self, node: SimNode, effect: Send) -> None:
         submissions = node.driver.replica.submissions
-        under_way = len(submissions.under_way) + len(submissions.forwarding.under_way)
-        _check(node, "flights under way", under_way, node.driver.config.limits.flights)
+        in_progress = len(submissions.in_progress) + len(submissions.forwarding.in_progress)
+        _check(node, "flights under way", in_progress, node.driver.config.limits.flights)
 
 
 def _check(node: SimNode, what: str, length: int, limit: int) -> None:
@@ -68,7 +68,7 @@ def _check(node: SimNode, what: str, length: int, limit: int) -> None:
         raise Violation(f"invariant 19: node {node.node_id} has {length} {what}, more than {limit}")
 
 
-class EqualStates(Watcher):
+class EqualSnapshots(Watcher):
     """At the end all resource managers have done the same, and know the same."""
 
     def on_end(self) -> None:

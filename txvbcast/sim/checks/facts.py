@@ -21,7 +21,7 @@ from txvbcast.wire.messages import NEW_DISK, Entry, Standing
 
 
 @attrs.frozen
-class Members:
+class MembersView:
     """Standings, voters and disks as a log has them.
 
     :ivar are_named: whether it says who the members are.
@@ -33,11 +33,11 @@ class Members:
     are_named: bool = False
 
     @classmethod
-    def first(cls, node_ids: Collection[int]) -> Members:
+    def first(cls, node_ids: Collection[int]) -> MembersView:
         """Before the first entry: everyone is a normal voter, with any disk of the first kind."""
         return cls(dict.fromkeys(node_ids, Standing.NORMAL), frozenset(node_ids), dict.fromkeys(node_ids, ""))
 
-    def after(self, entry: Entry) -> Members:
+    def after(self, entry: Entry) -> MembersView:
         """What they are once ``entry`` is in the log."""
         rows = entry.members.rows if entry.members else (entry.standing,) if entry.standing is not None else ()
         told = {row.node_id: row for row in rows}
@@ -48,7 +48,7 @@ class Members:
         if says_who and not self.are_named:
             gone |= self.standings.keys() - told.keys()
         voters = (self.voters - told.keys()) | {node_id for node_id, row in told.items() if row.voter}
-        return Members(
+        return MembersView(
             {node_id: standing for node_id, standing in standings.items() if node_id not in gone},
             voters - gone,
             {node_id: disk_id for node_id, disk_id in {**self.disks, **named}.items() if node_id not in gone},
@@ -77,7 +77,7 @@ class Members:
 
 
 @attrs.frozen
-class Change:
+class MemberEntryView:
     """An entry about members in a node's log: since which step it is there, and what they are with it.
 
     :ivar about: whom it speaks of.
@@ -87,7 +87,7 @@ class Change:
     seq: int
     step: int
     about: frozenset[int]
-    members: Members
+    members: MembersView
     names_disks: bool = False
     founding: bool = False
 
@@ -102,10 +102,10 @@ class LogView:
     tail: int
     promised: int
     log_epoch: int
-    changes: list[Change]
+    changes: list[MemberEntryView]
 
     @property
-    def members(self) -> Members:
+    def members(self) -> MembersView:
         """With everything that is in the log, committed or not."""
         return self.changes[-1].members
 
@@ -115,7 +115,7 @@ class LogView:
         last = self.changes[-1]
         return frozenset() if last.founding and last.seq == self.tail else last.members.voters
 
-    def members_in(self, step: int) -> Iterator[Members]:
+    def members_in(self, step: int) -> Iterator[MembersView]:
         """As they were when that step began, and as each change of that step has made them."""
         for change in reversed(self.changes):
             yield change.members
@@ -149,11 +149,11 @@ class LogView:
             return
         about, named = frozenset(members_of(entry)), entry.members
         founding = bool(named and named.founding)
-        self.changes.append(Change(entry.seq, step, about, self.members.after(entry), bool(named), founding))
+        self.changes.append(MemberEntryView(entry.seq, step, about, self.members.after(entry), bool(named), founding))
 
 
 @attrs.frozen
-class MasterTerm:
+class ObservedTerm:
     """A node was master in an epoch: of how many entries, and of which epochs, its log was when it began."""
 
     node_id: int
@@ -161,7 +161,7 @@ class MasterTerm:
     epochs: array[int]
 
 
-class Facts:
+class Observations:
     """What has happened in a world so far.
 
     :ivar world: set before the first life of a node.
@@ -172,22 +172,22 @@ class Facts:
     """
 
     world: Cluster
-    members: Members
+    members: MembersView
 
     def __init__(self) -> None:
         self.step = 0
         self.log: list[Entry] = []
         self.committed_in = array("Q")
         self.views: dict[int, LogView] = {}
-        self.terms: dict[int, MasterTerm] = {}
+        self.terms: dict[int, ObservedTerm] = {}
 
     def begin_life(self, node: SimNode) -> None:
         """A process of a node begins with what its disk holds."""
-        configured = Members.first([member.id for member in node.driver.config.members])
+        configured = MembersView.first([member.id for member in node.driver.config.members])
         if not self.views:
             self.members = configured
         disk = node.disk
-        view = LogView(0, disk.promised_epoch, disk.log_epoch, [Change(0, 0, frozenset(), configured)])
+        view = LogView(0, disk.promised_epoch, disk.log_epoch, [MemberEntryView(0, 0, frozenset(), configured)])
         for entry in disk.entries:
             view.put(entry, 0)
         self.views[node.node_id] = view

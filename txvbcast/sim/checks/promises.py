@@ -9,7 +9,7 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.effects import Persist, Send, SendDatagram
 from txvbcast.core.inputs import Persisted
-from txvbcast.sim.checks.facts import Facts
+from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -40,7 +40,7 @@ class Marks:
 class Promises(Check):
     """Compares what leaves a node with its disk, and each life of a node with what the ones before have said."""
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
         self._said: dict[str, Said] = {}
         self._marks: dict[int, Marks] = {}

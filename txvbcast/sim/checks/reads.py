@@ -8,9 +8,9 @@ from collections.abc import Sequence
 
 from txvbcast.errors import Committed
 from txvbcast.sim import history_check, linearizability
-from txvbcast.sim.history_check import AFTER_ALL, Asked, Get, Logged, Set
-from txvbcast.sim.linearizability import NEVER, Operation, Verdict, Write
-from txvbcast.sim.outcomes import Outcome, Read
+from txvbcast.sim.history_check import AFTER_ALL, ClientCall, Get, Logged, Set
+from txvbcast.sim.linearizability import NEVER, Linearizability, Operation, RegisterWrite
+from txvbcast.sim.outcomes import ClientRead, Outcome
 from txvbcast.sim.violations import Violation
 from txvbcast.sim.watch import Watcher
 
@@ -18,7 +18,7 @@ from txvbcast.sim.watch import Watcher
 STEPS_MAX = 50_000
 
 
-class Reads(Watcher):
+class ReadCheck(Watcher):
     """Every read knows of all that anybody had heard before it began; at the end, all of it is put in an order."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Reads(Watcher):
         if isinstance(outcome.answer, Committed):
             self._hear(outcome.ended_s, outcome.answer.seq)
 
-    def on_read(self, read: Read) -> None:
+    def on_read(self, read: ClientRead) -> None:
         """Somebody has read.
 
         :raises Violation: less than others had heard of before.
@@ -59,7 +59,7 @@ class Reads(Watcher):
         for complaint in history_check.check(self._asked(performed), _logged(performed)):
             raise Violation(f"invariant 16: {complaint}")
         finding = linearizability.check(self._history(performed), STEPS_MAX)
-        if finding.verdict is Verdict.NOT_LINEARIZABLE:
+        if finding.verdict is Linearizability.NOT_LINEARIZABLE:
             raise Violation(f"invariant 16: {finding}")
 
     def _check_values(self, performed: Sequence[tuple[int, bytes]]) -> None:
@@ -80,17 +80,17 @@ class Reads(Watcher):
                     f"after {read.seq} entries it is {expected!r}"
                 )
 
-    def _asked(self, performed: Sequence[tuple[int, bytes]]) -> list[Asked]:
+    def _asked(self, performed: Sequence[tuple[int, bytes]]) -> list[ClientCall]:
         there = {payload for _, payload in performed}
         asked = []
         for outcome in self.world.outcomes:
             if outcome.payload in there:
                 returned = outcome.ended_s if isinstance(outcome.answer, Committed) else NEVER
-                asked.append(Asked(repr(outcome.payload), _request(outcome.payload), outcome.began_s, returned))
+                asked.append(ClientCall(repr(outcome.payload), _request(outcome.payload), outcome.began_s, returned))
         for number, read in enumerate(self.world.reads):
             if read.seq is not None:
                 place = (read.seq, AFTER_ALL)
-                asked.append(Asked(f"read {number}", Get(repr(read.key)), read.began_s, read.ended_s, place=place))
+                asked.append(ClientCall(f"read {number}", Get(repr(read.key)), read.began_s, read.ended_s, place=place))
         return asked
 
     def _history(self, performed: Sequence[tuple[int, bytes]]) -> list[Operation]:
@@ -98,7 +98,11 @@ class Reads(Watcher):
         found = iter([read.value for read in self.world.reads if read.seq is not None])
         history = []
         for asked in self._asked(performed):
-            action = Write(asked.request.value) if isinstance(asked.request, Set) else linearizability.Read(next(found))
+            action = (
+                RegisterWrite(asked.request.value)
+                if isinstance(asked.request, Set)
+                else linearizability.RegisterRead(next(found))
+            )
             history.append(Operation(asked.name, asked.request.key, action, asked.called, asked.returned))
         return history
 

@@ -17,7 +17,7 @@ from txvbcast.wire.messages import Entry, HandoverWhy, Standing, StandingEntry
 _AWAY = (Standing.INACTIVE, Standing.CATCHING_UP)
 
 
-class Standings(Check):
+class StandingCheck(Check):
     """Looks at each standing when it is ordered and when it is performed, and at each handback."""
 
     def looks_at_effects(self) -> Mapping[type, Look]:

@@ -8,7 +8,7 @@ from typing import Any
 
 from txvbcast.core.effects import Apply, Effect, Persist, Send, SendDatagram
 from txvbcast.core.inputs import Input, Received
-from txvbcast.sim.checks.facts import Facts
+from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
@@ -20,7 +20,7 @@ Look = Callable[[SimNode, Any], None]
 class Check(Watcher):
     """A check of some invariants: a watcher that may also look at single inputs and effects."""
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: Observations) -> None:
         self.facts = facts
 
     def looks_at_inputs(self) -> Mapping[type, Look]:
@@ -35,7 +35,7 @@ class Check(Watcher):
 class Steps(Watcher):
     """Goes through every step once, for all checks: first the input, then each effect in its order."""
 
-    def __init__(self, facts: Facts, checks: Sequence[Check]) -> None:
+    def __init__(self, facts: Observations, checks: Sequence[Check]) -> None:
         self._facts = facts
         self._inputs: dict[type, list[Look]] = defaultdict(list)
         self._effects: dict[type, list[Look]] = defaultdict(list)

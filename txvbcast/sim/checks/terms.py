@@ -11,7 +11,7 @@ from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist
 from txvbcast.core.inputs import Received
 from txvbcast.core.membership_table import NO_DISK
-from txvbcast.sim.checks.facts import Facts, MasterTerm
+from txvbcast.sim.checks.facts import Observations, ObservedTerm
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -56,7 +56,7 @@ class Promise:
 
 
 @attrs.define
-class Candidacy:
+class ObservedClaim:
     """The latest claim of a node: what it has promised itself, and what others have, in their order."""
 
     epoch: int
@@ -67,9 +67,9 @@ class Candidacy:
 class Terms(Check):
     """Takes down who was elected by whom, and counts anew, from the disks, what is committed."""
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._candidacies: dict[int, Candidacy] = {}
+        self._candidacies: dict[int, ObservedClaim] = {}
         self._newest = 0
         self._lost: set[int] = set()  # epochs of which only disks knew that are gone
 
@@ -83,10 +83,10 @@ class Terms(Check):
 
     # --- elections -----------------------------------------------------------------------------
 
-    def _candidacy(self, node_id: int, epoch: int) -> Candidacy:
+    def _candidacy(self, node_id: int, epoch: int) -> ObservedClaim:
         known = self._candidacies.get(node_id)
         if known is None or known.epoch != epoch:
-            known = self._candidacies[node_id] = Candidacy(epoch)
+            known = self._candidacies[node_id] = ObservedClaim(epoch)
         return known
 
     def _on_grant(self, node: SimNode, event: Received) -> None:
@@ -137,7 +137,7 @@ class Terms(Check):
             lacking = committed[len(disk.entries)]
             raise Violation(f"invariant 3: {who} holds {len(disk.entries)} entries and lacks {lacking}")
         held_epochs = array("Q", (entry.epoch for entry in disk.entries))
-        self.facts.terms[epoch] = MasterTerm(node.node_id, node.incarnation, held_epochs)
+        self.facts.terms[epoch] = ObservedTerm(node.node_id, node.incarnation, held_epochs)
         self._newest = max(self._newest, epoch)
 
     def _check_elected(self, node: SimNode, epoch: int, who: str) -> None:

@@ -9,7 +9,7 @@ import attrs
 from txvbcast.core import epochs
 from txvbcast.core.effects import Apply, Notify, Persist, ReplyCommitted, Send
 from txvbcast.core.inputs import Prepared, Received
-from txvbcast.sim.checks.facts import Facts
+from txvbcast.sim.checks.facts import Observations
 from txvbcast.sim.checks.steps import Check, Look
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.violations import Violation
@@ -19,7 +19,7 @@ _ABSENT = frozenset({"node_inactive", "node_catching_up", "node_failed", "member
 
 
 @attrs.define
-class Ballot:
+class ObservedBallot:
     """A flight of a voted mode.
 
     :ivar needed: members that its coordinator has taken for normal ever since it has proposed the flight.
@@ -35,9 +35,9 @@ class Ballot:
 class Votes(Check):
     """Counts the votes that reach a coordinator once more."""
 
-    def __init__(self, facts: Facts) -> None:
+    def __init__(self, facts: Observations) -> None:
         super().__init__(facts)
-        self._ballots: dict[FlightId, Ballot] = {}
+        self._ballots: dict[FlightId, ObservedBallot] = {}
 
     def looks_at_inputs(self) -> Mapping[type, Look]:
         """Votes as they reach the coordinator; its own are not messages."""
@@ -59,7 +59,7 @@ class Votes(Check):
             peers, context = node.driver.replica.peers, node.driver.replica.context
             members = [context.me, *context.others]
             normal = {peer for peer in members if peers[peer].core.standing is Standing.NORMAL}
-            self._ballots[flight.id] = Ballot(normal, self.facts.step)
+            self._ballots[flight.id] = ObservedBallot(normal, self.facts.step)
 
     def _on_vote(self, node: SimNode, event: Received) -> None:
         assert isinstance(event.message, Vote)
@@ -74,7 +74,7 @@ class Votes(Check):
         if ballot is None:
             return
         # Whoever is not waited for may come too late: what is still voted on after this vote shows that it did not.
-        known = node.driver.replica.submissions.under_way.get(flight.number)
+        known = node.driver.replica.submissions.in_progress.get(flight.number)
         voting = known is not None and known.core.flight.id == flight and known.core.phase == "voting"
         if voting or (peer in ballot.needed and peer not in ballot.refused):
             ballot.refused[peer] = frozenset(refusal.index for refusal in refused)

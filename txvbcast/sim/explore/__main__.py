@@ -11,14 +11,14 @@ from twisted.logger import globalLogBeginner
 
 from txvbcast.sim.explore.replay import replay
 from txvbcast.sim.explore.scopes import SCOPES
-from txvbcast.sim.explore.search import Result, Search
+from txvbcast.sim.explore.search import Search, SearchResult
 from txvbcast.sim.explore.trace import TraceError, read, shown, written
 
 #: Progress is told this often.
 TELL_EVERY_S = 5.0
 
 
-class Progress:
+class SearchProgress:
     """A line on stderr now and then."""
 
     def __init__(self, scope: str) -> None:
@@ -37,7 +37,7 @@ class Progress:
         )
 
 
-def summary(result: Result) -> str:
+def summary(result: SearchResult) -> str:
     """What a search has found, in a line or two."""
     ended = "exhausted: every state of the scope was seen" if result.exhausted else f"bounded: {result.stopped}"
     return (
@@ -87,7 +87,7 @@ def main(names: tuple[str, ...], states_max: int, seconds_max: float, save: Path
         return
     violations = 0
     for name in names or tuple(SCOPES):
-        result = Search(SCOPES[name], Progress(name)).run(states_max, seconds_max)
+        result = Search(SCOPES[name], SearchProgress(name)).run(states_max, seconds_max)
         click.echo(summary(result))
         if result.counterexample is not None:
             violations += 1

@@ -11,11 +11,18 @@ from collections.abc import Iterator, Sequence
 import attrs
 
 from txvbcast.core import epochs
-from txvbcast.core.membership_table import Table, initial, is_quorum, is_same_disk, with_members, with_standing
+from txvbcast.core.membership_table import (
+    MembershipTable,
+    initial,
+    is_quorum,
+    is_same_disk,
+    with_members,
+    with_standing,
+)
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.explore.nodes import Applied, Durable, Facts, Heard, Installed, Local, Lost, Note
+from txvbcast.sim.explore.nodes import Applied, ClientResult, Durable, InstalledSnapshot, Local, Lost, NodeSummary, Note
 from txvbcast.sim.explore.scopes import Scope
-from txvbcast.sim.explore.state_codec import Shelf
+from txvbcast.sim.explore.state_codec import InternTable
 from txvbcast.wire.messages import Entry, Mode, Standing
 
 
@@ -37,7 +44,7 @@ class Past:
     lost: Lost = ()
 
 
-class Judge:
+class InvariantChecker:
     """Looks at every step that changed something an invariant speaks of.
 
     Every method raises :class:`~txvbcast.sim.checks.Violation` when an invariant does not hold.
@@ -46,7 +53,7 @@ class Judge:
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
         self._matched: set[tuple[int, int]] = set()
-        self._logs = Shelf()
+        self._logs = InternTable()
 
     def alone(self, past: Past, was: Local, now: Local, notes: tuple[Note, ...]) -> Past:
         """What can be said of one node's step without looking at the other nodes.
@@ -67,7 +74,7 @@ class Judge:
 
     # --- one node ----------------------------------------------------------------------------
 
-    def _check_rising(self, was: Local, now: Local, facts: Facts) -> None:
+    def _check_rising(self, was: Local, now: Local, facts: NodeSummary) -> None:
         for name in ("promised_epoch", "log_epoch"):
             if getattr(now.durable, name) < getattr(was.durable, name):
                 raise Violation(f"invariant 7: the durable {name} of node {now.node_id} falls")
@@ -97,7 +104,7 @@ class Judge:
             if isinstance(note, Applied):
                 applied += 1
                 past = self._on_applied(past, now, note, applied)
-            elif isinstance(note, Installed):
+            elif isinstance(note, InstalledSnapshot):
                 self._check_installed(past, now, note.seq, applied)
                 applied = note.seq
             else:
@@ -140,7 +147,7 @@ class Judge:
             if payload in past.aborted:
                 raise Violation(f"invariant 4: node {node_id} performs {payload!r}, whose client heard Aborted")
 
-    def _on_heard(self, past: Past, node_id: int, note: Heard) -> Past:
+    def _on_heard(self, past: Past, node_id: int, note: ClientResult) -> Past:
         effective = {payload: entry.seq for entry, dead in past.log if not dead for payload in _payloads(entry)}
         for payload in note.payloads:
             if note.seq is not None and effective.get(payload) != note.seq:
@@ -154,7 +161,7 @@ class Judge:
             return past
         return attrs.evolve(past, aborted=tuple(sorted({*past.aborted, *note.payloads})))
 
-    def _on_term(self, past: Past, node_id: int, facts: Facts) -> Past:
+    def _on_term(self, past: Past, node_id: int, facts: NodeSummary) -> Past:
         text = epochs.text(facts.term)
         if facts.term in past.terms:
             raise Violation(f"invariant 6: epoch {text} has a master for the second time")
@@ -168,7 +175,7 @@ class Judge:
 
     # --- several nodes -----------------------------------------------------------------------
 
-    def _check_committed(self, was: Facts | None, now: Facts, nodes: Sequence[Local], lost: Lost) -> None:
+    def _check_committed(self, was: NodeSummary | None, now: NodeSummary, nodes: Sequence[Local], lost: Lost) -> None:
         """What a master counts as committed is durable, in its epoch or a later one, on a majority of the voters."""
         if not now.term or was is None or was.committed == now.committed:
             return
@@ -185,7 +192,7 @@ class Judge:
                 f"the voters are {now.voters}"
             )
 
-    def _tables_meanwhile(self, was: Facts, now: Facts) -> Iterator[Table]:
+    def _tables_meanwhile(self, was: NodeSummary, now: NodeSummary) -> Iterator[MembershipTable]:
         """The members before a step, and after each entry that it has ordered."""
         table = initial(self.scope.first_ids)
         for entry in now.log:
@@ -212,7 +219,7 @@ class Judge:
     def _check_everywhere(self, past: Past, notes: tuple[Note, ...], nodes: Sequence[Local]) -> None:
         """Invariant 10: when a client hears of a 3pc transaction, every normal member holds it."""
         for note in notes:
-            if not isinstance(note, Heard) or note.seq is None:
+            if not isinstance(note, ClientResult) or note.seq is None:
                 continue
             entry, _ = past.log[note.seq - 1]
             if entry.flight is None or entry.flight.mode is not Mode.THREE_PHASE:
@@ -236,7 +243,7 @@ def _holds(local: Local, entry: Entry) -> bool:
     return len(entries) >= entry.seq and entries[entry.seq - 1] == entry
 
 
-def _table(scope: Scope, past: Past) -> Table:
+def _table(scope: Scope, past: Past) -> MembershipTable:
     """The table after everything that was performed."""
     table = initial(scope.first_ids)
     for entry, _ in past.log:
@@ -244,13 +251,13 @@ def _table(scope: Scope, past: Past) -> Table:
     return table
 
 
-def _with(table: Table, entry: Entry) -> Table:
+def _with(table: MembershipTable, entry: Entry) -> MembershipTable:
     if entry.members:
         return with_members(table, entry.seq, entry.members)
     return table if entry.standing is None else with_standing(table, entry.seq, entry.standing)
 
 
-def _has_quorum(table: Table, holders: Sequence[tuple[int, Durable]]) -> bool:
+def _has_quorum(table: MembershipTable, holders: Sequence[tuple[int, Durable]]) -> bool:
     """Whether these disks are those of a majority of the voters."""
     named = [node_id for node_id, disk in holders if is_same_disk(table[node_id].disk_id, disk.disk_id)]
     return is_quorum(table.voters, named)

@@ -16,16 +16,16 @@ import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core import effects, inputs
-from txvbcast.core.compacted_prefix import Prefix, State
+from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
 from txvbcast.core.context import NEWS, TICK, TURN
-from txvbcast.core.effects import Persist, ReadLog, Share
+from txvbcast.core.effects import Persist, ReadLog, SubmissionSlice
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import members_of
 from txvbcast.core.membership_table import renamed
 from txvbcast.core.replica import Replica
 from txvbcast.errors import StateDiffers
 from txvbcast.sim.explore.scopes import Scope
-from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S, Mould, Shelf, renumber
+from txvbcast.sim.explore.state_codec import FAR_S, TICK_S, TIMEOUT_S, InternTable, RestorableReplica, renumber
 from txvbcast.store.base import KEPT
 from txvbcast.wire.messages import (
     NEW_DISK,
@@ -49,15 +49,15 @@ STALE_REPLY = HeartbeatReply(
 
 
 @attrs.frozen
-class KeptState:
+class RetainedSnapshot:
     """A state on disk, and the entries that it stands for."""
 
-    prefix: Prefix
+    prefix: CompactedPrefix
     entries: tuple[Entry, ...]
 
 
 #: All states by name; the name follows from what is in one.
-STATES: dict[str, KeptState] = {}
+STATES: dict[str, RetainedSnapshot] = {}
 
 
 @attrs.frozen
@@ -111,7 +111,7 @@ Lost = tuple[tuple[int, Durable], ...]
 
 
 @attrs.frozen
-class Facts:
+class NodeSummary:
     """What the invariants want to know of a running node, without looking into its state.
 
     :ivar term: the epoch in which it is master, 0 while it is not.
@@ -146,7 +146,7 @@ class Local:
     state: tuple[Any, ...] | None
     durable: Durable
     pending: tuple[Persist | ReadLog, ...] = ()
-    facts: Facts | None = attrs.field(default=None, eq=False)
+    facts: NodeSummary | None = attrs.field(default=None, eq=False)
 
 
 @attrs.frozen
@@ -167,28 +167,28 @@ class Applied:
 
 
 @attrs.frozen
-class Installed:
+class InstalledSnapshot:
     """The node goes on from a state as of ``seq``."""
 
     seq: int
 
 
 @attrs.frozen
-class Heard:
+class ClientResult:
     """Clients have heard committed, or aborted (``seq`` None), of these payloads."""
 
     payloads: tuple[bytes, ...]
     seq: int | None
 
 
-Note = Union[Applied, Installed, Heard]
+Note = Union[Applied, InstalledSnapshot, ClientResult]
 
 #: What can happen to a node, besides a packet: (what, its details).
 Event = tuple[Any, ...]
 
 
 @attrs.frozen(eq=False)
-class Outcome:
+class StepOutcome:
     """What comes of an event at a node.
 
     :ivar to: the number of the state afterwards.
@@ -235,7 +235,7 @@ def fail_on_divergence(effect: effects.Effect) -> None:
         raise StateDiffers(effect.reason)
 
 
-class Step:
+class NodeStep:
     """One event at one node, carried out as the driver does: effects in order, then what gathered in the turn."""
 
     def __init__(self, scope: Scope, replica: Replica, durable: Durable, pending: tuple[Persist | ReadLog, ...]):
@@ -255,10 +255,10 @@ class Step:
             effects.ReadLog: self._persist,
             effects.Send: lambda effect: self.sends.append((effect.to, effect.message)),
             effects.SendDatagram: lambda effect: self.sends.append((effect.to, effect.message)),
-            effects.Cut: self._cut,
-            effects.ReadState: self._read_state,
-            effects.TakeState: self._take_state,
-            effects.Install: lambda effect: self.notes.append(Installed(effect.seq)),
+            effects.TakeSnapshot: self._cut,
+            effects.ReadSnapshot: self._read_state,
+            effects.ReceiveSnapshotChunk: self._take_state,
+            effects.Install: lambda effect: self.notes.append(InstalledSnapshot(effect.seq)),
             effects.SetTimer: self._set_timer,
             effects.Prepare: self._prepare,
             effects.Apply: lambda effect: self.notes.append(Applied(effect.entry, effect.dead)),
@@ -318,24 +318,24 @@ class Step:
     def _persist(self, effect: Persist | ReadLog) -> None:
         self.pending.append(effect)
 
-    def _cut(self, effect: effects.Cut) -> None:
+    def _cut(self, effect: effects.TakeSnapshot) -> None:
         prefix = msgspec.structs.replace(effect.prefix, marks=())
         durable = self.durable
         for operation in self.pending:
             durable = durable.after(operation) if isinstance(operation, Persist) else durable
         entries = durable.entries[: prefix.seq]
         name = f"{prefix.seq}-{crc32(repr(entries).encode())}"
-        STATES[name] = KeptState(prefix, entries)
+        STATES[name] = RetainedSnapshot(prefix, entries)
         self.pending.append(Persist(0, state=name))
 
-    def _read_state(self, effect: effects.ReadState) -> None:
+    def _read_state(self, effect: effects.ReadSnapshot) -> None:
         name = self.durable.state
         prefix = STATES[name].prefix
-        self._inputs.append(inputs.StateRead(effect.token, name, prefix.seq, prefix.epoch, 1, 0, b"s"))
+        self._inputs.append(inputs.SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, 1, 0, b"s"))
 
-    def _take_state(self, effect: effects.TakeState) -> None:
+    def _take_state(self, effect: effects.ReceiveSnapshotChunk) -> None:
         name = effect.piece.name
-        self._inputs.append(inputs.StateTaken(name, 1, State(STATES[name].prefix, name)))
+        self._inputs.append(inputs.SnapshotChunkStored(name, 1, SnapshotInfo(STATES[name].prefix, name)))
 
     def _set_timer(self, effect: effects.SetTimer) -> None:
         self._turn = self._turn or effect.key == TURN
@@ -348,17 +348,19 @@ class Step:
         refused = {each.payload for each in self.scope.submissions if me in each.refused_by}
         return tuple(Refusal(place, "no") for place, item in enumerate(flight.items) if item in refused)
 
-    def _hear(self, shares: tuple[Share, ...], seq: int | None) -> None:
+    def _hear(self, shares: tuple[SubmissionSlice, ...], seq: int | None) -> None:
         payloads = tuple(self._payloads[share.ticket] for share in shares)
         if payloads:
-            self.notes.append(Heard(payloads, seq))
+            self.notes.append(ClientResult(payloads, seq))
 
     def _reset_links(self, effect: effects.ResetLinks) -> None:
         self.resets = True
 
 
 def _answer(write: Persist) -> Input:
-    return inputs.Persisted(write.token) if write.token else inputs.StateKept(STATES[write.state or ""].prefix.seq)
+    return (
+        inputs.Persisted(write.token) if write.token else inputs.SnapshotRetained(STATES[write.state or ""].prefix.seq)
+    )
 
 
 class Locals:
@@ -373,12 +375,12 @@ class Locals:
         self.settled_disks: dict[int, Durable] = {}
         self._numbers: dict[Local, int] = {}
         self._packet_numbers: dict[Packet, int] = {}
-        self._outcomes: dict[tuple[int, Event | int], Outcome] = {}
-        self._shelves = {node_id: Shelf() for node_id in scope.node_ids}
+        self._outcomes: dict[tuple[int, Event | int], StepOutcome] = {}
+        self._shelves = {node_id: InternTable() for node_id in scope.node_ids}
         self._moulds = {node_id: self._mould(node_id) for node_id in scope.node_ids}
 
-    def _mould(self, node_id: int) -> Mould:
-        return Mould(self._replica(node_id, first_disk(node_id)), self._shelves[node_id])
+    def _mould(self, node_id: int) -> RestorableReplica:
+        return RestorableReplica(self._replica(node_id, first_disk(node_id)), self._shelves[node_id])
 
     def _replica(self, node_id: int, durable: Durable) -> Replica:
         replica = Replica(self.scope.config(node_id), durable.stored())
@@ -411,7 +413,7 @@ class Locals:
 
     # --- what happens ----------------------------------------------------------------------
 
-    def outcome(self, number: int, event: Event | int) -> Outcome:
+    def outcome(self, number: int, event: Event | int) -> StepOutcome:
         """What comes of an event (or of a packet, by its number) in the local state ``number``."""
         key = (number, event)
         outcome = self._outcomes.get(key)
@@ -419,57 +421,59 @@ class Locals:
             outcome = self._outcomes[key] = self._happen(self.states[number], event)
         return outcome
 
-    def _happen(self, local: Local, event: Event | int) -> Outcome:
+    def _happen(self, local: Local, event: Event | int) -> StepOutcome:
         self.steps += 1
         if event == ("restart",):
             return self._restart(local)
         if isinstance(event, tuple) and event[0] == "crash":
             return self._crash(local, keeps=bool(event[1]))
         if isinstance(event, tuple) and event[0] == "disk":
-            return Outcome(self._number(Local(local.node_id, None, event[-1])), (), (), notable=False)
+            return StepOutcome(self._number(Local(local.node_id, None, event[-1])), (), (), notable=False)
         mould = self._moulds[local.node_id]
         assert local.state is not None
         mould.set(local.state)
-        step = Step(self.scope, mould.replica, local.durable, local.pending)
+        step = NodeStep(self.scope, mould.replica, local.durable, local.pending)
         return self._carry_out(local, step, mould, lambda: self._do(step, event))
 
-    def _crash(self, local: Local, keeps: bool) -> Outcome:
+    def _crash(self, local: Local, keeps: bool) -> StepOutcome:
         durable = local.durable
         for operation in local.pending if keeps else ():
             if isinstance(operation, Persist):
                 durable = durable.after(operation)
-        return Outcome(self._number(Local(local.node_id, None, durable)), (), (), notable=False)
+        return StepOutcome(self._number(Local(local.node_id, None, durable)), (), (), notable=False)
 
-    def _restart(self, local: Local) -> Outcome:
+    def _restart(self, local: Local) -> StepOutcome:
         durable = attrs.evolve(local.durable, incarnation=local.durable.incarnation + 1)
         replica = self._replica(local.node_id, durable)
-        step = Step(self.scope, replica, durable, ())
+        step = NodeStep(self.scope, replica, durable, ())
 
         def start() -> None:
             seq = 0
             if durable.state:
                 prefix = STATES[durable.state].prefix
                 seq = prefix.seq
-                step.do(inputs.StateLoaded(prefix))
-                step.notes.append(Installed(seq))
+                step.do(inputs.SnapshotLoaded(prefix))
+                step.notes.append(InstalledSnapshot(seq))
             step.do(inputs.Restored(durable.entries[seq:], last=False))
             step.do(inputs.Restored((), last=True))
 
-        return self._carry_out(local, step, Mould(replica, self._shelves[local.node_id]), start)
+        return self._carry_out(local, step, RestorableReplica(replica, self._shelves[local.node_id]), start)
 
-    def _carry_out(self, before: Local, step: Step, mould: Mould, what: Callable[[], None]) -> Outcome:
+    def _carry_out(
+        self, before: Local, step: NodeStep, mould: RestorableReplica, what: Callable[[], None]
+    ) -> StepOutcome:
         try:
             what()
         except Exception as error:  # noqa: BLE001
             # As in the driver: whatever the core raises stops the node, and here the search.
-            return Outcome(0, (), (), notable=True, error=f"{type(error).__name__}: {error}")
+            return StepOutcome(0, (), (), notable=True, error=f"{type(error).__name__}: {error}")
         pending = renumber(step.replica, tuple(step.pending))
         local = Local(
             before.node_id, mould.read(), step.durable, pending, facts_of(step.replica, step.durable, pending)
         )
         sends, prompt = self._sort(before.node_id, step.sends)
         notable = bool(step.notes) or _differ(before.facts, local.facts)
-        return Outcome(self._number(local), sends, tuple(step.notes), notable, prompt, step.resets)
+        return StepOutcome(self._number(local), sends, tuple(step.notes), notable, prompt, step.resets)
 
     def _sort(self, sender: int, sends: list[tuple[int, Message]]) -> tuple[tuple[int, ...], tuple[int, ...]]:
         """What will be under way, and what arrives at once; each packet once, the rest is lost."""
@@ -482,7 +486,7 @@ class Locals:
             (prompt if arrives_at_once else kept)[self.packet(Packet(sender, to, message))] = None
         return tuple(kept), tuple(prompt)
 
-    def _do(self, step: Step, event: Event | int) -> None:
+    def _do(self, step: NodeStep, event: Event | int) -> None:
         if isinstance(event, int):
             packet = self.packets[event]
             step.do(inputs.Received(packet.sender, packet.message))
@@ -490,13 +494,13 @@ class Locals:
             _EVENTS[event[0]](step, *event[1:])
 
 
-def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLog, ...]) -> Facts:
+def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLog, ...]) -> NodeSummary:
     """What the invariants want to know of a running node."""
     journal, term = replica.journal, replica.term
     for operation in pending:
         if isinstance(operation, Persist):
             durable = durable.after(operation)
-    return Facts(
+    return NodeSummary(
         state=replica.own.state,
         role=replica.mastership.core.role,
         term=term.epoch if term is not None else 0,
@@ -508,7 +512,7 @@ def facts_of(replica: Replica, durable: Durable, pending: tuple[Persist | ReadLo
         voters=journal.table.voters,
         open_standings=tuple(map(members_of, journal.open_standings)),
         log=durable.entries,
-        changes=tuple(replica.changes.under_way),
+        changes=tuple(replica.changes.in_progress),
         identity=replica.disks.identity,
     )
 
@@ -531,7 +535,7 @@ def another_disk(node_id: int, how: str, number: int, settled: Durable, lost: Lo
     return Durable(disk_id) if how == "wiped" else settled.copy(disk_id)
 
 
-def _differ(before: Facts | None, after: Facts | None) -> bool:
+def _differ(before: NodeSummary | None, after: NodeSummary | None) -> bool:
     """Whether anything changed that an invariant speaks of."""
     if before is None or after is None:
         return True
@@ -547,19 +551,19 @@ def _differ(before: Facts | None, after: Facts | None) -> bool:
 # --- events, by name ------------------------------------------------------------------------
 
 
-def _sync(step: Step) -> None:
+def _sync(step: NodeStep) -> None:
     step.sync()
 
 
-def _up(step: Step, peer: int, identity: Identity) -> None:
+def _up(step: NodeStep, peer: int, identity: Identity) -> None:
     step.do(inputs.PeerUp(peer, identity))
 
 
-def _down(step: Step, peer: int) -> None:
+def _down(step: NodeStep, peer: int) -> None:
     step.do(inputs.PeerDown(peer, "the connection ended"))
 
 
-def _silence(step: Step, *silent: int) -> None:
+def _silence(step: NodeStep, *silent: int) -> None:
     others = [peer for peer in step.replica.context.others if peer not in silent]
 
     def tick() -> None:
@@ -570,35 +574,35 @@ def _silence(step: Step, *silent: int) -> None:
     quiet_time(tick, lambda: step.replica.mastership.core.role, step.scope.nodes)
 
 
-def _beat(step: Step) -> None:
+def _beat(step: NodeStep) -> None:
     step.tick()
     if step.replica._ticks % 2:
         step.tick()
 
 
-def _wake(step: Step) -> None:
+def _wake(step: NodeStep) -> None:
     step.tick(late_s=FROZEN_S)
 
 
-def _submit(step: Step, number: int) -> None:
+def _submit(step: NodeStep, number: int) -> None:
     submission = step.scope.submissions[number - 1]
     labels = (Label(1, "recorder"),)
     step.do(inputs.Submitted(number, submission.mode, (submission.payload,), submission.timeout_s, labels))
 
 
-def _leave(step: Step, holdable: int) -> None:
+def _leave(step: NodeStep, holdable: int) -> None:
     step.do(inputs.ChangeBegan(1, "freeze", FAR_S, {}, bool(holdable), "operator"))
 
 
-def _end(step: Step, change_id: int) -> None:
+def _end(step: NodeStep, change_id: int) -> None:
     step.do(inputs.ChangeEnded(change_id, "done"))
 
 
-def _move(step: Step, to: int) -> None:
+def _move(step: NodeStep, to: int) -> None:
     step.do(inputs.MasterMoveRequested(1, to))
 
 
-def _change(step: Step, what: str, member: int) -> None:
+def _change(step: NodeStep, what: str, member: int) -> None:
     step.do(inputs.MemberChangeRequested(1, change_of(what, member)))
 
 

@@ -19,17 +19,17 @@ from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.errors import Aborted, Committed, NoQuorum, Overloaded, Unsafe
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.node.driver import Driver
-from txvbcast.node.resource_managers import Applications, Performed
+from txvbcast.node.resource_managers import ApplyResult, ResourceManagers
 from txvbcast.runtime.clock import Clock
 from txvbcast.sim.checks import Violation
 from txvbcast.sim.clock import NodeClock, SimClock
-from txvbcast.sim.explore.invariants import Judge, Past
+from txvbcast.sim.explore.invariants import InvariantChecker, Past
 from txvbcast.sim.explore.nodes import (
     FROZEN_S,
     STALE_REPLY,
     Applied,
+    ClientResult,
     Durable,
-    Heard,
     Local,
     Note,
     Packet,
@@ -40,9 +40,9 @@ from txvbcast.sim.explore.nodes import (
     first_disk,
     quiet_time,
 )
-from txvbcast.sim.explore.scopes import Scope, Submission
+from txvbcast.sim.explore.scopes import Scope, ScopeSubmission
 from txvbcast.sim.explore.state_codec import FAR_S, TICK_S
-from txvbcast.sim.explore.trace import SETTLED, Line, Trace, TraceError
+from txvbcast.sim.explore.trace import SETTLED, SavedTrace, TraceError, TraceLine
 from txvbcast.sim.formatting import message_text
 from txvbcast.store.memory import MemoryFiles
 from txvbcast.wire.messages import Entry, MemberLine, Message
@@ -77,14 +77,14 @@ class Manager:
         """Not used: the log is whole."""
 
 
-class Watched(Applications):
+class Watched(ResourceManagers):
     """Applications that tell what they are asked to perform."""
 
     def __init__(self, manager: IResourceManager, watch: Callable[[Note], None]) -> None:
         super().__init__([manager])
         self._watch = watch
 
-    def apply(self, entry: Entry, dead: bool) -> Performed:
+    def apply(self, entry: Entry, dead: bool) -> ApplyResult:
         """Tell, then perform."""
         self._watch(Applied(entry, dead))
         return super().apply(entry, dead)
@@ -258,11 +258,11 @@ class ReplayNode:
         heard = self.driver.submit("recorder", submission.payload, submission.mode, submission.timeout_s)
         heard.addBoth(self._on_answer, submission)
 
-    def _on_answer(self, answer: Committed | Failure, submission: Submission) -> None:
+    def _on_answer(self, answer: Committed | Failure, submission: ScopeSubmission) -> None:
         if isinstance(answer, Committed):
-            self.notes.append(Heard((submission.payload,), answer.seq))
+            self.notes.append(ClientResult((submission.payload,), answer.seq))
         elif answer.check(Aborted, NoQuorum, Overloaded):
-            self.notes.append(Heard((submission.payload,), None))
+            self.notes.append(ClientResult((submission.payload,), None))
 
     def on_leave(self, holdable: int) -> None:
         """A change begins on this node."""
@@ -305,7 +305,7 @@ class Replay:
         self.nodes: dict[int, ReplayNode | None] = dict.fromkeys(scope.node_ids)
         self.durable = {node_id: first_disk(node_id) for node_id in scope.node_ids}
         self.settled_disks: dict[int, Durable] = {}
-        self._judge = Judge(scope)
+        self._judge = InvariantChecker(scope)
         self._past = Past()
 
     def locals(self) -> list[Local]:
@@ -315,7 +315,7 @@ class Replay:
             for node_id, node in self.nodes.items()
         ]
 
-    def do(self, line: Line) -> None:
+    def do(self, line: TraceLine) -> None:
         """One line of a trace.
 
         :raises TraceError: it does not fit.
@@ -337,7 +337,7 @@ class Replay:
             self._happen(line)
         self._check(was, self.nodes[line.node_id])
 
-    def _restart(self, line: Line) -> None:
+    def _restart(self, line: TraceLine) -> None:
         if self.nodes[line.node_id] is not None:
             raise TraceError(f"line {line.number}: node {line.node_id} runs already")
         node = ReplayNode(self, line.node_id, self.durable[line.node_id])
@@ -345,7 +345,7 @@ class Replay:
         node.start()
         node.finish_turn()
 
-    def _change_disk(self, line: Line) -> None:
+    def _change_disk(self, line: TraceLine) -> None:
         node_id, how, number = (line.node_id, *line.event[1:])
         another = another_disk(node_id, how, number, self.settled_disks[node_id], self._past.lost)
         if another is None:
@@ -354,20 +354,20 @@ class Replay:
         self._past = attrs.evolve(self._past, lost=lost)
         self.durable[node_id] = another
 
-    def _running(self, line: Line) -> ReplayNode:
+    def _running(self, line: TraceLine) -> ReplayNode:
         node = self.nodes[line.node_id]
         if node is None:
             raise TraceError(f"line {line.number}: node {line.node_id} is down")
         return node
 
-    def _crash(self, line: Line) -> None:
+    def _crash(self, line: TraceLine) -> None:
         node = self._running(line)
         self.durable[line.node_id] = node.disk.crash(keeps=bool(line.event[1]))
         node.driver.halt()
         node.clock.kill()
         self.nodes[line.node_id] = None
 
-    def _happen(self, line: Line) -> None:
+    def _happen(self, line: TraceLine) -> None:
         node = self._running(line)
         if line.event[0] == "receives":
             node.driver.received(line.sender, self._message(line))
@@ -378,7 +378,7 @@ class Replay:
             happen(*line.event[1:])
         node.finish_turn()
 
-    def _message(self, line: Line) -> Message:
+    def _message(self, line: TraceLine) -> Message:
         found = [
             packet.message
             for packet in self.packets
@@ -399,7 +399,7 @@ class Replay:
         self._judge.together(self._past, was, now, notes, self.locals())
 
 
-def replay(trace: Trace) -> str:
+def replay(trace: SavedTrace) -> str:
     """Carry out a trace; what is wrong at its end, empty for nothing.
 
     :raises TraceError: the trace does not fit what the nodes do.

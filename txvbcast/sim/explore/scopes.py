@@ -49,8 +49,8 @@ PROMPT_LOG: frozenset[type[messages.Message]] = PROMPT | {
     messages.Entries,
     messages.FetchRefused,
     messages.WantStart,
-    messages.FetchState,
-    messages.StatePiece,
+    messages.FetchSnapshot,
+    messages.SnapshotChunk,
 }
 #: The same as PROMPT, and claims reach everyone at once, and so do the answers; the log comes piece by piece.
 PROMPT_GRANTS: frozenset[type[messages.Message]] = PROMPT | {messages.Claim, messages.Grant}
@@ -63,7 +63,7 @@ LOST: frozenset[type[messages.Message]] = frozenset(
 
 
 @attrs.frozen
-class Submission:
+class ScopeSubmission:
     """A client's transaction; the client waits so long that it never gives up, unless it is ``hasty``.
 
     :ivar refused_by: the nodes whose resource manager says No to it.
@@ -108,7 +108,7 @@ class Scope:
     name: str
     about: str
     nodes: int
-    submissions: tuple[Submission, ...] = ()
+    submissions: tuple[ScopeSubmission, ...] = ()
     budgets: Mapping[str, int] = attrs.field(factory=dict)
     lazy_disk: bool = False
     claiming: tuple[int, ...] = ()
@@ -170,13 +170,13 @@ def _named(*scopes: Scope) -> dict[str, Scope]:
     return {scope.name: scope for scope in scopes}
 
 
-_A = Submission(1, b"a")
-_B = Submission(2, b"b")
-_C = Submission(1, b"c")
+_A = ScopeSubmission(1, b"a")
+_B = ScopeSubmission(2, b"b")
+_C = ScopeSubmission(1, b"c")
 _VOTED = (
-    Submission(2, b"a", Mode.TWO_PHASE, hasty=True),
-    Submission(1, b"b", Mode.THREE_PHASE),
-    Submission(3, b"c", Mode.TWO_PHASE, refused_by=(2,)),
+    ScopeSubmission(2, b"a", Mode.TWO_PHASE, hasty=True),
+    ScopeSubmission(1, b"b", Mode.THREE_PHASE),
+    ScopeSubmission(3, b"c", Mode.TWO_PHASE, refused_by=(2,)),
 )
 _ABSENCE = LOST - {messages.Heartbeat, messages.HeartbeatReply}
 
@@ -300,7 +300,7 @@ SCOPES: Mapping[str, Scope] = _named(
         "exchange",
         "two nodes, a third one is added, and the first is removed, a change of master",
         nodes=3,
-        submissions=(Submission(2, b"a"),),
+        submissions=(ScopeSubmission(2, b"a"),),
         budgets={"submits": 1, "claims": 1, "changes": 2},
         claiming=(2, 3),
         joining=(3,),
@@ -364,7 +364,7 @@ SCOPES: Mapping[str, Scope] = _named(
         "parted",
         "four nodes, 4 hears all but 1 hears neither 2 nor 3, silent members lose their votes, two changes of master",
         nodes=4,
-        submissions=(Submission(2, b"a"),),
+        submissions=(ScopeSubmission(2, b"a"),),
         budgets={"submits": 1, "silences": 2, "claims": 2},
         claiming=(1, 2),
         silent=(1, 2),

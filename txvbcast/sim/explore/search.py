@@ -21,8 +21,8 @@ import attrs
 
 from txvbcast.core import epochs
 from txvbcast.sim.checks import Violation
-from txvbcast.sim.explore.invariants import Judge, Past
-from txvbcast.sim.explore.nodes import Event, Local, Locals, Outcome, Packet, another_disk
+from txvbcast.sim.explore.invariants import InvariantChecker, Past
+from txvbcast.sim.explore.nodes import Event, Local, Locals, Packet, StepOutcome, another_disk
 from txvbcast.sim.explore.scopes import BUDGETS, Scope
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply
 
@@ -54,7 +54,7 @@ class Option:
 
 
 @attrs.frozen
-class Happening:
+class SearchEvent:
     """One event at one node; ``packet`` when it is one that arrives there."""
 
     node_id: int
@@ -71,12 +71,12 @@ class Counterexample:
 
     scope: Scope
     what: str
-    settling: tuple[Happening, ...]
-    steps: tuple[tuple[Happening, ...], ...]
+    settling: tuple[SearchEvent, ...]
+    steps: tuple[tuple[SearchEvent, ...], ...]
 
 
 @attrs.frozen
-class Result:
+class SearchResult:
     """What a search has found.
 
     :ivar states: distinct global states; steps: transitions; replicas: runs of a replica.
@@ -105,7 +105,7 @@ class Result:
 NO_PACKETS = 0
 
 
-class Soups:
+class MessageSets:
     """Sets of packets, by number; ``inboxes`` of each are by node."""
 
     def __init__(self, locals_: Locals, node_ids: tuple[int, ...]) -> None:
@@ -180,21 +180,21 @@ class Search:
     def __init__(self, scope: Scope, progress: Callable[[int, int, int], None] = lambda *_: None) -> None:
         self.scope = scope
         self.locals = Locals(scope)
-        self.judge = Judge(scope)
+        self.judge = InvariantChecker(scope)
         self.pasts: list[Past] = []
-        self._telling: list[Happening] | None = None
-        self.soups = Soups(self.locals, scope.node_ids)
+        self._telling: list[SearchEvent] | None = None
+        self.soups = MessageSets(self.locals, scope.node_ids)
         self.actions: list[Action] = []
         self.transitions = 0
         self._past_numbers: dict[Past, int] = {}
-        self._pasts_after: dict[tuple[int, int, Outcome], int] = {}
+        self._pasts_after: dict[tuple[int, int, StepOutcome], int] = {}
         self._performed: dict[tuple[int, ...], State] = {}
         self._progress = progress
         self._count = scope.nodes
         self._parents, self._causes = array("L", [0]), array("L", [0])
         self._action_numbers: dict[Action, int] = {}
         self._options: dict[int, tuple[Option, ...]] = {}
-        self._deliveries: dict[tuple[int, int], tuple[tuple[int, Outcome], ...]] = {}
+        self._deliveries: dict[tuple[int, int], tuple[tuple[int, StepOutcome], ...]] = {}
         self._past(Past())
 
     # --- the beginning -------------------------------------------------------------------------
@@ -275,10 +275,10 @@ class Search:
             return 0
         return facts.promised
 
-    def _told(self, node_id: int, event: Event | int) -> Happening:
+    def _told(self, node_id: int, event: Event | int) -> SearchEvent:
         if isinstance(event, int):
-            return Happening(node_id, ("receives",), self.locals.packets[event])
-        return Happening(node_id, event)
+            return SearchEvent(node_id, ("receives",), self.locals.packets[event])
+        return SearchEvent(node_id, event)
 
     def _act(self, state: State, node_id: int, event: Event) -> State:
         """An event at one node with what it means for the links to the others."""
@@ -342,7 +342,7 @@ class Search:
                     state = self._connect(state, node_id, local.node_id)
         return state
 
-    def _judge(self, past: int, nodes: Sequence[int], before: int, outcome: Outcome) -> int:
+    def _judge(self, past: int, nodes: Sequence[int], before: int, outcome: StepOutcome) -> int:
         """Whether every invariant holds after an outcome; the number of the past after it."""
         if outcome.error:
             raise Violation(f"a node stops: {outcome.error}")
@@ -366,7 +366,7 @@ class Search:
         """Every node, by rising id."""
         return [self.locals.states[number] for number in state[: self._count]]
 
-    def under_way(self, state: State) -> set[Packet]:
+    def in_progress(self, state: State) -> set[Packet]:
         """The packets that may still arrive."""
         return {self.locals.packets[number] for number in self.soups.contents[state[self._count]]}
 
@@ -418,7 +418,7 @@ class Search:
         for change_id in facts.changes:
             yield Option(("end", me, change_id), ("end", change_id), _SHIFTS["ends"])
 
-    def _deliveries_of(self, number: int, inbox: int) -> tuple[tuple[int, Outcome], ...]:
+    def _deliveries_of(self, number: int, inbox: int) -> tuple[tuple[int, StepOutcome], ...]:
         """What the packets under way to a node may lead to, where that is anything."""
         key = (number, inbox)
         found = self._deliveries.get(key)
@@ -442,7 +442,7 @@ class Search:
 
     # --- the search ----------------------------------------------------------------------------
 
-    def run(self, states_max: int, seconds_max: float) -> Result:
+    def run(self, states_max: int, seconds_max: float) -> SearchResult:
         """Search until everything was seen, or a bound is reached, or an invariant does not hold."""
         began_s = time.monotonic()
         seen: set[State] = set()
@@ -459,7 +459,7 @@ class Search:
         except _Found as found:
             actions = (*self._way(found.index), found.action)
             counterexample = self._counterexample(actions, str(found.violation))
-        return Result(
+        return SearchResult(
             scope=self.scope,
             states=len(seen),
             transitions=self.transitions,
@@ -504,16 +504,16 @@ class Search:
     def _counterexample(self, actions: Sequence[Action], what: str) -> Counterexample:
         """Go the way once more, and write down what happens at which node."""
         state, settling = self.tell(self.settle)
-        steps: list[tuple[Happening, ...]] = []
+        steps: list[tuple[SearchEvent, ...]] = []
         for action in actions:
             assert state is not None, "the way back leads elsewhere"
             state, step = self.tell(partial(self.perform, state, action))
             steps.append(step)
         return Counterexample(self.scope, what, settling, tuple(steps))
 
-    def tell(self, go: Callable[[], State]) -> tuple[State | None, tuple[Happening, ...]]:
+    def tell(self, go: Callable[[], State]) -> tuple[State | None, tuple[SearchEvent, ...]]:
         """Go on to a state, and write down what happens; there is no state if an invariant stops to hold."""
-        told: list[Happening] = []
+        told: list[SearchEvent] = []
         self._telling = told
         try:
             return go(), tuple(told)

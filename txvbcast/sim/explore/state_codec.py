@@ -142,7 +142,7 @@ def _values_of(names: tuple[str, ...]) -> Callable[[Any], tuple[Any, ...]]:
     return lambda part: tuple([getattr(part, name) for name in names])
 
 
-class Shelf:
+class InternTable:
     """What the states of one node are made of, each thing once, by number.
 
     :ivar parts: for each part of the replica, its states as values; timeless: which of them hold no point in time.
@@ -170,7 +170,7 @@ class Shelf:
         return number
 
 
-class Mould:
+class RestorableReplica:
     """A replica that can be set to any state that a replica of that node was in.
 
     A state is a row of numbers, one for each part of the replica; the shelf has what they mean.
@@ -178,7 +178,7 @@ class Mould:
     :ivar replica: the one whose parts are filled; never replace any of its parts.
     """
 
-    def __init__(self, replica: Replica, shelf: Shelf) -> None:
+    def __init__(self, replica: Replica, shelf: InternTable) -> None:
         self.replica = replica
         self._shelf = shelf
         self._parts: list[Any] = []

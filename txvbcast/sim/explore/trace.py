@@ -11,7 +11,7 @@ import attrs
 
 from txvbcast.sim.explore.nodes import Event
 from txvbcast.sim.explore.scopes import SCOPES, Scope
-from txvbcast.sim.explore.search import Counterexample, Happening
+from txvbcast.sim.explore.search import Counterexample, SearchEvent
 from txvbcast.sim.formatting import message_text
 
 #: The line between how the cluster settles and what happens to it.
@@ -23,7 +23,7 @@ class TraceError(ValueError):
 
 
 @attrs.frozen
-class Line:
+class TraceLine:
     """One happening as it is written down; ``sender`` and ``text`` are those of a message that arrives."""
 
     number: int
@@ -34,15 +34,15 @@ class Line:
 
 
 @attrs.frozen
-class Trace:
+class SavedTrace:
     """A counterexample as it stands in a file."""
 
     scope: Scope
-    lines: tuple[Line, ...]
+    lines: tuple[TraceLine, ...]
     what: str
 
 
-def text_of(happening: Happening) -> str:
+def text_of(happening: SearchEvent) -> str:
     """A happening as a line."""
     if happening.packet is not None:
         packet = happening.packet
@@ -70,26 +70,26 @@ def shown(found: Counterexample) -> str:
     return "\n".join([*lines, f"     {found.what}"])
 
 
-def read(text: str) -> Trace:
+def read(text: str) -> SavedTrace:
     """The trace in a file.
 
     :raises TraceError: a line cannot be understood.
     """
     scope: Scope | None = None
     what = ""
-    lines: list[Line] = []
+    lines: list[TraceLine] = []
     for number, words in _words(text):
         if words[0] == "scope":
             scope = _scope(number, words)
         elif words[0] == "violation":
             what = " ".join(words[1:])
         elif words == [SETTLED]:
-            lines.append(Line(number, 0, (SETTLED,)))
+            lines.append(TraceLine(number, 0, (SETTLED,)))
         else:
             lines.append(_line(number, words))
     if scope is None:
         raise TraceError("the first line of a trace must be 'scope NAME'")
-    return Trace(scope, tuple(lines), what)
+    return SavedTrace(scope, tuple(lines), what)
 
 
 def _words(text: str) -> Iterator[tuple[int, list[str]]]:
@@ -105,13 +105,13 @@ def _scope(number: int, words: list[str]) -> Scope:
     return SCOPES[name]
 
 
-def _line(number: int, words: list[str]) -> Line:
+def _line(number: int, words: list[str]) -> TraceLine:
     try:
         if words[1] == "receives":
-            return Line(number, int(words[0]), ("receives",), int(words[2]), " ".join(words[3:]))
+            return TraceLine(number, int(words[0]), ("receives",), int(words[2]), " ".join(words[3:]))
         if words[1] in ("disk", "change"):
-            return Line(number, int(words[0]), (words[1], words[2], int(words[3])))
-        return Line(number, int(words[0]), (words[1], *_numbers(words[2:])))
+            return TraceLine(number, int(words[0]), (words[1], words[2], int(words[3])))
+        return TraceLine(number, int(words[0]), (words[1], *_numbers(words[2:])))
     except (IndexError, ValueError) as error:
         raise TraceError(f"line {number}: {' '.join(words)!r} says nothing that can happen to a node") from error
 
