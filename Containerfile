@@ -1,5 +1,5 @@
 # One node in a container: podman build --format docker --tag txvbcast . (or docker build --file Containerfile ...)
-# docs/installing.md tells how to run it. It is the Debian package, so both have the same folders and commands.
+# docs/operations/install.md tells how to run it. It is the Debian package, so both have the same folders and commands.
 FROM docker.io/library/debian:12-slim AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends python3-venv
 COPY . /source

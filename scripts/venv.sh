@@ -8,7 +8,7 @@ stamp="$root/.venv/installed"
 unset PYTHONDONTWRITEBYTECODE  # or each node that is started compiles the whole program anew, as no installed one does
 
 # The distribution's own interpreter comes first: it is what hosts run, and it can be a good deal faster than one that
-# was compiled with the defaults (docs/performance.md).
+# was compiled with the defaults (docs/reference/performance.md).
 find_python() {
     local candidate candidates=(/usr/bin/python3 python3 python3.13 python3.12 python3.11)
     if [ -n "${PYTHON:-}" ]; then

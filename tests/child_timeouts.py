@@ -1,4 +1,4 @@
-"""Bounds for the child processes of tests that give way to others (docs/testing.md).
+"""Bounds for the child processes of tests that give way to others (docs/contributing/testing.md).
 
 Beside busy nodes such a child gets a hundredth of a processor.  So the time for which it waits for one does not count.
 """

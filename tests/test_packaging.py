@@ -104,7 +104,7 @@ class ArchiveTests(unittest.TestCase):
         self.assertEqual(described.description_content_type, "text/markdown")
         text = described.description or ""
         self.assertTrue(text.startswith("# txvbcast\n"))
-        self.assertIn("| docs/operating.md | ", text)
+        self.assertIn("| docs/operations/running.md | ", text)
         links = re.findall(r"\]\(([^)]*)\)", text)
         self.assertEqual([link for link in links if not link.startswith(("https://", "http://"))], [])
 

@@ -1,4 +1,4 @@
-"""Decorators that tell ``scripts/test`` when and how to run a test class or method (docs/testing.md)."""
+"""Decorators that tell ``scripts/test`` when and how to run a test class or method (docs/contributing/testing.md)."""
 
 from __future__ import annotations
 

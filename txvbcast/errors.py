@@ -3,7 +3,7 @@
 Each class carries plain values beside its text, so that programs need not parse
 messages.  The four answers of a submission are :class:`Committed`, or one of the
 failures :class:`Aborted`, :class:`OutcomeUnknown`, :class:`Overloaded`,
-:class:`NoQuorum` (section 8 of ``docs/protocol.md``).
+:class:`NoQuorum` (section 8 of ``docs/design/replication.md``).
 """
 
 from __future__ import annotations

@@ -23,14 +23,14 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: nodes have performed the same log and have other data"
-          action: "vbcast events names them; docs/troubleshooting.md says what to do"
+          action: "vbcast events names them; docs/operations/troubleshooting.md says what to do"
 
       - alert: TxvbcastLogDiverged
         expr: max by (job) (increase(txvbcast_events_total{kind="log_diverged"}[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.job }}: two nodes have different histories, so acknowledged writes may be lost"
-          action: "vbcast events names them; see docs/divergence.md"
+          action: "vbcast events names them; see docs/design/divergence.md"
 
       - alert: TxvbcastMemberFailed
         expr: max by (job, member, name) (txvbcast_member_standing{standing="failed"}) == 1

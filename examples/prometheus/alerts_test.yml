@@ -38,7 +38,7 @@ tests:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
               summary: 'txvbcast: nodes have performed the same log and have other data'
-              action: 'vbcast events names them; docs/troubleshooting.md says what to do'
+              action: 'vbcast events names them; docs/operations/troubleshooting.md says what to do'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="log_diverged"}', values: '0 0 1x30'}
@@ -49,7 +49,7 @@ tests:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
               summary: 'txvbcast: two nodes have different histories, so acknowledged writes may be lost'
-              action: 'vbcast events names them; see docs/divergence.md'
+              action: 'vbcast events names them; see docs/design/divergence.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.1:8412",member="3",name="<b>\"three\"</b>",standing="failed"}', values: '0 1x20'}

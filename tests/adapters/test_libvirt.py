@@ -18,9 +18,10 @@ from twisted.internet.task import Clock, deferLater
 from twisted.internet.threads import deferToThread
 from twisted.trial import unittest
 
+from tests import ROOT
 from tests.adapters.libvirt_daemons import libvirt, require
 from tests.adapters.recording_sink import RecordingSink, surroundings
-from tests.test_docs import DOCS, ROOT, blocks
+from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
 from txvbcast.adapters.polling import BACK_OFF_S_MAX
 

@@ -1,4 +1,5 @@
-"""Clusters of real processes under attack, with every check of what they leave behind; ``docs/blackbox.md``."""
+"""Clusters of real processes under attack, with every check of what they leave behind;
+``docs/contributing/blackbox.md``."""
 
 from __future__ import annotations
 

@@ -178,7 +178,9 @@ class SecurityTests(DoctorCase):
 
     async def test_insecure(self) -> None:
         self.change("plain", valid_days=None)
-        await self.expect(WARNING, "security", "whoever can connect to it may do everything", "docs/security.md")
+        await self.expect(
+            WARNING, "security", "whoever can connect to it may do everything", "docs/operations/security.md"
+        )
 
     async def test_on_the_way(self) -> None:
         self.change("both", plain=(2, 3))

@@ -208,7 +208,7 @@ class Lock(KeyCase):
 
     async def test_condition(self) -> None:
         """What a holder changes can depend on its key, as the page shows it."""
-        page = (ROOT / "docs" / "kv.md").read_text()
+        page = (ROOT / "docs" / "development/key-value-store.md").read_text()
         (example,) = re.findall(r"^(echo .*?)vbcast kv txn -$", page, re.DOTALL | re.MULTILINE)
         command = f"{example}{sys.executable} -m txvbcast.cli.main kv txn -"
         child = self.start("kv", "lock", "backup", "/bin/sh", "-c", command)

@@ -12,7 +12,7 @@ from txvbcast.config.file import load
 
 @extended
 class ExampleTests(ClusterCase):
-    """What docs/client.md promises of examples/."""
+    """What docs/development/python-client.md promises of examples/."""
 
     def check_cluster(self) -> None:
         """Nothing but what the examples print is looked at."""

@@ -1,4 +1,4 @@
-"""Makes ``docs/page.png``: ``python -m tests.cluster.dashboard_screenshot [FILE]``.
+"""Makes ``docs/images/dashboard.png``: ``python -m tests.cluster.dashboard_screenshot [FILE]``.
 
 A cluster on this machine works for two minutes, and its nodes go away as their hypervisors would have them.
 """
@@ -72,4 +72,4 @@ def make(file: Path) -> None:
 
 
 if __name__ == "__main__":
-    make(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "docs" / "page.png")
+    make(Path(sys.argv[1]) if sys.argv[1:] else ROOT / "docs" / "images/dashboard.png")

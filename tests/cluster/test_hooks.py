@@ -6,16 +6,16 @@ import subprocess
 from pathlib import Path
 
 from tests.cluster.running import ClusterCase
-from tests.test_docs import DOCS, blocks
+from tests.docs.pages import DOCS, blocks
 from txvbcast.cli.local_cluster import LocalNode
 
 
 class Hooked(ClusterCase):
-    """The example of ``docs/hooks.md``, on node 1."""
+    """The example of ``docs/operations/hooks.md``, on node 1."""
 
     def configure(self, node: LocalNode) -> None:
         """Give a node the hook of the page, and a program to pause."""
-        page = (DOCS / "hooks.md").read_text()
+        page = (DOCS / "operations/hooks.md").read_text()
         (config,), (script,) = blocks(page, "yaml"), blocks(page, "sh")
         self.reports = subprocess.Popen(["sleep", "1000"])
         self.addCleanup(self.reports.wait)

@@ -16,7 +16,7 @@ from tests import ROOT
 from tests.api.http.test_metrics import BOARD, EXAMPLES, PAGE
 from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
-from tests.test_docs import blocks
+from tests.docs.pages import blocks
 from tests.tiers import extended
 from txvbcast.api.http.metrics import METRICS
 
@@ -50,7 +50,7 @@ class EndpointTests(ClusterCase):
 
 @extended
 class PrometheusTests(ClusterCase):
-    """As ``docs/metrics.md`` says."""
+    """As ``docs/reference/metrics.md`` says."""
 
     closed = True
     has_other_clients = True

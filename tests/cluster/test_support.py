@@ -15,7 +15,7 @@ from twisted.trial import unittest
 
 from tests import ROOT
 from tests.cluster.running import LONG_TIMEOUT_S, tolerate_stalls, wait_for_lowest_master
-from tests.test_docs import code, rows
+from tests.docs.pages import code, rows
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
 from txvbcast.security.cert_dir import CertDirectory
@@ -93,7 +93,7 @@ class SupportTests(unittest.TestCase):
 
     def check_use(self, files: dict[str, str]) -> None:
         """What somebody would look for is there, and the page has a row for each file."""
-        table = rows((ROOT / "docs/troubleshooting.md").read_text(), "read it.")
+        table = rows((ROOT / "docs/operations/troubleshooting.md").read_text(), "read it.")
         told = [name.replace("nodeN", node) for row in table for name in code(row[0]) for node in ("node1", "node2")]
         self.assertEqual(set(told), set(files))
         self.assertEqual(json.loads(files["about.json"])["missing"].keys(), {self.cluster[3].api.url, "node 3"})

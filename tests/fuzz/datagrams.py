@@ -36,7 +36,8 @@ _DEFAULTS_BYTES_MAX: Final = 64
 
 
 def wanted(data: bytes) -> type[Message] | None:
-    """What the body of ``data`` has to be, by ``docs/wire.md`` and not by the decoder; None: it is not to be read."""
+    """What the body of ``data`` has to be, by ``docs/reference/wire-protocol.md`` and not by the decoder; None: it
+    is not to be read."""
     if not HEADER_BYTES < len(data) <= DATAGRAM_BYTES_MAX:
         return None
     magic, version, number, sender, checksum = _LEAD.unpack_from(data)

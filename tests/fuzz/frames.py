@@ -47,7 +47,7 @@ TOLD_MAX: Final = 2
 
 @attrs.frozen
 class Stream:
-    """How bytes divide into frames, by ``docs/wire.md`` and not by the decoder.
+    """How bytes divide into frames, by ``docs/reference/wire-protocol.md`` and not by the decoder.
 
     :ivar frames: type number and body of each whole frame.
     :ivar ends: how many bytes were there when each was.

@@ -1,6 +1,7 @@
 """The fuzzer: a minute for each target, its corpus, and whether it finds what was planted.
 
-What is fuzzed, and how, is in ``docs/fuzzing.md``.  A fuzzer ends its process: each runs in one of its own.
+What is fuzzed, and how, is in ``docs/contributing/fuzzing.md``.  A fuzzer ends its process: each runs in one of its
+own.
 """
 
 from __future__ import annotations

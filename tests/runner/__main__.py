@@ -29,7 +29,8 @@ CHECKS: Final = (
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="scripts/test",
-        description="Run the linters, the type checker and the default tier of tests. See docs/testing.md.",
+        description="Run the linters, the type checker and the default tier of tests.",
+        epilog="See docs/contributing/testing.md.",
     )
     parser.add_argument("names", nargs="*", metavar="NAME", help="run only this package, module, class or test")
     tier = parser.add_mutually_exclusive_group()

@@ -2,7 +2,7 @@
 
 A version is a context manager: within it the protocol is wrong.  Random runs look for it on its
 ground: options that lead to what the version does wrong within a few seconds of virtual time.  The
-exhaustive search looks for it in its scope.  Where each was found stands in ``docs/planted.md``,
+exhaustive search looks for it in its scope.  Where each was found stands in ``docs/contributing/mutants.md``,
 and ``TXVBCAST_REWRITE_DOCS=1`` writes that anew.
 """
 
@@ -200,7 +200,7 @@ def planted(
 
 # --- the page ---------------------------------------------------------------------------------
 
-PAGE = ROOT / "docs" / "planted.md"
+PAGE = ROOT / "docs" / "contributing/mutants.md"
 HEAD = "| wrong version | what is wrong | random runs | exhaustive search |\n| --- | --- | --- | --- |\n"
 
 

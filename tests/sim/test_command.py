@@ -29,7 +29,7 @@ from txvbcast.sim.options import Options
 from txvbcast.sim.trace import TraceCounters
 from txvbcast.wire.messages import Entry
 
-PAGE = ROOT / "docs" / "simulation.md"
+PAGE = ROOT / "docs" / "contributing/simulation.md"
 #: Whose runs are short.
 SEEDS = (1, 3, 6)
 
@@ -230,7 +230,7 @@ class UsageTests(CommandCase):
             self.assertIn(text, self.call(*words, status=2).output)
 
     def test_commands_of_the_page(self) -> None:
-        """What docs/simulation.md tells to type can be typed."""
+        """What docs/contributing/simulation.md tells to type can be typed."""
         lines = re.findall(r"python -m txvbcast\.sim (.*)$", PAGE.read_text(), re.MULTILINE)
         self.assertGreater(len(lines), 4)
         for line in lines:
@@ -239,7 +239,7 @@ class UsageTests(CommandCase):
                 command._check_usage(context)
 
     def test_watcher_of_the_page(self) -> None:
-        """The program in docs/simulation.md runs as it stands there, and finds what it looks for."""
+        """The program in docs/contributing/simulation.md runs as it stands there, and finds what it looks for."""
         (program,) = re.findall(r"^```python\n(.*?)^```$", PAGE.read_text(), re.DOTALL | re.MULTILINE)
         ran = child_timeouts.run([sys.executable, "-c", program], 300, cwd=ROOT, text=True)
         lines = ran.stdout.splitlines()

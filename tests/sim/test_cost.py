@@ -1,4 +1,4 @@
-"""What flights and heartbeats cost, counted in simulated clusters, is what docs/cluster-size.md says.
+"""What flights and heartbeats cost, counted in simulated clusters, is what docs/reference/cluster-size.md says.
 
 ``TXVBCAST_REWRITE_DOCS=1`` writes the table of the page anew.
 """
@@ -17,7 +17,7 @@ from txvbcast.sim import __main__ as command
 from txvbcast.sim.cost import MASTER, OTHER, SIZES, QuietCluster, beat_messages, flight_messages, table
 from txvbcast.wire.messages import Mode
 
-PAGE = ROOT / "docs" / "cluster-size.md"
+PAGE = ROOT / "docs" / "reference/cluster-size.md"
 TABLE = re.compile(r"(?<=\n)\| nodes \|.*\Z", re.DOTALL)
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
@@ -72,7 +72,7 @@ class FormulaTests(unittest.SynchronousTestCase):
 @cpu_bound
 @extended
 class PageTests(unittest.SynchronousTestCase):
-    """docs/cluster-size.md."""
+    """docs/reference/cluster-size.md."""
 
     def test_table(self) -> None:
         """Its table is what ``--cost`` says, and its messages are those of the formula up to 101 nodes."""

@@ -1,6 +1,6 @@
 """Reach marks: where they stand, how a campaign counts them, and that nothing depends on them.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes ``docs/reach.md`` anew.
+``TXVBCAST_REWRITE_DOCS=1`` writes ``docs/contributing/coverage-probes.md`` anew.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from txvbcast.sim.coverage import KINDS, CoverageReport, CoverageWatcher, page
 from txvbcast.sim.swarm import Swarm
 from txvbcast.sim.world import World
 
-PAGE = ROOT / "docs" / "reach.md"
+PAGE = ROOT / "docs" / "contributing/coverage-probes.md"
 
 #: So many situations of the protocol at least have a mark.
 MARKS_MIN = 80
@@ -172,7 +172,7 @@ class RunTests(unittest.SynchronousTestCase):
 
 
 class PageTests(unittest.TestCase):
-    """``docs/reach.md``."""
+    """``docs/contributing/coverage-probes.md``."""
 
     def test_page(self) -> None:
         """It lists the marks that there are today."""

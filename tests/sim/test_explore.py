@@ -1,6 +1,6 @@
 """The exhaustive search: it finds what is wrong, what it finds replays, and the protocol survives it.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes anew what ``docs/planted.md`` tells of the exhaustive search.
+``TXVBCAST_REWRITE_DOCS=1`` writes anew what ``docs/contributing/mutants.md`` tells of the exhaustive search.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Wrong versions of the protocol are found by random runs, and each check has one that trips it.
 
-Each hunt begins with the seed that ``docs/planted.md`` has as the one that found it, so that most need no other.
+Each hunt begins with the seed that ``docs/contributing/mutants.md`` has as the one that found it, so that most need
+no other.
 ``TXVBCAST_REWRITE_DOCS=1`` begins with the first, and writes anew what the page tells of random runs.
 """
 

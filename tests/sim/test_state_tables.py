@@ -1,4 +1,4 @@
-"""The five state machines: every input in every state is decided once, and ``docs/states.md`` says how.
+"""The five state machines: every input in every state is decided once, and ``docs/design/state-machines.md`` says how.
 
 ``TXVBCAST_REWRITE_DOCS=1`` writes the page anew.
 """
@@ -16,7 +16,7 @@ from twisted.trial import unittest
 from tests import ROOT, child_timeouts
 from txvbcast.sim.state_tables import FORBIDDEN, STATE_TABLES, Cell, Decision, StateTable, page
 
-PAGE = ROOT / "docs" / "states.md"
+PAGE = ROOT / "docs" / "design/state-machines.md"
 
 #: Automat looks through all transitions of a machine: beyond about this many it becomes slow.
 TRANSITIONS_MAX = 30
@@ -85,7 +85,7 @@ class Completeness(unittest.TestCase):
 
 
 class PageTests(unittest.TestCase):
-    """``docs/states.md``."""
+    """``docs/design/state-machines.md``."""
 
     def test_page(self) -> None:
         """It is what the machines give today."""

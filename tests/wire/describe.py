@@ -1,4 +1,4 @@
-"""The tables of ``docs/wire.md`` that follow from the classes: a test compares them."""
+"""The tables of ``docs/reference/wire-protocol.md`` that follow from the classes: a test compares them."""
 
 from __future__ import annotations
 

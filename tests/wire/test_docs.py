@@ -1,4 +1,4 @@
-"""``docs/wire.md`` says what the code does.
+"""``docs/reference/wire-protocol.md`` says what the code does.
 
 ``TXVBCAST_REWRITE_DOCS=1`` writes the generated part anew.
 """
@@ -20,7 +20,7 @@ from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.limits import DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX, VERSION
 from txvbcast.wire.messages import OPCODES
 
-PAGE = ROOT / "docs" / "wire.md"
+PAGE = ROOT / "docs" / "reference/wire-protocol.md"
 END = "<!-- generated: end -->\n"
 
 #: The mark before each generated part, and what makes the part.

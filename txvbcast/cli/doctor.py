@@ -140,7 +140,7 @@ def _cluster(status: dict[str, Any]) -> list[Finding]:
 
 def _refusal(node_id: object, reason: str, has_diverged: bool) -> Finding:
     advice = (
-        "keep both data directories, since acknowledged writes may be lost; see docs/divergence.md"
+        "keep both data directories, since acknowledged writes may be lost; see docs/design/divergence.md"
         if has_diverged
         else _COMPARE
     )
@@ -227,7 +227,7 @@ def _openness(document: dict[str, Any]) -> Finding:
         return Finding(OK, "security", "nodes must have a certificate")
     if mode == "plain":
         detail = "this node is insecure: whoever can connect to it may do everything, and nothing is encrypted"
-        return Finding(WARNING, "security", detail, "docs/security.md says how a running cluster is closed")
+        return Finding(WARNING, "security", detail, "docs/operations/security.md says how a running cluster is closed")
     detail = "this node is insecure still: it has a certificate, and lets in who comes without TLS, too"
     if plain:
         advice = f"give these nodes certificates: {', '.join(map(str, plain))}; then remove 'insecure: true'"
@@ -240,7 +240,7 @@ def _plain_programs(status: dict[str, Any]) -> list[Finding]:
     security, found = status.get("security"), status.get("plain_programs")
     is_closed = isinstance(security, dict) and security.get("mode") == "tls"
     detail = "it was turned away {} ago, because it came without TLS" if is_closed else "it came without TLS {} ago"
-    advice = "have it use TLS, and show a certificate, a token or a password: docs/security.md tells how"
+    advice = "have it use TLS, and show a certificate, a token or a password: docs/operations/security.md tells how"
     return [
         Finding(
             WARNING,
@@ -276,9 +276,7 @@ def _corruption_check(check: object) -> list[Finding]:
     if not isinstance(check, dict):
         return []
     if check.get("reason"):
-        advice = (
-            'see "A node\'s state differs" in docs/troubleshooting.md; after the repair, run vbcast check-corruption'
-        )
+        advice = "see docs/operations/repair.md; after the repair, run vbcast check-corruption"
         return [Finding(PROBLEM, "data", str(check["reason"]), advice)]
     detail = f"the corruption check at seq {check.get('seq')} found no difference"
     if check.get("result") == "ok":

@@ -159,7 +159,8 @@ class AsyncKvCalls(ABC):
     def lock(self, name: str, ttl: int = 20, wait: float | None = None, timeout: float = 5.0, rm: str = "kv") -> Lock:
         """A lock, for ``async with``: nobody else has it in the block.
 
-        A lock alone makes nothing safe, see ``docs/kv.md``: send its ``token`` with whatever you do.
+        A lock alone makes nothing safe, see ``docs/development/key-value-store.md``: send its ``token`` with
+        whatever you do.
 
         :param ttl: it is free so many seconds after its holder has died.
         :param wait: seconds to wait for it, then Aborted; by default for ever.
@@ -169,7 +170,8 @@ class AsyncKvCalls(ABC):
     async def serve(self, manager: IResourceManager) -> None:
         """Have ``manager`` vote on the transactions of its name, and perform them in order, until the client is closed.
 
-        The nodes need ``plugin: program`` for it, see ``docs/serving.md``.  ``prepare`` may give an awaitable.
+        The nodes need ``plugin: program`` for it, see ``docs/development/resource-managers.md``.  ``prepare`` may
+        give an awaitable.
 
         :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` is not theirs.
         """

@@ -256,7 +256,8 @@ class Client:
     def lock(self, name: str, ttl: int = 20, wait: float | None = None, timeout: float = 5.0, rm: str = "kv") -> Lock:
         """Return a distributed lock, to be held in a ``with`` block.
 
-        A lock alone does not guarantee safety: send its fencing ``token`` with every action (see ``docs/kv.md``).
+        A lock alone does not guarantee safety: send its fencing ``token`` with every action (see
+        ``docs/development/key-value-store.md``).
 
         :param ttl: seconds after its holder dies until the lock is released.
         :param wait: seconds to wait for the lock before raising Aborted. By default there is no limit.
@@ -267,7 +268,7 @@ class Client:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
         Returns when another thread closes the client. The nodes must configure it with ``plugin: program`` (see
-        ``docs/serving.md``).
+        ``docs/development/resource-managers.md``).
 
         :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match theirs.
         """

@@ -14,7 +14,7 @@ from txvbcast.wire import client_messages as wire
 
 @attrs.frozen
 class KeyInfo:
-    """All that is known of a key; ``docs/kv.md`` tells what it means.
+    """All that is known of a key; ``docs/development/key-value-store.md`` tells what it means.
 
     :ivar key: bytes that are no UTF-8 stand in it as they do in names of files, see :func:`os.fsencode`.
     :ivar version: the seq of the entry that wrote it; 0: it is not there any more.

@@ -16,7 +16,7 @@ CHANGE_KINDS = (
 #: How a change can end.
 CHANGE_OUTCOMES = ("done", "cancelled", "failed")
 
-#: What can happen in a cluster, as ``docs/http.md`` tells of it.
+#: What can happen in a cluster, as ``docs/reference/http-api.md`` tells of it.
 EVENT_KINDS = (
     "node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added", "member_removed", "node_disk",
     "master_changed", "quorum_lost", "quorum_regained", "state_differs", "own_standing", "mastership", "lease_held",

@@ -5,7 +5,7 @@ adopts the log of a Start, and a member that has missed entries of the log it fo
 
 Each window is written as soon as it is there.  A log that is being adopted keeps its log epoch until it is complete:
 up to then it counts for nothing in the new epoch, and it still holds whatever was committed ("Change of master" in
-``docs/protocol.md``).
+``docs/design/replication.md``).
 
 Entries that are not kept any more are answered with the state that they have led to, piece by piece.  It takes the
 place of the receiver's log in one step, with the entries that follow it.

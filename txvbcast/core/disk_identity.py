@@ -2,7 +2,7 @@
 
 Promises are kept by disks, not by nodes: a node whose data directory was emptied, set back or copied has forgotten
 some.  So everything that a majority is counted from counts by disk, and the log says which disk each member has
-(``docs/disks.md``).  A disk that it does not name is taken in anew.
+(``docs/design/disk-identity.md``).  A disk that it does not name is taken in anew.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Detect peers whose log has diverged from this node's, and decide which of the two must stop.
 
 Consensus never lets two committed logs differ.  They can differ after disks have lost committed entries, after a clone
-has run beside its original, or after a second bootstrap.  Such logs must never be joined.  See ``docs/divergence.md``.
+has run beside its original, or after a second bootstrap.  Such logs must never be joined.  See
+``docs/design/divergence.md``.
 """
 
 from __future__ import annotations

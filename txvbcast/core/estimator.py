@@ -2,7 +2,7 @@
 
 Element 7 of the mission (the patent's timeout calculation module): what the platform itself
 says, what follows from the facts of the change, what earlier changes took, or a fixed time per kind.
-``docs/estimates.md`` is written for people.
+``docs/adapters/estimates.md`` is written for people.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A backup as bytes: what a cluster's log has led to at one seq.
 
 It begins with a line that tells what it is.  Then come frames as the state on disk has them: a title, the runs of a
-state byte by byte, the log behind that state, and an end with a digest.  ``docs/backup.md`` has the format.
+state byte by byte, the log behind that state, and an end with a digest.  ``docs/operations/backup-restore.md`` has
+the format.
 """
 
 from __future__ import annotations

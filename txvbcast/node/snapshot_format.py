@@ -1,7 +1,7 @@
 """The state on disk as bytes: frames, each with its length and a checksum.
 
 A file holds one or several **runs**, each of them what has changed since the one before.  A run is a head, rows and an
-end.  ``docs/storage.md`` has the format.
+end.  ``docs/operations/disk-space.md`` has the format.
 """
 
 from __future__ import annotations

@@ -121,7 +121,8 @@ class Service(service.Service):
     def startService(self) -> None:
         """Open the store, replay the log and start listening.  :attr:`listening` fires when all ports are open.
 
-        If the data directory is corrupt, the node first tries to repair itself (``docs/repair.md``) and behaves like a
+        If the data directory is corrupt, the node first tries to repair itself (``docs/operations/repair.md``) and
+        behaves like a
         stopped one meanwhile.  If it cannot, ``on_halt`` is called with :class:`~txvbcast.errors.CorruptStore`.
 
         :raises StoreError: if the data directory cannot be used.

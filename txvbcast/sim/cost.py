@@ -18,7 +18,7 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, Message, Mode
 
-#: The sizes of cluster that the table in docs/cluster-size.md is made of.
+#: The sizes of cluster that the table in docs/reference/performance.md is made of.
 SIZES = (2, 3, 5, 7, 15, 31, 51, 101)
 #: So many flights of a kind are counted, one after the other, each of one transaction of so many bytes.
 FLIGHTS, PAYLOAD_BYTES = 4, 128

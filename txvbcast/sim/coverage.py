@@ -17,7 +17,7 @@ from txvbcast.core.coverage import CoverageProbe
 from txvbcast.sim.node import SimNode
 from txvbcast.sim.watch import Watcher
 
-#: Every enum of marks, under the title that it has in docs/reach.md.
+#: Every enum of marks, under the title that it has in docs/contributing/coverage-probes.md.
 KINDS: Mapping[str, type[Enum]] = {"Situations of the protocol": CoverageProbe}
 #: How many of the marks that the fewest runs have reached a report names.
 RAREST = 10
@@ -93,7 +93,7 @@ The idea is that of the code probes of FoundationDB and of the "sometimes" asser
 
 
 def page() -> str:
-    """``docs/reach.md``."""
+    """``docs/contributing/coverage-probes.md``."""
     lines = [_INTRODUCTION]
     for title, kind in KINDS.items():
         lines += [f"## {title}", "", "| mark | the situation |", "| --- | --- |"]

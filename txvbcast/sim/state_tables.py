@@ -1,6 +1,6 @@
 """The state machines as tables: what each of them does with every input in every state.
 
-Made from the machines themselves, for ``docs/states.md`` and for the test that nothing was
+Made from the machines themselves, for ``docs/design/state-machines.md`` and for the test that nothing was
 left undecided.  Automat has no public way to look into a machine; what there is of it is
 used here and nowhere else.  Nothing here depends on the order of a set, so the page is the
 same under any hash seed.
@@ -327,7 +327,7 @@ _LINE_CHARS_MAX = 120
 
 
 def page() -> str:
-    """The whole of ``docs/states.md``."""
+    """The whole of ``docs/design/state-machines.md``."""
     return "\n".join([_HEAD, *(_section(table) for table in STATE_TABLES)])
 
 

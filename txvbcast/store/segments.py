@@ -1,4 +1,4 @@
-"""The files that hold the log's entries: they are only added to.  ``docs/storage.md`` has the format.
+"""The files that hold the log's entries: they are only added to.  ``docs/operations/disk-space.md`` has the format.
 
 The database names the segments that count, and the entries that count in each.  Only the last one may be **open**: it
 counts as far as its writes are whole.  So to add entries takes one write of the disk, and none of the database.

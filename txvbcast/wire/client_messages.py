@@ -252,7 +252,8 @@ class Items(msgspec.Struct, frozen=True):
 
 
 class KeyState(msgspec.Struct, frozen=True):
-    """All that is known of a key, see ``docs/kv.md``; ``version`` 0: it is not there any more."""
+    """All that is known of a key, see ``docs/development/key-value-store.md``; ``version`` 0: it is not there any
+    more."""
 
     key: bytes
     value: bytes

@@ -1,6 +1,6 @@
 """Bytes to frames and back, for links; and log entries as the store keeps them.
 
-A frame is a header of 12 bytes and a body; ``docs/wire.md`` has them byte by byte.
+A frame is a header of 12 bytes and a body; ``docs/reference/wire-protocol.md`` has them byte by byte.
 """
 
 from __future__ import annotations

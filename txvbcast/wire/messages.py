@@ -2,7 +2,7 @@
 
 Units are last in the names; ``seq`` counts log entries from 1 and 0 means "none yet";
 an ``epoch`` is the number made by :func:`txvbcast.core.epochs.pair`.  The meaning of
-each message is told in ``docs/protocol.md``, its bytes in ``docs/wire.md``.
+each message is told in ``docs/design/replication.md``, its bytes in ``docs/reference/wire-protocol.md``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ U64_MAX = 2**63 - 1
 SELF = "self"
 #: How the ids of disks begin that programs of level 2 and above have made; those of level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
-#: The highest set of log entries that this program understands, see "Levels" in ``docs/disks.md``.
+#: The highest set of log entries that this program understands, see "Levels" in ``docs/design/disk-identity.md``.
 LEVEL = 8
 #: From this level on a member may be sent a state, so entries need not be kept for ever.
 SNAPSHOTS_LEVEL = 3

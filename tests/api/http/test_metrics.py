@@ -1,6 +1,6 @@
 """The metrics of a node, and what ``examples/prometheus/`` makes of them.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes the table of ``docs/metrics.md`` anew.
+``TXVBCAST_REWRITE_DOCS=1`` writes the table of ``docs/reference/metrics.md`` anew.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from txvbcast.core.absence_stats import OTHERS
 from txvbcast.node.metrics import FAILURES, NodeMetrics
 from txvbcast.wire.messages import Mode
 
-PAGE = ROOT / "docs" / "metrics.md"
+PAGE = ROOT / "docs" / "reference/metrics.md"
 BEGIN, END = "<!-- generated from txvbcast/api/http/metrics.py: begin -->\n", "<!-- generated: end -->\n"
 EXAMPLES = ROOT / "examples" / "prometheus"
 BOARD = json.loads((EXAMPLES / "board.json").read_text())
@@ -52,9 +52,11 @@ if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
 
 
 def real_status() -> dict[str, Any]:
-    """That of a real node, as ``docs/http.md`` shows it."""
+    """That of a real node, as ``docs/reference/http-api.md`` shows it."""
     found = re.search(
-        r"GET /v1/status\n```\n```http\n200 OK\n[^\n]*\n\n(.*?)```", (ROOT / "docs" / "http.md").read_text(), re.S
+        r"GET /v1/status\n```\n```http\n200 OK\n[^\n]*\n\n(.*?)```",
+        (ROOT / "docs" / "reference/http-api.md").read_text(),
+        re.S,
     )
     assert found is not None
     document: dict[str, Any] = json.loads(found[1])
@@ -167,7 +169,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(self.clock.count - few, few + len(counts))
 
     def test_page(self) -> None:
-        """The table of ``docs/metrics.md`` is what there is."""
+        """The table of ``docs/reference/metrics.md`` is what there is."""
         _, begin, rest = PAGE.read_text().partition(BEGIN)
         self.assertEqual(rest.partition(END)[0].strip(), table(), "TXVBCAST_REWRITE_DOCS=1 writes it anew")
 

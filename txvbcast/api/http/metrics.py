@@ -24,7 +24,7 @@ SAMPLES: Final = 100
 #: The last line of a page in the form of OpenMetrics.
 _END: Final = b"# EOF\n"
 
-#: A node's own states, as ``docs/states.md`` has them.
+#: A node's own states, as ``docs/design/state-machines.md`` has them.
 _STATES: Final = ("normal", "leaving", "inactive", "returning", "catching_up")
 _STANDINGS: Final = tuple(standing.value for standing in Standing)
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")

@@ -321,7 +321,7 @@ class ClientConnection:
         if self.auth == WITHOUT_TLS:
             return (
                 "this port takes clients with TLS alone: give connect() the argument tls=, with the files of this "
-                "cluster (docs/client.md)"
+                "cluster (docs/development/python-client.md)"
             )
         if token and not self.auth.may_everything:
             try:

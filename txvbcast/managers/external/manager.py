@@ -150,7 +150,7 @@ class ExternalManager:
 
 @implementer(IResourceManagerFactory)
 class ExternalManagerFactory:
-    """Makes resource managers that programs serve; ``docs/serving.md`` tells of the options."""
+    """Makes resource managers that programs serve; ``docs/development/resource-managers.md`` tells of the options."""
 
     plugin = "program"
 

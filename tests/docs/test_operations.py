@@ -1,0 +1,84 @@
+"""The pages for operators agree with the code, and their commands run."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+from twisted.trial import unittest
+
+from tests import ROOT
+from tests.docs.pages import DOCS, blocks, rows
+from tests.tiers import extended
+from txvbcast.cli.exit_codes import ExitCode
+from txvbcast.cli.local_cluster import claim_base_port
+from txvbcast.config import LOG_PARTS, HookConfig
+from txvbcast.config.validation import HOOKS_MAX
+from txvbcast.node import hook_process, hooks
+
+
+@extended
+class FirstStepsTests(unittest.TestCase):
+    """The commands of ``README.md`` and ``docs/getting-started.md``."""
+
+    timeout = 180
+
+    def test_commands(self) -> None:
+        """They work as they are typed, one after the other, in an empty folder; only the ports are others."""
+        run, stop = [text for text in blocks((ROOT / "README.md").read_text()) if "cluster/node$k" in text]
+        text = "".join([run, *blocks((DOCS / "getting-started.md").read_text())])
+        base, claim = claim_base_port(3)
+        self.addCleanup(claim.close)
+        text = re.sub(r"127\.0\.0\.1:84(\d\d)", lambda found: f"127.0.0.1:{base + int(found[1])}", text)
+        text = text.replace("--nodes 3", f"--nodes 3 --base-port {base}")
+        folder = Path(self.mktemp())
+        folder.mkdir()
+        environment = {
+            "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
+            "PYTHONPATH": str(ROOT),
+            "VBCAST_NODE": f"127.0.0.1:{base + 12}",
+        }
+        script = f"trap '{stop}' EXIT\n{text}"
+        ran = subprocess.run(["bash", "-ec", script], cwd=folder, env=environment, capture_output=True, text=True)
+        self.assertEqual(ran.returncode, 0, ran.stdout + ran.stderr)
+        self.assertIn("\nhello", ran.stdout)
+        self.assertIn("\nworks", ran.stdout)
+
+
+class HookTests(unittest.SynchronousTestCase):
+    """``docs/operations/hooks.md``."""
+
+    def test_bounds(self) -> None:
+        """Each is the one that is kept."""
+        page = " ".join((DOCS / "operations/hooks.md").read_text().split())
+        for said in (
+            f"There can be {HOOKS_MAX}.",
+            f"{hooks.WAITING_MAX} events can wait",
+            f"SIGKILL {hook_process.GRACE_S:g} seconds later",
+            f"waiting events have {hooks.STOP_S:g} seconds",
+            f"longer than {hook_process.VARIABLE_CHARS_MAX} characters",
+            f"up to {hook_process.PRINTED_BYTES_MAX} bytes",
+            f"by default `{HookConfig((), ()).timeout_s:g}s`",
+        ):
+            self.assertIn(said, page)
+
+
+class LogTests(unittest.SynchronousTestCase):
+    """``docs/operations/logs.md``."""
+
+    def test_parts(self) -> None:
+        """Each that can have a level of its own."""
+        table = rows((DOCS / "operations/logs.md").read_text(), "vbcast reload`.")
+        self.assertEqual(tuple(row[0] for row in table), tuple(LOG_PARTS))
+
+
+class OperatingTests(unittest.TestCase):
+    """``docs/operations/running.md``."""
+
+    def test_exit_codes(self) -> None:
+        """Each has its row."""
+        table = rows((DOCS / "operations/running.md").read_text(), "## Exit codes")
+        self.assertEqual([int(row[0]) for row in table], [code.value for code in ExitCode])
