@@ -206,4 +206,6 @@ class AllChecksTests(unittest.SynchronousTestCase):
         watching = {
             type(hook.__self__) for name in ("on_step", "on_apply", "on_end") for hook in world.watchers.of(name)
         }
-        self.assertLessEqual({"Steps", "Agreement", "Reads", "EqualStates"}, {kind.__name__ for kind in watching})
+        self.assertLessEqual(
+            {"Steps", "Agreement", "ReadCheck", "EqualSnapshots"}, {kind.__name__ for kind in watching}
+        )
