@@ -81,7 +81,7 @@ inactivity: {margin: 2, max: 2h, at_once: 2}
 quorum: {planned_floor: 2, last_man_standing: yes}
 master: {handback: false, handback_delay: 0s}
 queue: {max_bytes: 64MiB, max_age: 1.5h}
-state_every: 32MiB
+snapshot_every: 32MiB
 resource_managers:
   - name: orders
     plugin: ledger
@@ -180,6 +180,10 @@ class AcceptedTests(unittest.TestCase):
         text = LEAST.replace("data_dir: node1", f"data_dir: /var/{'x' * 400}")
         self.assertEqual(len(parse(text, "node.yaml").data_dir.name), 400)
 
+    def test_state_every_is_an_alias_of_snapshot_every(self) -> None:
+        for key in ("snapshot_every", "state_every"):
+            self.assertEqual(parse(added(f"{key}: 1MiB"), "node.yaml").protocol.state_bytes, 1 << 20)
+
     def test_presets(self) -> None:
         for preset, expected in HEARTBEAT_PRESETS.items():
             config = parse(f"{LEAST}heartbeat: {{preset: {preset}}}\n", "node.yaml")
@@ -265,7 +269,19 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "list for a duration": (added("queue: {max_age: []}"), 13, "queue.max_age: expected a duration with its unit,"),
     "decimal size": (added("queue: {max_bytes: 5MB}"), 13, "queue.max_bytes: '5MB' has the unknown unit 'MB': write"),
     "unknown size": (added("queue: {max_bytes: 5x}"), 13, "'5x' has the unknown unit 'x': expected a size, such as"),
-    "states all the time": (added("state_every: 0"), 13, "state_every: expected at least 1, got 0"),
+    "zero snapshot interval": (added("snapshot_every: 0"), 13, "snapshot_every: expected at least 1, got 0"),
+    "zero under the old name": (added("state_every: 0"), 13, "state_every: expected at least 1, got 0"),
+    "old name after the new": (
+        added("snapshot_every: 1MiB\nstate_every: 1MiB"),
+        14,
+        "state_every: is the same setting as snapshot_every on line 13: keep only snapshot_every",
+    ),
+    "new name after the old": (
+        added("state_every: 1MiB\nsnapshot_every: 2MiB"),
+        14,
+        "snapshot_every: is the same setting as state_every on line 13: keep only snapshot_every",
+    ),
+    "old name in a section": (added("queue: {state_every: 1}"), 13, "unknown key here: move it to the top level"),
     "half a byte": (added("queue: {max_bytes: 1.5}"), 13, "queue.max_bytes: '1.5' is not a whole number of bytes"),
     "negative size": (added("queue: {max_bytes: -1}"), 13, "queue.max_bytes: '-1' is negative"),
     "endless size": (added("queue: {max_bytes: 5000TiB}"), 13, "queue.max_bytes: '5000TiB' is more than 1024TiB"),

@@ -45,6 +45,12 @@ class ReloadingTests(unittest.SynchronousTestCase):
         self.assertEqual(differences(config, fresh), ("limits.clients",))
         self.assertEqual(taken_over(config, self.before), self.before)
 
+    def test_snapshot_interval_needs_a_restart_under_either_name(self) -> None:
+        new, old = (parse(f"{LEAST}{key}: 1MiB\n", "node1.yaml") for key in ("snapshot_every", "state_every"))
+        self.assertEqual(differences(old, new), ())
+        for fresh in (new, old):
+            self.assertEqual(differences(taken_over(self.before, fresh), fresh), ("snapshot_every",))
+
     def test_security_for_the_first_time(self) -> None:
         """A node that has begun without TLS would be open to nobody."""
         files = SecurityConfig(Path("ca"), Path("cert"), Path("key"))

@@ -66,7 +66,8 @@ class ConfigurationTests(unittest.TestCase):
             if default.startswith("`") and "[]" not in name and name not in ("node", "insecure"):
                 sections.setdefault(name, []).append(f"{inner}: {default.strip('`')}")
         self.assertEqual(sum(map(len, sections.values())), 26)
-        text = LEAST + "".join(f"{key}{sections.pop(key)[0]}\n" for key in ("state_every", "corruption_check_interval"))
+        top_level = ("snapshot_every", "corruption_check_interval")
+        text = LEAST + "".join(f"{key}{sections.pop(key)[0]}\n" for key in top_level)
         text += "".join(f"{name}: {{{', '.join(pairs)}}}\n" for name, pairs in sections.items())
         manager = [f"{row[0].partition('.')[2]}: {row[2].strip('`')}" for row in self.table if "resource" in row[0]][:2]
         text += f"resource_managers: [{{{', '.join(manager)}}}]\n"

@@ -115,7 +115,8 @@ def parse(text: str, where: str) -> Config:
     folder = Path(where).parent.absolute()
     config = _build(values, folder)
     for problem in [*problems(config), *_doubtful_paths(values, folder)]:
-        root.report.add(root.report.line_of(problem.path), problem.path, problem.text)
+        path = root.report.as_written(problem.path)
+        root.report.add(root.report.line_of(path), path, problem.text)
     root.report.raise_if_any()
     return config
 
@@ -212,7 +213,7 @@ _FILE: Final = section(
         "quorum": Key(section({"planned_floor": Key(WHOLE), "last_man_standing": Key(TRUTH)})),
         "master": Key(section({"handback": Key(TRUTH), "handback_delay": Key(_DURATION, "handback_delay_s")})),
         "queue": Key(section({"max_bytes": Key(_SIZE), "max_age": Key(_DURATION, "max_age_s")})),
-        "state_every": Key(_SIZE),
+        "snapshot_every": Key(_SIZE, aliases=("state_every",)),
         "corruption_check_interval": Key(_INTERVAL),
         "leases": Key(section({"hold_max": Key(_DURATION, "hold_max_s")})),
         "resource_managers": Key(
@@ -342,7 +343,7 @@ def _protocol(
         master=MasterConfig(**values.get("master", {})),
         limits=_limits(**values.get("limits", {})),
         estimates_s=values.get("estimates", {}),
-        state_bytes=values.get("state_every", STATE_BYTES),
+        state_bytes=values.get("snapshot_every", STATE_BYTES),
         check_interval_s=values.get("corruption_check_interval", CHECK_INTERVAL_S),
     )
 

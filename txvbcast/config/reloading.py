@@ -45,7 +45,7 @@ AT_START: Final[Mapping[str, str]] = {
     "members": "protocol.members",
     "data_dir": "data_dir",
     "heartbeat": "protocol.heartbeat",
-    "state_every": "protocol.state_bytes",
+    "snapshot_every": "protocol.state_bytes",
     "leases": "leases",
     "resource_managers": "resource_managers",
     "adapters": "adapters",

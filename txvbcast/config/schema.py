@@ -47,10 +47,19 @@ class ProblemReport:
         self._text = text.splitlines()
         self._lines: dict[str, int] = {}
         self._problems: list[tuple[int, str]] = []
+        self._aliases: dict[str, str] = {}
 
     def note(self, path: str, line: int) -> None:
         """Remember where a key stands."""
         self._lines.setdefault(path, line)
+
+    def note_alias(self, path: str, alias_path: str) -> None:
+        """Record that the file spells the key ``path`` as ``alias_path``."""
+        self._aliases[path] = alias_path
+
+    def as_written(self, path: str) -> str:
+        """Return the path of a key as the file spells it."""
+        return self._aliases.get(path, path)
 
     def line_of(self, path: str) -> int:
         """The line of a key, or of the nearest one around it that is in the file."""
@@ -127,18 +136,21 @@ class Kind:
 class Key:
     """A key of a section.
 
-    :ivar name: by which the value is known in Python, if not by the key itself.
+    :ivar name: the value's name in Python, if it differs from the key.
+    :ivar aliases: older spellings of the key, which are accepted but never suggested.
     """
 
     kind: Kind
     name: str = ""
     required: bool = False
+    aliases: tuple[str, ...] = ()
 
 
 def _homes(kind: Kind, path: str = "") -> Iterator[tuple[str, str]]:
     """Each key in a section of this kind, however deep, and the path of the section that it stands in."""
     for name, key in kind.keys.items():
-        yield name, path
+        for spelling in (name, *key.aliases):
+            yield spelling, path
         yield from _homes(key.kind, f"{path}.{name}" if path else name)
 
 
@@ -405,11 +417,21 @@ def one_or_more(kind: Kind) -> Kind:
 def section(keys: Mapping[str, Key]) -> Kind:
     """A mapping with these keys, read as a dict by their names in Python, without those that are wrong."""
     wanted = f"a mapping with the keys {', '.join(keys)}"
+    canonical = {alias: name for name, key in keys.items() for alias in key.aliases}
 
     def read(spot: Location) -> dict[str, Any]:
         values: dict[str, Any] = {}
         missing = dict(keys)
-        for name, inner in _pairs(spot, wanted):
+        first: dict[str, tuple[str, int]] = {}
+        for written, inner in _pairs(spot, wanted):
+            name = canonical.get(written, written)
+            if name in first:
+                other, line = first[name]
+                inner.wrong(f"is the same setting as {other} on line {line}: keep only {name}")
+                continue
+            first[name] = written, inner.line
+            if written != name:
+                spot.report.note_alias(spot.path_of(name), inner.path)
             key = missing.pop(name, None)
             if key is None:
                 inner.wrong(f"unknown key{_home(spot.report.homes_of(name)) or _suggestion(name, keys)}")

@@ -229,7 +229,7 @@ class LogConfig:
         return self.levels.get("core") == "debug"
 
 
-#: So much is ordered between two states, unless ``state_every`` says otherwise.
+#: Default for ``snapshot_every``: the number of log bytes between two snapshots.
 STATE_BYTES: Final = 64 << 20
 
 #: Time between two corruption checks, unless ``corruption_check_interval`` says otherwise.

@@ -184,7 +184,7 @@ def _bounds(config: Config) -> Iterator[ConfigProblem]:
         ("limits.flights", limits.flights),
         ("limits.clients", limits.clients),
         ("queue.max_bytes", config.queue.max_bytes),
-        ("state_every", config.protocol.state_bytes),
+        ("snapshot_every", config.protocol.state_bytes),
     ):
         if bound < 1:
             yield ConfigProblem(path, f"expected at least 1, got {bound}")
