@@ -1,4 +1,4 @@
-# When the alerts fire, and when not: promtool test rules alerts_test.yml
+# Unit tests for the alerting rules. Run them with: promtool test rules alerts_test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
@@ -13,8 +13,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
-              summary: 'txvbcast: no majority of the voters has a master, so nothing is committed'
-              action: 'vbcast doctor says for whom the nodes wait'
+              summary: 'txvbcast: the cluster has no quorum and cannot commit'
+              action: 'run vbcast doctor to see which members are missing'
   - interval: 15s
     input_series:
       - {series: 'up{job="txvbcast",instance="192.0.2.1:8412"}', values: '0x20'}
@@ -26,8 +26,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
-              summary: 'txvbcast: no node answers Prometheus'
-              action: 'look at up and at the targets'' errors in Prometheus, then at the nodes'
+              summary: 'txvbcast: Prometheus cannot scrape any node'
+              action: 'check the target errors in Prometheus, then check the nodes'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="state_differs"}', values: '0 0 1x30'}
@@ -37,8 +37,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
-              summary: 'txvbcast: nodes have performed the same log and have other data'
-              action: 'vbcast events names them; docs/operations/troubleshooting.md says what to do'
+              summary: 'txvbcast: nodes applied the same log but have different data'
+              action: 'run vbcast events to identify the nodes; see docs/operations/troubleshooting.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_events_total{job="txvbcast",instance="192.0.2.1:8412",kind="log_diverged"}', values: '0 0 1x30'}
@@ -48,8 +48,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'critical', job: 'txvbcast'}
             exp_annotations:
-              summary: 'txvbcast: two nodes have different histories, so acknowledged writes may be lost'
-              action: 'vbcast events names them; see docs/design/divergence.md'
+              summary: 'txvbcast: the logs of two nodes have diverged, so acknowledged writes may be lost'
+              action: 'run vbcast events to identify the nodes; see docs/design/divergence.md'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_member_standing{job="txvbcast",instance="192.0.2.1:8412",member="3",name="<b>\"three\"</b>",standing="failed"}', values: '0 1x20'}
@@ -61,8 +61,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', member: '3', name: '<b>"three"</b>'}
             exp_annotations:
-              summary: 'txvbcast: node 3 (<b>"three"</b>) is gone, and has not said so'
-              action: 'start it, or replace it: vbcast status'
+              summary: 'txvbcast: node 3 (<b>"three"</b>) has failed'
+              action: 'check vbcast status, then restart or replace the node'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_member_remaining_seconds{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2"}', values: '60 45 30 15 0x20'}
@@ -73,8 +73,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', member: '2', name: 'node2'}
             exp_annotations:
-              summary: 'txvbcast: node 2 (node2) is away for longer than announced'
-              action: 'look whether its migration, backup or restart goes on: vbcast inactive list'
+              summary: 'txvbcast: node 2 (node2) has been absent for longer than announced'
+              action: 'run vbcast inactive list, and check whether the migration, backup or restart is still in progress'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_has_quorum{job="txvbcast",instance="192.0.2.1:8412"}', values: '0x20'}
@@ -86,8 +86,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
-              summary: 'txvbcast: 192.0.2.1:8412 reaches no majority, and the others do'
-              action: 'look at the network between the nodes: vbcast --node 192.0.2.1:8412 doctor'
+              summary: 'txvbcast: 192.0.2.1:8412 is partitioned from the quorum'
+              action: 'check the network between the nodes with vbcast --node 192.0.2.1:8412 doctor'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_member_linked{job="txvbcast",instance="192.0.2.1:8412",member="2",name="node2"}', values: '1 0x20'}
@@ -102,7 +102,7 @@ tests:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412', member: '2', name: 'node2'}
             exp_annotations:
               summary: 'txvbcast: 192.0.2.1:8412 has no link to node 2 (node2)'
-              action: 'the log of the node with the higher id says why'
+              action: 'see the log of the node with the higher ID for the reason'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_master_changes_total{job="txvbcast",instance="192.0.2.1:8412"}', values: '1+0.25x200'}
@@ -113,7 +113,7 @@ tests:
           - exp_labels: {severity: 'warning', job: 'txvbcast'}
             exp_annotations:
               summary: 'txvbcast: the master has changed 30 times in half an hour'
-              action: 'look at the load of the machines, or take a longer heartbeat.timeout'
+              action: 'check the load on the machines, or increase heartbeat.timeout'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_commit_seconds_bucket{job="txvbcast",instance="192.0.2.1:8412",mode="broadcast",le="1.0"}', values: '0+0x80'}
@@ -126,8 +126,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast'}
             exp_annotations:
-              summary: 'txvbcast: one commit in a hundred takes 1.99s'
-              action: 'look at the disks, the network and the members that are asked for their vote'
+              summary: 'txvbcast: p99 commit latency is 1.99s'
+              action: 'check the disks, the network and the members that vote on transactions'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_transactions_failed_total{job="txvbcast",instance="192.0.2.1:8412",kind="overloaded"}', values: '0+3x80'}
@@ -138,8 +138,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
-              summary: 'txvbcast: 192.0.2.1:8412 refuses transactions, since it has too many'
-              action: 'spread the clients over more nodes, or have them send less'
+              summary: 'txvbcast: 192.0.2.1:8412 is overloaded and rejects transactions'
+              action: 'spread the clients over more nodes, or reduce their load'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_disk_free_bytes{job="txvbcast",instance="192.0.2.1:8412"}', values: '9e8x60'}
@@ -151,8 +151,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
-              summary: 'txvbcast: the disk of 192.0.2.1:8412 is running full'
-              action: 'make room; a node whose disk is full stops'
+              summary: 'txvbcast: the disk of 192.0.2.1:8412 is low on space'
+              action: 'free up disk space; a node stops when its disk is full'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_disk_standing_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '0 3 18 33 48 63'}
@@ -163,8 +163,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
-              summary: 'txvbcast: the disk of 192.0.2.1:8412 does not answer'
-              action: 'look at the log of its kernel, and at the storage behind it'
+              summary: 'txvbcast: the disk of 192.0.2.1:8412 is stalled'
+              action: 'check the kernel log and the underlying storage'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_adapter_connected{job="txvbcast",instance="192.0.2.1:8412",adapter="libvirt"}', values: '0x60'}
@@ -176,8 +176,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412', adapter: 'libvirt'}
             exp_annotations:
-              summary: 'txvbcast: 192.0.2.1:8412 does not hear from libvirt'
-              action: 'vbcast doctor says why; until then nobody announces what that platform does'
+              summary: 'txvbcast: adapter libvirt on 192.0.2.1:8412 is disconnected'
+              action: 'run vbcast doctor for the reason; VM changes on that platform are not announced until the adapter reconnects'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_hook_runs_total{job="txvbcast",instance="192.0.2.1:8412",outcome="done"}', values: '0+1x60'}
@@ -188,8 +188,8 @@ tests:
         exp_alerts:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
-              summary: 'txvbcast: a hook of 192.0.2.1:8412 fails, or is too slow'
-              action: 'its log has what the command has printed'
+              summary: 'txvbcast: a hook on 192.0.2.1:8412 is failing or too slow'
+              action: 'see the node log for the output of the hook'
   - interval: 15s
     input_series:
       - {series: 'txvbcast_certificate_valid_seconds{job="txvbcast",instance="192.0.2.1:8412"}', values: '1296000x10'}
@@ -201,8 +201,8 @@ tests:
           - exp_labels: {severity: 'warning', job: 'txvbcast', instance: '192.0.2.1:8412'}
             exp_annotations:
               summary: 'txvbcast: the certificate of 192.0.2.1:8412 expires in 15d 0h 0m 0s'
-              action: 'vbcast cert renew, then vbcast reload'
-  # a member that is away as announced is nothing to be told of
+              action: 'run vbcast cert renew, then vbcast reload'
+  # an announced absence must not fire any alert
   - interval: 15s
     input_series:
       - {series: 'up{job="txvbcast",instance="192.0.2.1:8412"}', values: '1x200'}

@@ -1,4 +1,4 @@
-# Prometheus, for one cluster: a job for each, whose name begins with "txvbcast".
+# Prometheus configuration for one cluster. Use one job per cluster, with a name that starts with "txvbcast".
 global:
   scrape_interval: 15s
 

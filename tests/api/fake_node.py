@@ -1,4 +1,4 @@
-"""A node without a cluster, for the tests of what people touch: the driver's API, answered at once."""
+"""A fake driver that responds immediately, for testing the APIs and the CLI without a cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ from txvbcast.wire.users import USERS_MANAGER
 
 @attrs.define(eq=False)
 class FakeAbsences:
-    """:ivar records: the absences that were announced, as people see them."""
+    """A fake of the node's absences.
+
+    :ivar records: the announced absences, as JSON objects.
+    """
 
     node: FakeNode
     records: list[dict[str, Any]] = attrs.field(factory=list)
@@ -85,7 +88,7 @@ class FakeAbsences:
 
 @attrs.frozen
 class FakeHeld:
-    """The answer to ``hold``."""
+    """The handle that ``FakeAbsences.hold`` returns."""
 
     change_id: int
     member: int
@@ -122,9 +125,9 @@ class FakeEvents:
 
 
 class FakeLeases:
-    """A master's clock that stands still; ``holding``: nobody answers.
+    """A fake lessor whose clock never advances.  If ``holding`` is set, it never responds.
 
-    :ivar kept: the leases that were kept, each time.
+    :ivar kept: the lease ID of every renewal.
     """
 
     def __init__(self, kv: KeyValueManager) -> None:
@@ -142,16 +145,16 @@ class FakeLeases:
 
 
 class FakeNode:
-    """Performs every transaction itself; ``failure`` and ``holding`` make it misbehave.
+    """A fake driver that applies every transaction locally.  Set ``failure`` or ``holding`` to inject faults.
 
-    :ivar failure: what the next submission, barrier or handover fails with.
-    :ivar holding: deferreds of submissions that wait for ever, while not None.
-    :ivar held: sinks of submissions of many that wait for ever, by ticket, while not None.
-    :ivar forgotten: tickets that nobody listens to.
-    :ivar answer: how the next absences are answered: ``confirmed``, ``silent``, or a reason why not.
-    :ivar hindrance: why there can be no master.
-    :ivar asked: arguments of the calls, for tests to look at.
-    :ivar older: why the log may have nothing of the latest level yet.
+    :ivar failure: the error with which the next submission, barrier or handover fails.
+    :ivar holding: if not None, calls return unfired Deferreds, which are collected here.
+    :ivar held: if not None, batches stay outstanding, and their sinks are collected here by ticket.
+    :ivar forgotten: the tickets passed to ``forget``.
+    :ivar answer: the response to announcements: ``confirmed``, ``silent``, or the reason why they are unsafe.
+    :ivar hindrance: the reason why no master can be elected.
+    :ivar asked: the arguments of each call, for assertions.
+    :ivar older: the reason why the latest feature level is not yet available.
     """
 
     def __init__(self) -> None:
@@ -184,7 +187,7 @@ class FakeNode:
         self.figures = NodeMetrics()
 
     def begin_revisions(self) -> None:
-        """Every member runs a version that knows of them."""
+        """Raise the feature level so that the key-value store has revisions."""
         self.applied = 1
         self.kv.on_level(MEMBERS_LEVEL, 1)
 
@@ -215,8 +218,8 @@ class FakeNode:
             return succeed(self.outcomes[request_id])
         self.applied += 1
         tx = Tx(rm, payload, mode, "1.1.1", 0, self.applied, request_id)
-        performing = {"kv": self.kv.commit, USERS_MANAGER: self.accounts.commit}
-        committed = Committed(self.applied, 0, performing[rm](tx) if rm in performing else payload)
+        handlers = {"kv": self.kv.commit, USERS_MANAGER: self.accounts.commit}
+        committed = Committed(self.applied, 0, handlers[rm](tx) if rm in handlers else payload)
         if request_id is not None:
             self.outcomes[request_id] = committed
         return succeed(committed)
@@ -311,7 +314,7 @@ class FakeNode:
         }  # fmt: skip
 
     def wait_for(self, hindrance: str) -> None:
-        """There is no master, and there can be none."""
+        """Simulate a cluster that cannot elect a master for the given reason."""
         self.master, self.quorum, self.hindrance = None, False, hindrance
 
     def _member(self, node_id: int, standing: str) -> dict[str, Any]:
@@ -326,7 +329,7 @@ class FakeNode:
 
 
 class Revisions:
-    """For test cases with such a ``node``: its store has revisions, and all that rests on them."""
+    """A test case mixin that enables revisions, and the features that need them, on the fake ``node``."""
 
     node: FakeNode
 

@@ -1,4 +1,4 @@
-"""The limit of open files: raised if that may be, else told, and shared."""
+"""Tests of raising the open file limit and dividing it between the ports."""
 
 from __future__ import annotations
 
@@ -24,49 +24,45 @@ print(json.dumps([shares.clients, shares.requests, resource.getrlimit(resource.R
 
 
 class LimitTests(unittest.TestCase):
-    """In processes with limits of their own."""
+    """Each test runs in a subprocess with its own open file limit."""
 
     def share(self, soft: int, hard: int, clients: int = 512, http_ports: int = 1) -> tuple[int, int, int, list[str]]:
-        """Clients, requests by HTTP, the limit afterwards, and what is logged."""
+        """Return the client limit, the HTTP request limit, the resulting open file limit, and the log lines."""
         command = [sys.executable, "-c", PROGRAM, str(soft), str(hard), str(clients), str(http_ports)]
         ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
         self.assertEqual(ended.returncode, 0, ended.stderr)
         found: tuple[int, int, int, list[str]] = tuple(json.loads(ended.stdout))
         return found
 
-    def test_enough(self) -> None:
+    def test_sufficient_limit_is_left_unchanged(self) -> None:
         self.assertEqual(self.share(4096, 4096), (512, 1024, 4096, []))
 
-    def test_raised(self) -> None:
-        """As far as it is needed."""
+    def test_low_soft_limit_is_raised_only_as_far_as_needed(self) -> None:
         clients, requests, limit, said = self.share(1024, 4096)
         self.assertEqual((clients, requests, said), (512, 1024, []))
         self.assertTrue(512 + 1024 < limit < 4096)
 
-    def test_told(self) -> None:
-        """All clients find a place as long as that leaves some to HTTP."""
+    def test_low_hard_limit_reduces_http_requests_first_and_logs_a_warning(self) -> None:
         clients, requests, limit, (said,) = self.share(256, 1024)
         self.assertEqual((clients, limit), (512, 1024))
         self.assertGreater(requests, 64)
         for words in (
-            "may have 1024 open files",
+            "the open file limit is 1024",
             "limits.clients (512)",
             "LimitNOFILE=",
             "ulimit -n",
-            "takes 512 clients",
+            "accepting only 512 clients",
         ):
             self.assertIn(words, said)
 
-    def test_few(self) -> None:
-        """Then fewer clients do."""
+    def test_very_low_limit_also_reduces_clients(self) -> None:
         clients, requests, _, said = self.share(1024, 1024, clients=5000)
         self.assertTrue(500 < clients < 1024 - requests)
         self.assertEqual(requests, 64)
         self.assertEqual(len(said), 1)
         self.assertEqual(self.share(256, 256)[:2], (16, 16))
 
-    def test_two_ports_for_requests(self) -> None:
-        """Each has its share."""
+    def test_each_of_two_http_ports_gets_its_own_budget(self) -> None:
         self.assertEqual(self.share(1024, 4096, http_ports=2)[:2], (512, 1024))
         clients, requests, _, _ = self.share(1024, 1024, clients=5000, http_ports=2)
         self.assertTrue(300 < clients < 1024 - 2 * requests)

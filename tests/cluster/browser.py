@@ -1,4 +1,4 @@
-"""Chromium, which shows the nodes' page without a screen."""
+"""Headless Chromium for the dashboard tests."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from selenium import webdriver
 from selenium.webdriver.chrome.service import Service
 from twisted.trial import unittest
 
-#: It does nothing but what the test asks for, and asks nobody but the nodes.
+#: Disable background activity, so that the browser only connects to the nodes.
 _OPTIONS = (
     "--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
     "--disable-component-update", "--disable-sync", "--hide-scrollbars",
@@ -21,9 +21,9 @@ _OPTIONS = (
 
 @contextlib.contextmanager
 def chromium(width: int = 1280, height: int = 900, scale: float = 1.0) -> Iterator[webdriver.Chrome]:
-    """A browser with an empty profile, which believes every certificate.
+    """Start a browser that has an empty profile and accepts every certificate.
 
-    :raises unittest.SkipTest: there is none here.
+    :raises unittest.SkipTest: if Chromium or its driver is not installed.
     """
     program, driver = shutil.which("chromium"), shutil.which("chromedriver")
     if program is None or driver is None:

@@ -1,4 +1,4 @@
-"""File descriptors: how many programs may connect to this process, which needs some for itself and for its peers."""
+"""Divide the open file limit between clients, peers and the node's own files."""
 
 from __future__ import annotations
 
@@ -14,28 +14,33 @@ from txvbcast.api.native import protocol
 
 log = Logger()
 
-#: What a node has open itself: store, log, timers, ports, adapters, and connections to its peer port that say nothing.
+#: Descriptors reserved for the node: store, log, timers, listeners, adapters, and peer connections before their
+#: handshake.
 OWN_FILES: Final = 128
-#: A member has a link, and another one while that takes the place of the first.
+#: Each member has one link, and briefly a second one while the first is being replaced.
 LINKS_PER_MEMBER: Final = 2
-#: Connections beyond those that are counted by the client port: of clients that come or go.
-BESIDE: Final = 2 * protocol.BESIDE_MAX
-#: However few descriptors there are, so many programs may connect to each port.
-PROGRAMS_MIN: Final = 16
+#: Native connections that are still opening or already closing, and do not count towards ``limits.clients``.
+EXTRA_CONNECTIONS: Final = 2 * protocol.BESIDE_MAX
+#: Minimum number of clients per port, however low the open file limit is.
+CLIENTS_MIN: Final = 16
 
 
 @attrs.frozen
 class DescriptorBudget:
-    """:ivar clients: that may be connected; :ivar requests: that programs may wait for at once on each port of HTTP."""
+    """The connection limits that fit within the open file limit.
+
+    :ivar clients: the maximum number of native client connections.
+    :ivar requests: the maximum number of outstanding client requests on each HTTP port.
+    """
 
     clients: int
     requests: int
 
 
 def allow_open_files(needed: int) -> int:
-    """Let this process have so many open files, or as many as the system allows.
+    """Raise the soft open file limit to ``needed``, or to the hard limit if that is lower.
 
-    :return: how many it may have.
+    :return: the number of open files now allowed, at most ``needed``.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= needed:
@@ -46,26 +51,27 @@ def allow_open_files(needed: int) -> int:
 
 
 def share(clients_max: int, members: int, http_ports: int = 1) -> DescriptorBudget:
-    """Find out how many programs may connect, so that members and operators always can.
+    """Compute client limits that leave enough descriptors for members and operators to connect.
 
-    The limit of open files is raised as far as that is needed and allowed.  What it does not suffice for is logged.
+    The open file limit is raised as far as necessary and permitted.  If it is still too low, a warning is logged.
 
-    :param clients_max: that should be able to connect to the client port (``limits.clients``).
-    :param http_ports: that programs send requests to: two if there is one for those that are written for etcd.
+    :param clients_max: the configured maximum of native client connections (``limits.clients``).
+    :param members: the number of members of the cluster.
+    :param http_ports: the number of HTTP ports; two if the etcd API is enabled.
     """
     requests_max = HttpLimits().requests_max
-    kept = OWN_FILES + LINKS_PER_MEMBER * members + BESIDE + http_ports * http_channel.BESIDE_MAX
-    needed = kept + clients_max + http_ports * requests_max
+    reserved = OWN_FILES + LINKS_PER_MEMBER * members + EXTRA_CONNECTIONS + http_ports * http_channel.BESIDE_MAX
+    needed = reserved + clients_max + http_ports * requests_max
     allowed = allow_open_files(needed)
     if allowed == needed:
         return DescriptorBudget(clients_max, requests_max)
-    free = max(allowed - kept, (1 + http_ports) * PROGRAMS_MIN)
+    free = max(allowed - reserved, (1 + http_ports) * CLIENTS_MIN)
     clients = min(clients_max, free - http_ports * min(free // (1 + http_ports), protocol.BESIDE_MAX))
-    shares = DescriptorBudget(clients, (free - clients) // http_ports)
+    budget = DescriptorBudget(clients, (free - clients) // http_ports)
     log.warn(
-        "this process may have {allowed} open files, and {needed} are needed for limits.clients ({clients_max}) and "
-        "HTTP: it takes {clients} clients, and {requests} requests by HTTP at once; raise the limit (LimitNOFILE= in a "
-        "systemd unit, ulimit -n in a shell), or lower limits.clients",
-        allowed=allowed, needed=needed, clients_max=clients_max, clients=shares.clients, requests=shares.requests,
+        "the open file limit is {allowed}, but limits.clients ({clients_max}) and HTTP need {needed}; accepting only "
+        "{clients} clients and {requests} concurrent HTTP requests; raise the limit (LimitNOFILE= in a systemd unit, "
+        "ulimit -n in a shell), or lower limits.clients",
+        allowed=allowed, needed=needed, clients_max=clients_max, clients=budget.clients, requests=budget.requests,
     )  # fmt: skip
-    return shares
+    return budget

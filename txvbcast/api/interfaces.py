@@ -1,4 +1,4 @@
-"""What the HTTP interface needs of a node, as structural types: the driver and the key-value store have it."""
+"""The structural types through which the client-facing APIs use the driver and the key-value store."""
 
 from __future__ import annotations
 
@@ -14,84 +14,84 @@ from txvbcast.node.metrics import NodeMetrics
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.messages import ChangeMember, LeaseTime, Mode
 
-#: An event as observers see it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and facts.
+#: An event as subscribers receive it: ``id``, ``kind``, ``node_id``, ``reason``, ``time_s`` and further details.
 Event = dict[str, Any]
 
 
 class EventSource(Protocol):
-    """The node's last events, and those to come."""
+    """A node's event log: its recent events, and a subscription to new ones."""
 
     @property
     def oldest_id(self) -> int:
-        """The first event that is still kept."""
+        """The ID of the oldest retained event."""
 
     @property
     def newest_id(self) -> int:
-        """The last event, 0 before the first."""
+        """The ID of the newest event, or 0 if there has been none."""
 
     def since(self, event_id: int, /) -> list[Event]:
-        """The kept events with an id above ``event_id``."""
+        """Return the retained events with an ID above ``event_id``."""
 
     def subscribe(self, callback: Callable[[Event], None], /) -> Callable[[], None]:
-        """Call back with each event from now on, until the returned function is called."""
+        """Call ``callback`` with each new event.  Return a function that unsubscribes."""
 
 
 class ChangeHandle(Protocol):
-    """An absence that waits for its turn, or is announced; see :class:`txvbcast.node.absences.DeferrableChange`."""
+    """A queued or announced absence.  See :class:`txvbcast.node.deferrable_changes.DeferrableChange`."""
 
     @property
     def change_id(self) -> int | None:
-        """Names the change on this node, once it is announced."""
+        """The absence's ID on this node, or None until it is announced."""
 
     @property
     def member(self) -> int:
-        """Whose absence it is."""
+        """The ID of the member that will be absent."""
 
     @property
     def announced_s(self) -> float:
-        """How long it is expected to take."""
+        """The announced duration of the absence, in seconds."""
 
     @property
     def go(self) -> Deferred[Any]:
-        """Fires with a :class:`txvbcast.interfaces.Clearance`."""
+        """A Deferred that fires with a :class:`txvbcast.interfaces.Clearance` when the VM change may begin."""
 
 
 class AbsenceControl(Protocol):
-    """The absences announced on this node; see :class:`txvbcast.node.absences.Absences`."""
+    """The absences announced on this node.  See :class:`txvbcast.node.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> ChangeHandle:
-        """Announce an absence in its turn."""
+        """Queue an absence, and announce it when an absence slot is free."""
 
     def update(self, change_id: int, expected_s: float | None, /) -> None:
-        """Estimate anew."""
+        """Set the expected remaining time of an absence."""
 
     def end(self, change_id: int, outcome: str = "done", /) -> None:
-        """The absence is over."""
+        """End an absence with the given outcome."""
 
     def refusal(self, member: int | None = None, expected_s: float | None = None, /) -> str:
-        """Whether a member may be absent: empty for yes, else why not now."""
+        """Return the reason why ``member`` cannot safely be absent now, or an empty string if it can."""
 
     def documents(self) -> list[dict[str, Any]]:
-        """All of them, the latest last."""
+        """Return all absences as JSON objects, newest last."""
 
     def in_progress(self) -> list[dict[str, Any]]:
-        """Those that are not over."""
+        """Return the absences in progress as JSON objects."""
 
 
 class ApiHost(Protocol):
-    """The driver, as far as the HTTP interface uses it; see there for duties and errors."""
+    """The part of the driver that the HTTP API uses.  The driver documents the contracts and errors."""
 
     @property
     def applied(self) -> int:
-        """The last seq that this node has performed."""
+        """The last seq that this node has applied."""
 
     @property
     def events(self) -> EventSource:
-        """What happened in the cluster, as this node saw it."""
+        """The cluster's events, as this node observed them."""
 
     @property
     def figures(self) -> NodeMetrics:
-        """What it counts of its work."""
+        """The node's counters and latency histograms."""
 
     def submit(
         self,
@@ -101,89 +101,89 @@ class ApiHost(Protocol):
         timeout_s: float = 5.0,
         request_id: str | None = None,
     ) -> Deferred[Committed]:
-        """Hand in a transaction."""
+        """Submit a transaction.  The Deferred fires once it is committed."""
 
     def outcome(self, request_id: str) -> Committed | None:
-        """What became of a transaction with that ``request_id``, if it is known."""
+        """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
     @property
     def serves_local_reads(self) -> bool:
         """Whether a read may skip the read barrier."""
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
-        """Fires when a read here is linearizable."""
+        """Return a Deferred that fires when a read on this node is linearizable."""
 
     @property
     def absences(self) -> AbsenceControl:
-        """The absences announced here."""
+        """The absences announced on this node."""
 
     def history(self) -> dict[str, Any]:
-        """What ``GET /v1/inactive/history`` shows."""
+        """Return the absence history, the body of ``GET /v1/inactive/history``."""
 
     def latest_absences(self, count: int, /) -> list[dict[str, Any]]:
-        """The last of those that are over, the latest first."""
+        """Return the last ``count`` completed absences, newest first."""
 
     def move_master(self, to: int) -> Deferred[None]:
-        """Hand mastership over."""
+        """Hand mastership over to node ``to``."""
 
     def check_corruption(self, timeout_s: float, /) -> Deferred[dict[str, Any]]:
         """Compare the data of all members now."""
 
     def replace_member(self, member: int) -> Deferred[None]:
-        """Give the disk of a member up for lost."""
+        """Declare a member's disk lost, so that the member can rejoin with a new one."""
 
     def change_member(self, change: ChangeMember) -> Deferred[None]:
-        """Add a member, remove one, or change one."""
+        """Add, remove, promote or readdress a member."""
 
     def status(self) -> dict[str, Any]:
-        """What ``GET /v1/status`` shows."""
+        """Return the node's status, the body of ``GET /v1/status``."""
 
 
 class ExternalManagerView(Protocol):
-    """A resource manager that programs serve; see :class:`txvbcast.managers.external.manager.ExternalManager`."""
+    """An external resource manager.  See :class:`txvbcast.managers.external.manager.ExternalManager`."""
 
     @property
     def name(self) -> str:
-        """The name by which transactions address it."""
+        """The name by which transactions address the resource manager."""
 
     def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
-        """Have it called when there may be something new for a program, until the answer is called."""
+        """Call ``listener`` whenever there may be new work.  Return a function that unsubscribes."""
 
     def engage(self, life: str, holder: object, /) -> Any:
-        """A program has come, and ``holder`` can reach it: what the node knows of it."""
+        """Register an application that is reachable through ``holder``, and return its registration."""
 
-    def leave(self, engagement: Any, holder: object, /) -> None:
-        """It has gone."""
+    def leave(self, registration: Any, holder: object, /) -> None:
+        """End the registration of an application that has disconnected from ``holder``."""
 
-    def work(self, engagement: Any, query: AskWork, applied: int, /) -> Work | None:
-        """What it has to do next."""
+    def work(self, registration: Any, query: AskWork, applied: int, /) -> Work | None:
+        """Return the next work for a registered application, or None if there is none yet."""
 
     def cast(self, life: str, votes: Iterable[ProgramVote], /) -> None:
-        """Count the votes of the program whose engagement has that name."""
+        """Record the votes of the application that is registered under the incarnation ``life``."""
 
 
 class LeaseControl(Protocol):
-    """The clock of leases; see :class:`txvbcast.kv.lessor.Lessor`."""
+    """The lessor, which tracks the remaining time of leases.  See :class:`txvbcast.kv.lessor.Lessor`."""
 
     def keep(self, lease: int, /) -> Deferred[LeaseTime]:
-        """Give one its full time anew; a time of 0: there is none of that id."""
+        """Renew a lease for its full TTL.  The resulting TTL is 0 if the lease does not exist."""
 
     def look_up(self, lease: int, /) -> Deferred[LeaseTime]:
-        """How long one has still to run."""
+        """Look up a lease's TTL and remaining time."""
 
 
 class BackupStreamSource(Protocol):
     """A backup that is being read."""
 
     def read(self) -> Deferred[bytes]:
-        """The next piece, which is empty at the end."""
+        """Read the next chunk of the backup.  An empty chunk marks the end."""
 
     def close(self) -> None:
-        """Nobody wants more of it."""
+        """Stop reading the backup and release its resources."""
 
 
 class BackupProvider(Protocol):
-    """Makes backups of a node; see :class:`txvbcast.store.backups.Backups`."""
+    """A source of backups of a node.  See :class:`txvbcast.store.backups.Backups`."""
 
     def begin(self, without_quorum: bool) -> BackupStreamSource:
         """Start a backup of everything that the node has applied, marked as ``without_quorum`` or not."""
@@ -191,16 +191,18 @@ class BackupProvider(Protocol):
 
 @attrs.frozen
 class HttpLimits:
-    """Bounds of one HTTP interface.
+    """The limits of the HTTP API.
 
-    :ivar payload_bytes_max: of one transaction (``limits.payload``).
-    :ivar requests_max: that programs may wait for at once; operators find a place beside them.
-    :ivar event_streams_max: clients that follow the events at once; watches_max: that watch keys; viewers_max: that
-        have the node's page open.
-    :ivar event_backlog_bytes_max: a client that leaves more events than this unread is disconnected.
-    :ivar keep_alive_s: a silent stream shows a sign of life this often.
-    :ivar backups_max: backups that are read at once.
-    :ivar backup_still_s: whoever reads nothing of a backup for so long is disconnected: it costs space on the disk.
+    :ivar payload_bytes_max: the maximum size of a transaction (``limits.payload``).
+    :ivar requests_max: the maximum number of outstanding client requests.  Operators' requests are accepted beyond it.
+    :ivar event_streams_max: the maximum number of open event streams.
+    :ivar watches_max: the maximum number of open key watches.
+    :ivar viewers_max: the maximum number of open dashboards.
+    :ivar event_backlog_bytes_max: a client that leaves more bytes of events unread is disconnected.
+    :ivar keep_alive_s: the interval between keep-alive messages on a stream.
+    :ivar backups_max: the maximum number of concurrent backups.
+    :ivar backup_stall_s: a client that stops reading a backup for this long is disconnected, because an open backup
+        takes disk space.
     :ivar backup_quorum_s: how long a backup waits for a quorum to confirm that the node is up to date.
     """
 
@@ -212,10 +214,10 @@ class HttpLimits:
     event_backlog_bytes_max: int = 1 << 18
     keep_alive_s: float = 15.0
     backups_max: int = 4
-    backup_still_s: float = 60.0
+    backup_stall_s: float = 60.0
     backup_quorum_s: float = 3.0
 
     @property
     def body_bytes_max(self) -> int:
-        """The largest request body: a full payload in base64, and room for what surrounds it."""
+        """The maximum size of a request body: a full payload in base64, plus the surrounding JSON."""
         return 2 * self.payload_bytes_max + 65536

@@ -1,4 +1,4 @@
-"""HTTP as the clients in the tests of real clusters speak it: one connection that is kept, one request at a time."""
+"""A minimal HTTP client for the cluster tests: one keep-alive connection, one request at a time."""
 
 from __future__ import annotations
 
@@ -14,18 +14,17 @@ class Connection:
 
     @property
     def usable(self) -> bool:
-        """Whether the node has not closed it."""
+        """Whether the node has left the connection open."""
         return not self._reader.at_eof()
 
     def close(self) -> None:
-        """End it."""
         self._writer.close()
 
     async def ask(self, method: str, target: str, body: bytes) -> tuple[int, dict[str, str], bytes]:
-        """Status, headers and body of the answer.
+        """Send a request, and return the status, headers and body of the response.
 
-        :raises OSError: the connection ended.
-        :raises EOFError: likewise, before the answer was whole.
+        :raises OSError: if the connection fails.
+        :raises EOFError: if the connection closes before the response is complete.
         """
         head = f"{method} {target} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n"
         self._writer.write(head.encode() + body)

@@ -1,4 +1,4 @@
-"""The HTTP interface over loopback, with a node that has no cluster: every path, every bad input."""
+"""Tests of the HTTP API's routes and input validation, over loopback against a fake node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.api.fake_node import FakeEvents, FakeNode
 from tests.store.samples import absence
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.events import EventStream
-from txvbcast.api.http.kv_list import CHUNK_BYTES, pieces
+from txvbcast.api.http.kv_list import CHUNK_BYTES, chunks
 from txvbcast.api.http.problems import Problem
 from txvbcast.api.http.site import ApiRequest, problem_body
 from txvbcast.api.interfaces import HttpLimits
@@ -47,13 +47,13 @@ LIMITS = HttpLimits(payload_bytes_max=4096)
 
 
 async def until(condition: Any) -> None:
-    """Let the reactor turn until ``condition()`` holds; trial's own timeout ends a wait in vain."""
+    """Run the reactor until ``condition()`` is true, or trial's timeout fails the test."""
     while not condition():
         await deferLater(reactor, 0.002)
 
 
 class Raw(Protocol):
-    """A client that sends bytes as they are and keeps what it gets."""
+    """A client that sends raw bytes and records the bytes that it receives."""
 
     def __init__(self) -> None:
         self.got = b""
@@ -68,7 +68,7 @@ class Raw(Protocol):
 
 
 class HttpCase(unittest.TestCase):
-    """A server on a free port and ways to talk to it."""
+    """A base class that serves the HTTP API on a free port, with helpers for sending requests."""
 
     timeout = 20
     limits = LIMITS
@@ -85,13 +85,13 @@ class HttpCase(unittest.TestCase):
         self.client = treq.client.HTTPClient(Agent(reactor, pool=HTTPConnectionPool(reactor, persistent=False)))
 
     def make(self) -> HttpApi:
-        """The interface of the node."""
+        """Create the API under test."""
         return HttpApi(
             self.node, 1, self.clock, self.node.kv, limits=self.limits, backups=self.backups, leases=self.node.leases
         )
 
     async def ask(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any, Any]:
-        """Status, body (JSON when it is) and headers; a dict is sent as JSON."""
+        """Send a request, and return the status, body and headers.  JSON bodies are encoded and decoded."""
         data = json.dumps(body).encode() if isinstance(body, dict) else body
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         response = await self.client.request(method, f"http://{self.address}{path}", data=data, headers=named)
@@ -102,7 +102,7 @@ class HttpCase(unittest.TestCase):
         return response.code, content, response.headers
 
     async def refused(self, status: int, kind: str, method: str, path: str, body: Any = None, **headers: str) -> Any:
-        """Ask, and check that the answer is a problem document of that kind; returns the document."""
+        """Send a request, assert that it fails with a problem of the given kind, and return the problem document."""
         code, document, got = await self.ask(method, path, body, **headers)
         self.assertEqual((code, got.getRawHeaders("content-type")), (status, ["application/problem+json"]), document)
         self.assertEqual(document["type"], f"urn:txvbcast:error:{kind}")
@@ -119,25 +119,25 @@ class HttpCase(unittest.TestCase):
 
 
 class NodeTests(HttpCase):
-    """status, healthz, readyz."""
+    """Status, health and readiness, and the handling of invalid requests."""
 
-    async def test_status(self) -> None:
+    async def test_status_returns_json_with_the_standard_headers(self) -> None:
         code, document, headers = await self.ask("GET", "/v1/status")
         self.assertEqual((code, document), (200, self.node.status()))
         self.assertEqual(headers.getRawHeaders("content-type"), ["application/json"])
         self.assertEqual(headers.getRawHeaders("server"), ["txvbcast"])
         self.assertEqual(headers.getRawHeaders("x-content-type-options"), ["nosniff"])
 
-    async def test_head(self) -> None:
+    async def test_head_request_has_no_body(self) -> None:
         for path in ["/v1/status", "/v1/kv", "/v1/events"]:
             code, content, _ = await self.ask("HEAD", path)
             self.assertEqual((code, content), (200, b""))
 
-    async def test_health(self) -> None:
+    async def test_healthz_succeeds_without_a_master(self) -> None:
         self.node.master = None
         self.assertEqual((await self.ask("GET", "/healthz"))[:2], (200, {"alive": True}))
 
-    async def test_ready(self) -> None:
+    async def test_readyz_fails_without_a_quorum_or_a_master(self) -> None:
         self.assertEqual((await self.ask("GET", "/readyz"))[:2], (200, {"ready": True, "reason": ""}))
         self.node.quorum = False
         code, document, _ = await self.ask("GET", "/readyz")
@@ -146,8 +146,8 @@ class NodeTests(HttpCase):
         self.node.master = None
         self.assertIn("no master", (await self.ask("GET", "/readyz"))[1]["reason"])
 
-    async def test_away(self) -> None:
-        """From the announcement on until the node is normal again, so that load balancers turn away in time."""
+    async def test_readyz_fails_from_the_announcement_until_the_node_is_normal(self) -> None:
+        """Load balancers must stop using the node before it pauses."""
         status = self.node.status()
         self.patch(self.node, "status", lambda: status)
         for status["state"] in ("leaving", "inactive", "returning", "catching_up"):
@@ -158,25 +158,23 @@ class NodeTests(HttpCase):
         status["state"] = "normal"
         self.assertEqual((await self.ask("GET", "/readyz"))[0], 200)
 
-    async def test_stopping(self) -> None:
-        """The same when it stops."""
+    async def test_readyz_fails_during_shutdown(self) -> None:
         self.api.leave("node 1 stops")
         expected = {"ready": False, "reason": "node 1 stops"}
         self.assertEqual((await self.ask("GET", "/readyz"))[:2], (503, expected))
 
-    async def test_waiting(self) -> None:
-        """A node of a cluster that waits for a disk is alive, is not ready, and says why."""
+    async def test_node_waiting_for_a_disk_is_alive_but_not_ready(self) -> None:
         self.node.wait_for("node 2 has a new disk")
         self.assertEqual((await self.ask("GET", "/healthz"))[:2], (200, {"alive": True}))
         expected = {"ready": False, "reason": "node 2 has a new disk"}
         self.assertEqual((await self.ask("GET", "/readyz"))[:2], (503, expected))
 
-    async def test_paths_that_are_not_there(self) -> None:
+    async def test_unknown_path_is_not_found(self) -> None:
         for path in ["/v1", "/v1/status/", "/v1/nothing", "/v1/inactive/x", "//v1//status", "/v1/kv/", "/%00"]:
             document = await self.refused(404, "not-found", "GET", path)
-            self.assertIn("serves nothing", document["detail"])
+            self.assertIn("unknown path", document["detail"])
 
-    async def test_methods_that_are_not_there(self) -> None:
+    async def test_unsupported_method_lists_the_allowed_ones(self) -> None:
         cases = [("POST", "/v1/status", "GET"), ("GET", "/v1/tx", "POST"), ("PATCH", "/v1/kv/k", "PUT")]
         for method, path, expected in cases:
             document = await self.refused(405, "method-not-allowed", method, path)
@@ -184,7 +182,7 @@ class NodeTests(HttpCase):
         headers = (await self.ask("BREW", "/v1/inactive"))[2]
         self.assertEqual(headers.getRawHeaders("allow"), ["GET, HEAD, POST"])
 
-    async def test_unknown_queries(self) -> None:
+    async def test_unknown_query_parameter_is_rejected_by_name(self) -> None:
         for method, path in [
             ("GET", "/v1/status"), ("GET", "/healthz"), ("GET", "/readyz"), ("POST", "/v1/tx"), ("GET", "/v1/tx/r"),
             ("GET", "/v1/kv"), ("GET", "/v1/kv/k"), ("PUT", "/v1/kv/k"), ("DELETE", "/v1/kv/k"),
@@ -195,34 +193,32 @@ class NodeTests(HttpCase):
             document = await self.refused(400, "bad-request", method, f"{path}?colour=red")
             self.assertEqual(document["field"], "colour")
 
-    async def test_malformed_queries(self) -> None:
+    async def test_malformed_query_is_rejected(self) -> None:
         for query in ["prefix", "prefix=a&prefix=b", "prefix=%ff", "=", "&", "a=1&" * 40, "prefix=a&&"]:
             await self.refused(400, "bad-request", "GET", f"/v1/kv?{query}")
 
-    async def test_path_that_is_not_utf8(self) -> None:
+    async def test_path_that_is_not_utf8_is_rejected(self) -> None:
         document = await self.refused(400, "bad-request", "GET", "/v1/kv/%ff")
         self.assertEqual(document["field"], "path")
 
-    async def test_any_host_name(self) -> None:
-        """The name by which a client reaches the node is no reason to fail."""
+    async def test_malformed_host_header_is_accepted(self) -> None:
         for host in [b"a..b", b"\xff", b"[::1", b"x" * 300]:
             client = await self.raw(b"GET /healthz HTTP/1.1\r\nHost: %b\r\nConnection: close\r\n\r\n" % host)
             await client.lost
             self.assertTrue(client.got.startswith(b"HTTP/1.1 200"), (host, client.got))
 
-    async def test_old_client(self) -> None:
+    async def test_http_1_0_request_is_served(self) -> None:
         client = await self.raw(b"GET /healthz HTTP/1.0\r\n\r\n")
         await client.lost
         self.assertTrue(client.got.endswith(b'{"alive":true}\n'), client.got)
 
-    async def test_not_http(self) -> None:
+    async def test_non_http_data_gets_400(self) -> None:
         client = await self.raw(b"\x16\x03\x01\x00\xa5 hello\r\n\r\n")
         await client.lost
         self.assertIn(b"400", client.got)
         self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
 
-    async def test_defect(self) -> None:
-        """A defect is told as such, logged with its traceback, and hurts nobody else."""
+    async def test_unexpected_error_is_logged_and_hidden_from_the_client(self) -> None:
         self.node.status = lambda: 1 / 0  # type: ignore[method-assign,assignment,return-value]
         document = await self.refused(500, "internal-error", "GET", "/v1/status")
         self.assertNotIn("division", json.dumps(document))
@@ -230,27 +226,27 @@ class NodeTests(HttpCase):
         self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
 
 
-class OtherSites(HttpCase):
-    """Pages of other sites cannot write through an operator's browser."""
+class CrossSiteTests(HttpCase):
+    """Other sites cannot write through an operator's browser."""
 
-    async def test_refused(self) -> None:
+    async def test_cross_site_write_is_forbidden(self) -> None:
         for origin in ["http://evil.example", "null", f"http://{self.address}0", f"{self.address}", "http://", "\xff"]:
             document = await self.refused(403, "forbidden", "POST", "/v1/master", {"to": 2}, origin=origin)
-            self.assertIn("not of this node", document["detail"])
+            self.assertIn("is not this node", document["detail"])
             await self.refused(403, "forbidden", "PUT", "/v1/kv/k", b"v", origin=origin)
             await self.refused(403, "forbidden", "DELETE", "/v1/inactive/1", origin=origin)
         self.assertEqual(self.node.asked, [])
 
-    async def test_own_pages_and_reads(self) -> None:
+    async def test_same_site_write_and_cross_site_read_are_allowed(self) -> None:
         code, _, _ = await self.ask("POST", "/v1/master", {"to": 2}, origin=f"HTTP://{self.address}")
         self.assertEqual(code, 200)
         self.assertEqual((await self.ask("GET", "/v1/status", origin="http://evil.example"))[0], 200)
 
 
-class Transactions(HttpCase):
-    """POST /v1/tx, GET /v1/tx/ID and the failures that a submission can have."""
+class TransactionTests(HttpCase):
+    """``POST /v1/tx`` and ``GET /v1/tx/ID``."""
 
-    async def test_text(self) -> None:
+    async def test_text_payload_commits_and_can_be_looked_up_by_request_id(self) -> None:
         body = {"rm": "echo", "payload": "héllo", "mode": "2pc", "timeout_ms": 250, "request_id": "r/1 ü"}
         code, document, _ = await self.ask("POST", "/v1/tx", body)
         self.assertEqual((code, document), (200, {"seq": 1, "index": 0, "result": "héllo", "mode": "2pc"}))
@@ -259,49 +255,47 @@ class Transactions(HttpCase):
         expected = {"request_id": "r/1 ü", "outcome": "committed", "seq": 1, "index": 0, "result": "héllo"}
         self.assertEqual((code, document), (200, expected))
 
-    async def test_bytes(self) -> None:
+    async def test_binary_payload_and_result_use_base64(self) -> None:
         data = b"\x00\xff"
         body = {"rm": "echo", "payload_b64": base64.b64encode(data).decode()}
         _, document, _ = await self.ask("POST", "/v1/tx", body)
         self.assertEqual(document, {"seq": 1, "index": 0, "result_b64": "AP8=", "mode": "broadcast"})
         self.assertEqual(self.node.asked, [("echo", data, Mode.BROADCAST, 5.0, None)])
 
-    async def test_unknown_request_id(self) -> None:
+    async def test_unknown_request_id_is_not_found(self) -> None:
         document = await self.refused(404, "not-found", "GET", "/v1/tx/never")
-        self.assertIn("unknown is not never", document["detail"])
+        self.assertIn("may still be in progress", document["detail"])
 
-    async def test_failures(self) -> None:
+    async def test_each_submission_error_maps_to_its_status(self) -> None:
         cases = [
             (Aborted("over the limit", (2, 3)), 409, "aborted", [2, 3]),
             (OutcomeUnknown("no answer within 5 s"), 504, "outcome-unknown", []),
             (Overloaded("10000 transactions wait"), 429, "overloaded", []),
             (NoQuorum("1 of 3 voters"), 503, "no-quorum", []),
         ]
-        for failure, status, kind, who in cases:
+        for failure, status, kind, waiter in cases:
             self.node.failure = failure
             document = await self.refused(
                 status, kind, "POST", "/v1/tx", {"rm": "echo", "payload": "x", "request_id": "mine"}
             )
-            self.assertEqual((document["who"], document["request_id"]), (who, "mine"))
+            self.assertEqual((document["who"], document["request_id"]), (waiter, "mine"))
             self.assertIn(failure.reason, document["detail"])
 
-    async def test_retry_after(self) -> None:
+    async def test_overloaded_response_has_retry_after(self) -> None:
         self.node.failure = Overloaded("full")
         _, _, headers = await self.ask("POST", "/v1/tx", {"rm": "echo", "payload": "x"})
         self.assertEqual(headers.getRawHeaders("retry-after"), ["1"])
 
-    def test_status_line(self) -> None:
-        """It has words for codes, too, that Twisted has none for."""
+    def test_status_line_has_a_reason_phrase_that_twisted_lacks(self) -> None:
         request = Request(DummyChannel(), False)
         problem_body(request, Problem("overloaded", "full"))
         self.assertEqual((request.code, request.code_message), (429, b"Too Many Requests"))
 
-    async def test_unknown_rm(self) -> None:
+    async def test_unknown_resource_manager_is_rejected(self) -> None:
         document = await self.refused(400, "bad-request", "POST", "/v1/tx", {"rm": "nope", "payload": ""})
         self.assertIn("no resource manager 'nope'", document["detail"])
 
-    async def test_bad_bodies(self) -> None:
-        """Each is refused by the name of what is wrong, and nothing is submitted."""
+    async def test_invalid_body_is_rejected_and_nothing_is_submitted(self) -> None:
         cases: list[tuple[bytes, str]] = [
             (b"", "not JSON"),
             (b"{", "not JSON"),
@@ -311,10 +305,10 @@ class Transactions(HttpCase):
             (b"\xff\xfe", "not UTF-8"),
             (b'{"rm":"echo","payload":"\\ud800"}', "not UTF-8"),
             (b"[" * 50_000, "nested too deeply"),
-            (b'{"rm":"echo","rm":"kv","payload":"x"}', "'rm' is given twice"),
+            (b'{"rm":"echo","rm":"kv","payload":"x"}', "duplicate key 'rm'"),
             (b'{"rm":"echo","payload":"x","timeout_ms":NaN}', "NaN is not a number"),
             (b'{"rm":"echo","payload":"x","timeout_ms":-Infinity}', "-Infinity is not a number"),
-            (b'{"rm":"echo","payload":"x","timeout_ms":1e999}', "too large a number"),
+            (b'{"rm":"echo","payload":"x","timeout_ms":1e999}', "the number 1e999 is too large"),
             (b'{"rm":"echo","payload":"x","timeout_ms":' + b"9" * 5000 + b"}", "digits"),
             (b'{"payload":"x"}', "missing required field `rm`"),
             (b'{"rm":"echo"}', "expected exactly one of payload"),
@@ -339,30 +333,29 @@ class Transactions(HttpCase):
             self.assertIn(expected, document["detail"], body[:60])
         self.assertEqual(self.node.asked, [])
 
-    async def test_field_is_named(self) -> None:
+    async def test_problem_names_the_invalid_field(self) -> None:
         for body, field in [(b'{"rm":1}', "rm"), (b'{"x":1,"rm":"a"}', "x"), (b"{}", "rm"), (b'{"a":1,"a":1}', "a")]:
             document = await self.refused(400, "bad-request", "POST", "/v1/tx", body)
             self.assertEqual(document["field"], field)
 
-    async def test_forms_are_no_json(self) -> None:
+    async def test_form_body_is_rejected(self) -> None:
         kinds = ["application/x-www-form-urlencoded", "multipart/form-data; boundary=x", "multipart/form-data"]
         for kind in kinds:
             await self.refused(400, "bad-request", "POST", "/v1/tx", b"rm=echo&payload=x", content_type=kind)
 
-    async def test_payload_limit(self) -> None:
+    async def test_payload_over_the_limit_is_rejected(self) -> None:
         document = await self.refused(413, "too-large", "POST", "/v1/tx", {"rm": "echo", "payload": "x" * 4097})
         self.assertIn("4097 bytes, the limit is 4096", document["detail"])
         self.assertEqual((await self.ask("POST", "/v1/tx", {"rm": "echo", "payload": "x" * 4096}))[0], 200)
 
 
-class Bodies(HttpCase):
-    """Bodies that are too large."""
+class BodySizeTests(HttpCase):
+    """Oversized and chunked request bodies."""
 
     def head(self, length: bytes) -> bytes:
         return b"POST /v1/tx HTTP/1.1\r\nHost: x\r\n" + length + b"\r\n\r\n"
 
-    async def test_a_little_too_large(self) -> None:
-        """It is read to its end and answered, and the connection goes on."""
+    async def test_slightly_oversized_body_is_rejected_and_the_connection_stays_open(self) -> None:
         size = LIMITS.body_bytes_max + 1
         client = await self.raw(self.head(b"Content-Length: %d" % size) + b"x" * size)
         await until(lambda: b"too-large" in client.got)
@@ -370,14 +363,13 @@ class Bodies(HttpCase):
         client.transport.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
         await until(lambda: b"alive" in client.got)
 
-    async def test_much_too_large(self) -> None:
-        """It is answered from its length alone."""
+    async def test_far_oversized_body_is_rejected_from_its_content_length(self) -> None:
         client = await self.raw(self.head(b"Content-Length: %d" % (LIMITS.body_bytes_max + EXCESS_BYTES_MAX + 1)))
         await client.lost
         self.assertTrue(client.got.startswith(b"HTTP/1.1 413"), client.got)
         self.assertIn(b"urn:txvbcast:error:too-large", client.got)
 
-    async def test_chunks_without_end(self) -> None:
+    async def test_endless_chunked_body_is_disconnected(self) -> None:
         client = await self.raw(self.head(b"Transfer-Encoding: chunked"))
         chunk = b"10000\r\n" + b"x" * 0x10000 + b"\r\n"
         for _ in range(EXCESS_BYTES_MAX // 0x10000 + 10):
@@ -385,8 +377,7 @@ class Bodies(HttpCase):
         await client.lost
         self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
 
-    def test_all_at_once(self) -> None:
-        """Whatever comes in the same read as what was one too many, there is one answer, and no next request."""
+    def test_data_after_an_oversized_body_in_the_same_read_is_ignored(self) -> None:
         excess = LIMITS.body_bytes_max + EXCESS_BYTES_MAX + 1
         for head, body in [
             (b"Transfer-Encoding: chunked", b"%x\r\n%b\r\n1\r\nx\r\n0\r\n\r\n" % (excess, b"x" * excess)),
@@ -401,14 +392,14 @@ class Bodies(HttpCase):
             self.assertTrue(transport.value().startswith(b"HTTP/1.1 413 "))
             self.assertTrue(transport.disconnecting)
 
-    async def test_chunks(self) -> None:
+    async def test_chunked_body_is_accepted(self) -> None:
         body = b'{"rm":"echo","payload":"x"}'
         client = await self.raw(self.head(b"Transfer-Encoding: chunked") + b"%x\r\n%b\r\n0\r\n\r\n" % (len(body), body))
         await until(lambda: b'"seq":1' in client.got)
 
 
-class Connections(HttpCase):
-    """Who may stay connected, by a clock that stands still."""
+class ConnectionTests(HttpCase):
+    """Connection limits and timeouts, with a fake clock."""
 
     limits = HttpLimits(payload_bytes_max=4 << 20, requests_max=3)
 
@@ -417,20 +408,19 @@ class Connections(HttpCase):
         super().setUp()
 
     async def asked(self, request: bytes = b"GET /healthz HTTP/1.1\r\nHost: n\r\n\r\n") -> Raw:
-        """A connection with an answer."""
+        """Open a connection, and wait for the response to its request."""
         client = await self.raw(request)
         await until(lambda: client.got.endswith(b"\n"))
         return client
 
     async def waiting(self) -> Raw:
-        """A connection whose request is not answered."""
+        """Open a connection whose request stays outstanding."""
         in_progress = len(self.node.holding)
         client = await self.raw(b"GET /v1/kv/a HTTP/1.1\r\nHost: n\r\n\r\n")
         await until(lambda: len(self.node.holding) > in_progress)
         return client
 
-    async def test_idle(self) -> None:
-        """One that is kept alive has a minute from its last answer on, and a clean end."""
+    async def test_idle_connection_closes_cleanly_a_minute_after_its_last_response(self) -> None:
         client = await self.asked()
         self.clock.advance(REQUEST_S - 1)
         client.got = b""
@@ -443,8 +433,7 @@ class Connections(HttpCase):
         self.assertTrue(client.got.endswith(b'{"alive":true}\n'))
         client.reason.trap(ConnectionDone)
 
-    async def test_trickling(self) -> None:
-        """A request has its time from the first byte on, however it comes."""
+    async def test_trickling_request_times_out_from_its_first_byte(self) -> None:
         for start in (b"GET /healthz HTTP/1.1\r\n", b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: 99\r\n\r\n"):
             client = await self.raw(start)
             for _ in range(3):
@@ -456,8 +445,7 @@ class Connections(HttpCase):
             self.assertIn(b"408 Request Timeout", client.got)
             self.assertEqual(self.node.asked, [])
 
-    async def test_places(self) -> None:
-        """The one that was idle for longest makes room for another; whoever waits for an answer stays."""
+    async def test_new_connection_evicts_the_longest_idle_one_but_no_busy_one(self) -> None:
         self.node.holding = []
         waiting = await self.waiting()
         idle = [await self.asked() for _ in range(self.limits.requests_max + BESIDE_MAX - 1)]
@@ -467,22 +455,20 @@ class Connections(HttpCase):
         await idle[1].lost
         self.assertEqual([client for client in (waiting, idle[0], *idle[2:]) if client.lost.called], [])
 
-    async def test_operators(self) -> None:
-        """They are answered however many programs wait."""
+    async def test_operator_routes_are_served_when_clients_are_overloaded(self) -> None:
         self.node.holding = []
         for _ in range(self.limits.requests_max):
             await self.waiting()
         for path in ("/v1/kv/a", "/v1/kv", "/v1/tx/a", "/v1/events"):
             document = await self.refused(429, "overloaded", "GET", path)
-            self.assertIn("ask another node", document["detail"])
+            self.assertIn("use another node", document["detail"])
         self.assertEqual((await self.ask("GET", "/v1/status"))[0], 200)
         self.node.holding.pop(0).callback(0)
-        await until(lambda: not self.api.site.places.are_taken)
+        await until(lambda: not self.api.site.places.is_overloaded)
         self.node.holding = None
         await self.refused(404, "not-found", "GET", "/v1/kv/a")
 
-    async def test_half_bodies(self) -> None:
-        """They take no more than there is room for, all together; each comes in its turn."""
+    async def test_partial_bodies_stay_within_the_receive_budget_and_all_complete(self) -> None:
         size = self.limits.payload_bytes_max - 1024
         self.api.site.room = ReceiveBudget(self.clock, 3 * size)
         head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
@@ -497,17 +483,16 @@ class Connections(HttpCase):
             client.transport.write(b"x")
         await until(lambda: all(b"200 OK" in client.got for client in clients))
 
-    async def test_half_bodies_that_stand_still(self) -> None:
-        """They give way to another one after seconds, unless more of them comes."""
+    async def test_stalled_body_loses_its_budget_but_a_slow_one_keeps_it(self) -> None:
         size = self.limits.payload_bytes_max - 1024
         self.api.site.room = ReceiveBudget(self.clock, 2 * size)
         head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
         still, slow = [await self.raw(head + b"a") for _ in range(2)]
-        await until(lambda: len(self.api.site.room._inside) == 2)
+        await until(lambda: len(self.api.site.room._reserved) == 2)
         whole = await self.raw(head + bytes(size))
         await until(lambda: bool(self.api.site.room._waiting))
         slow.transport.write(b"b")
-        await until(lambda: len(self.api.site.room._still) == 1)
+        await until(lambda: len(self.api.site.room._stalled) == 1)
         self.clock.advance(STILL_S)
         await until(lambda: b"200 OK" in whole.got)
         await still.lost
@@ -515,15 +500,15 @@ class Connections(HttpCase):
         self.assertFalse(slow.lost.called)
 
     def held_bytes(self) -> int:
-        """Of bodies that are not complete."""
+        """Return the total size of the partially received bodies."""
         channels = self.api.site.places._idle
         return sum(request.content.tell() for channel in channels for request in channel.requests if request.content)
 
 
-class Keys(HttpCase):
-    """The key-value store."""
+class KeyValueTests(HttpCase):
+    """Reading, writing and listing keys."""
 
-    async def test_round_trip(self) -> None:
+    async def test_unusual_keys_can_be_put_read_and_deleted(self) -> None:
         for key in ["k", "a/b/c", "/lead", "trail/", "a//b", "ü %?#", "..", ".", "line\nend", "k" * 512]:
             path = "/v1/kv/" + quote(key, safe="")
             code, document, headers = await self.ask("PUT", path, b"\x00\xffvalue")
@@ -543,13 +528,13 @@ class Keys(HttpCase):
         await self.ask("PUT", "/v1/kv/a/b/c", b"1")
         self.assertEqual((await self.ask("GET", "/v1/kv/a%2fb/c"))[1], b"1")
 
-    async def test_write_parameters(self) -> None:
+    async def test_write_parameters_reach_the_node(self) -> None:
         await self.ask("PUT", "/v1/kv/k?mode=3pc&timeout_ms=70&request_id=me&if_version=0", b"v")
         _, payload, mode, timeout_s, request_id = self.node.asked[0]
         self.assertEqual((mode, timeout_s, request_id), (Mode.THREE_PHASE, 0.07, "me"))
         self.assertEqual(payload, self.node.kv.put_payload("k", b"v", 0))
 
-    async def test_if_version(self) -> None:
+    async def test_write_with_a_wrong_if_version_is_aborted(self) -> None:
         _, first, _ = await self.ask("PUT", "/v1/kv/k?if_version=0", b"1")
         document = await self.refused(409, "aborted", "PUT", "/v1/kv/k?if_version=0", b"2")
         self.assertEqual((document["found_version"], document["seq"], document["key"]), (1, 2, "k"))
@@ -557,17 +542,17 @@ class Keys(HttpCase):
         self.assertEqual((await self.ask("GET", "/v1/kv/k"))[1], b"1")
         self.assertEqual((await self.ask("DELETE", f"/v1/kv/k?if_version={first['version']}"))[0], 200)
 
-    async def test_delete_of_nothing(self) -> None:
+    async def test_deleting_a_missing_key_is_not_found(self) -> None:
         document = await self.refused(404, "not-found", "DELETE", "/v1/kv/k")
         self.assertEqual(document["key"], "k")
 
-    async def test_failures(self) -> None:
+    async def test_reads_and_writes_without_a_quorum_get_503(self) -> None:
         for method, path in [("PUT", "/v1/kv/k"), ("DELETE", "/v1/kv/k"), ("GET", "/v1/kv/k"), ("GET", "/v1/kv")]:
             self.node.failure = NoQuorum("alone", (1,))
             document = await self.refused(503, "no-quorum", method, path)
             self.assertEqual(document["who"], [1])
 
-    async def test_consistency(self) -> None:
+    async def test_only_linearizable_reads_use_a_read_barrier(self) -> None:
         await self.ask("PUT", "/v1/kv/k", b"v")
         self.node.asked.clear()
         for path in ["/v1/kv/k", "/v1/kv"]:
@@ -583,7 +568,7 @@ class Keys(HttpCase):
         await self.ask("GET", "/v1/kv?consistency=local&timeout_ms=30")
         self.assertEqual(self.node.asked, [("barrier", 0.03)])
 
-    async def test_list(self) -> None:
+    async def test_list_returns_the_matching_keys_in_order(self) -> None:
         for key, value in [("b", b"2"), ("a/2", b"\xff"), ("a/1", "é\x00".encode()), ("é", b"")]:
             await self.ask("PUT", "/v1/kv/" + quote(key, safe=""), value)
         items = [
@@ -597,8 +582,7 @@ class Keys(HttpCase):
         self.assertEqual([item["key"] for item in everything["items"]], ["a/1", "a/2", "b", "é"])
         self.assertEqual((await self.ask("GET", "/v1/kv?prefix=zz"))[1], {"items": [], "applied": 4})
 
-    async def test_keys_are_put_in_order_first(self) -> None:
-        """In steps between which the node does other things: the listing itself has nothing left to sort."""
+    async def test_keys_are_sorted_cooperatively_before_listing(self) -> None:
         self.patch(sorted_keys, "RUN_KEYS", 2)
         for key in "edcba":
             self.node.submit("kv", self.node.kv.put_payload(key, b""))
@@ -608,9 +592,9 @@ class Keys(HttpCase):
         self.assertEqual(len((await self.ask("GET", "/v1/kv"))[1]["items"]), 5)
         self.assertEqual(steps, [0])
 
-    def test_pieces(self) -> None:
+    def test_large_listing_is_split_into_limited_chunks(self) -> None:
         items = [(str(number), b"x" * 1000, number) for number in range(200)]
-        parts = list(pieces(items, 9))
+        parts = list(chunks(items, 9))
         self.assertGreater(len(parts), 2)
         self.assertLess(max(map(len, parts)), CHUNK_BYTES + 2000)
         document = json.loads(b"".join(parts))
@@ -620,8 +604,7 @@ class Keys(HttpCase):
         for number in range(keys):
             self.node.submit("kv", self.node.kv.put_payload(f"{number:05}", b"x" * 4000))
 
-    async def test_long_list(self) -> None:
-        """It comes in many pieces, as it was when it was asked for."""
+    async def test_long_listing_excludes_later_writes(self) -> None:
         self.fill(200)
         client = await self.raw(b"GET /v1/kv HTTP/1.1\r\nHost: x\r\n\r\n")
         client.transport.pauseProducing()
@@ -633,7 +616,7 @@ class Keys(HttpCase):
         self.assertNotIn(b"late", client.got)
         self.assertEqual(len((await self.ask("GET", "/v1/kv"))[1]["items"]), 201)
 
-    async def test_leaving_a_long_list(self) -> None:
+    async def test_disconnect_during_a_long_listing_is_harmless(self) -> None:
         self.fill(2000)
         client = await self.raw(b"GET /v1/kv HTTP/1.1\r\nHost: x\r\n\r\n")
         client.transport.pauseProducing()
@@ -642,7 +625,7 @@ class Keys(HttpCase):
         await client.lost
         self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
 
-    async def test_bad_input(self) -> None:
+    async def test_invalid_key_or_parameter_is_rejected_by_name(self) -> None:
         cases = [
             ("PUT", "/v1/kv/k?mode=fast", "mode", "expected one of broadcast, 2pc, 3pc"),
             ("PUT", "/v1/kv/k?mode=", "mode", "expected one of"),
@@ -653,7 +636,7 @@ class Keys(HttpCase):
             ("PUT", "/v1/kv/k?timeout_ms=0", "timeout_ms", "from 1 to 600000"),
             ("PUT", "/v1/kv/k?request_id=", "request_id", "1 to 128"),
             ("PUT", "/v1/kv/k?request_id=" + "x" * 129, "request_id", "1 to 128"),
-            ("PUT", "/v1/kv/k?consistency=local", "consistency", "not known"),
+            ("PUT", "/v1/kv/k?consistency=local", "consistency", "unknown query parameter"),
             ("PUT", "/v1/kv/" + "k" * 513, "key", "1 to 512"),
             ("GET", "/v1/kv/" + "k" * 513, "key", "1 to 512"),
             ("DELETE", "/v1/kv/" + "k" * 513, "key", "1 to 512"),
@@ -668,23 +651,22 @@ class Keys(HttpCase):
             self.assertIn(expected, document["detail"])
         self.assertEqual(self.node.asked, [])
 
-    async def test_value_limit(self) -> None:
+    async def test_value_over_the_limit_is_rejected(self) -> None:
         await self.refused(413, "too-large", "PUT", "/v1/kv/k", b"x" * 4096)
         self.assertEqual((await self.ask("PUT", "/v1/kv/k", b"x" * 4000))[0], 200)
 
-    async def test_request_id_of_something_else(self) -> None:
+    async def test_request_id_of_another_kind_of_transaction_is_rejected(self) -> None:
         self.node.outcomes["mine"] = Committed(1, 0, b"no result of a key")
         document = await self.refused(400, "bad-request", "PUT", "/v1/kv/k?request_id=mine", b"v")
         self.assertEqual(document["field"], "request_id")
 
-    async def test_without_a_store(self) -> None:
+    async def test_node_without_a_store_responds_not_found(self) -> None:
         self.api._keys._kv = None
         for method, path in [("GET", "/v1/kv"), ("GET", "/v1/kv/k"), ("PUT", "/v1/kv/k"), ("DELETE", "/v1/kv/k")]:
             document = await self.refused(404, "not-found", method, path)
             self.assertIn("no key-value store", document["detail"])
 
-    async def test_client_leaves_while_waiting(self) -> None:
-        """The submission goes on; its answer, whatever it is, finds nobody and disturbs nobody."""
+    async def test_result_arriving_after_a_disconnect_is_discarded(self) -> None:
         for outcome in [Committed(1, 0, b""), Aborted("late")]:
             self.node.holding = []
             client = await self.raw(b"PUT /v1/kv/k HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\nv")
@@ -700,10 +682,10 @@ class Keys(HttpCase):
         self.assertEqual((await self.ask("GET", "/healthz"))[0], 200)
 
 
-class Absences(HttpCase):
-    """begin, estimate, end, list, dry run."""
+class AbsenceTests(HttpCase):
+    """The routes under ``/v1/inactive``."""
 
-    async def test_life(self) -> None:
+    async def test_absence_can_be_announced_updated_listed_and_ended(self) -> None:
         body = {"kind": "freeze", "expected_ms": 4000, "facts": {"ram_mib": 512, "live": True, "to": None}}
         code, document, _ = await self.ask("POST", "/v1/inactive", body)
         self.assertEqual((code, document), (200, {"change_id": 1, "member": 1, "confirmed": True, "expected_ms": 4000}))
@@ -719,7 +701,7 @@ class Absences(HttpCase):
         await self.refused(404, "not-found", "DELETE", "/v1/inactive/1")
         await self.refused(404, "not-found", "PATCH", "/v1/inactive/1", {"expected_ms": 1})
 
-    async def test_history(self) -> None:
+    async def test_history_lists_past_absences_and_predictions(self) -> None:
         self.node.past = [absence(1), absence(2, "operator")]
         code, document, _ = await self.ask("GET", "/v1/inactive/history")
         self.assertEqual((code, document), (200, self.node.history()))
@@ -727,14 +709,14 @@ class Absences(HttpCase):
         await self.refused(400, "bad-request", "GET", "/v1/inactive/history?last=3")
         await self.refused(405, "method-not-allowed", "DELETE", "/v1/inactive/history")
 
-    async def test_estimated_by_the_node(self) -> None:
+    async def test_node_estimates_the_duration_if_none_is_given(self) -> None:
         _, document, _ = await self.ask(
             "POST", "/v1/inactive", {"kind": "memory", "member": 1, "wait_ms": 10, "source": "me"}
         )
         self.assertEqual(document["expected_ms"], 2000)
         self.assertEqual(self.node.asked, [("memory", None, {}, True, "me", 0.01, 1)])
 
-    async def test_unsafe(self) -> None:
+    async def test_unsafe_absence_reports_the_reason(self) -> None:
         self.node.answer = "2 of 3 voters would be left"
         _, document, _ = await self.ask("POST", "/v1/inactive", {"kind": "freeze"})
         self.assertEqual((document["confirmed"], document["unsafe"]), (False, self.node.answer))
@@ -743,12 +725,12 @@ class Absences(HttpCase):
         self.assertEqual(document, expected)
         self.assertEqual(len(self.node.absences.records), 1)
 
-    async def test_dry_run(self) -> None:
+    async def test_dry_run_announces_nothing(self) -> None:
         _, document, _ = await self.ask("POST", "/v1/inactive", {"kind": "freeze", "dry_run": True})
         self.assertEqual(document, {"change_id": None, "confirmed": False, "dry_run": True, "safe": True})
         self.assertEqual(self.node.absences.records, [])
 
-    async def test_bad_input(self) -> None:
+    async def test_invalid_announcement_is_rejected(self) -> None:
         cases: list[tuple[dict[str, Any], str]] = [
             ({}, "missing required field `kind`"),
             ({"kind": "nap"}, "no kind of change 'nap'"),
@@ -771,27 +753,26 @@ class Absences(HttpCase):
         self.assertEqual(self.node.absences.records, [])
 
 
-class Master(HttpCase):
-    """POST /v1/master."""
+class MasterTests(HttpCase):
+    """``POST /v1/master``."""
 
-    async def test_move(self) -> None:
+    async def test_handover_succeeds_or_reports_why_it_cannot(self) -> None:
         self.assertEqual((await self.ask("POST", "/v1/master", {"to": 2}))[:2], (200, {"master": 2}))
         document = await self.refused(409, "aborted", "POST", "/v1/master", {"to": 3})
         self.assertIn("node 3 is inactive", document["detail"])
         self.node.failure = NoQuorum("alone")
         await self.refused(503, "no-quorum", "POST", "/v1/master", {"to": 1})
 
-    async def test_bad_input(self) -> None:
+    async def test_invalid_target_is_rejected(self) -> None:
         for to in [0, 65536, -1, 9, "2", None, 2.0, True]:
             document = await self.refused(400, "bad-request", "POST", "/v1/master", {"to": to})
             self.assertIn("to", document["field"])
 
 
-class Members(HttpCase):
-    """/v1/members: who belongs to the cluster."""
+class MemberTests(HttpCase):
+    """The routes under ``/v1/members``."""
 
-    async def test_changes(self) -> None:
-        """Each is what the path and the body say; the answer has all members, as a GET does."""
+    async def test_each_route_submits_its_change_and_returns_the_members(self) -> None:
         changes = {
             ("POST", "/v1/members"): ({"node_id": 4, "peer": "db4:1"}, ChangeMember(ADD, 4, "node4", "db4:1")),
             ("PATCH", "/v1/members/2"): ({"peer": "[::1]:1"}, ChangeMember(SET_ADDRESS, 2, peer="[::1]:1")),
@@ -807,15 +788,13 @@ class Members(HttpCase):
         await self.ask("POST", "/v1/members", body)
         self.assertEqual(self.node.asked, [("change", ChangeMember(ADD, 5, "far", "db5:1", Role.LEARNER))])
 
-    async def test_refused(self) -> None:
-        """By the cluster, which says why."""
+    async def test_rejected_change_reports_the_reason(self) -> None:
         for failure, code, kind in ((Unsafe("no"), 409, "aborted"), (NoQuorum("no"), 503, "no-quorum")):
             self.node.failure = failure
             document = await self.refused(code, kind, "DELETE", "/v1/members/2")
             self.assertEqual(document["detail"], "no")
 
-    async def test_bad_input(self) -> None:
-        """Nothing is asked of the cluster."""
+    async def test_invalid_change_is_not_submitted(self) -> None:
         peer = {"node_id": 4, "peer": "db4:1"}
         bodies = {
             "node_id": [{**peer, "node_id": wrong} for wrong in (0, 65536, "4", None)],
@@ -833,17 +812,17 @@ class Members(HttpCase):
         self.assertEqual(self.node.asked, [])
 
 
-class Replacements(HttpCase):
-    """POST /v1/members/ID/replace."""
+class DiskReplacementTests(HttpCase):
+    """``POST /v1/members/ID/replace``."""
 
-    async def test_replace(self) -> None:
+    async def test_replacement_unblocks_the_cluster(self) -> None:
         for body in (None, b"{}"):
             self.node.wait_for("node 2 has a new disk")
             code, document, _ = await self.ask("POST", "/v1/members/2/replace", body)
             self.assertEqual((code, document), (200, {"member": 2, "master": 1, "hindrance": ""}))
         self.assertEqual(self.node.asked, [("replace", 2)] * 2)
 
-    async def test_refused(self) -> None:
+    async def test_rejected_replacement_reports_the_reason(self) -> None:
         document = await self.refused(409, "aborted", "POST", "/v1/members/2/replace")
         self.assertIn("the cluster has a master", document["detail"])
         document = await self.refused(404, "not-found", "POST", "/v1/members/9/replace")
@@ -852,8 +831,8 @@ class Replacements(HttpCase):
         self.node.failure = NoQuorum("this node has stopped")
         await self.refused(503, "no-quorum", "POST", "/v1/members/2/replace")
 
-    async def test_bad_input(self) -> None:
-        """What is not understood could have been a wish not to do it."""
+    async def test_invalid_request_replaces_nothing(self) -> None:
+        """An unknown field such as ``dry_run`` may have been meant to prevent the replacement."""
         self.node.wait_for("node 2 has a new disk")
         document = await self.refused(400, "bad-request", "POST", "/v1/members/2/replace", {"dry_run": True})
         self.assertEqual(document["field"], "dry_run")
@@ -864,8 +843,8 @@ class Replacements(HttpCase):
         self.assertEqual(self.node.asked, [])
 
 
-class Events(HttpCase):
-    """The event stream."""
+class EventRouteTests(HttpCase):
+    """``GET /v1/events``."""
 
     limits = HttpLimits(event_streams_max=3, event_backlog_bytes_max=20_000)
 
@@ -884,7 +863,7 @@ class Events(HttpCase):
     def ids(self, client: Raw) -> list[int]:
         return [int(line[4:]) for line in client.got.split(b"\n") if line.startswith(b"id: ")]
 
-    async def test_stream(self) -> None:
+    async def test_stream_delivers_past_and_new_events(self) -> None:
         client = await self.follow("?from=2")
         self.node.events.add("master_changed", 2, "ünder way", epoch=7)
         await until(lambda: self.ids(client) == [2, 3, 4])
@@ -893,7 +872,7 @@ class Events(HttpCase):
         self.assertEqual(last[-2], b"event: master_changed")
         self.assertEqual(json.loads(last[-1].removeprefix(b"data: ")), self.node.events.kept[-1])
 
-    async def test_where_it_starts(self) -> None:
+    async def test_stream_starts_at_from_or_after_last_event_id(self) -> None:
         cases = [("", "", []), ("", "Last-Event-ID: 1\r\n", [2, 3]), ("?from=0", "", [1, 2, 3])]
         for query, header, expected in [*cases, ("?from=3", "Last-Event-ID: 1\r\n", [3]), ("?from=4", "", [])]:
             client = await self.follow(query, header)
@@ -903,42 +882,41 @@ class Events(HttpCase):
             client.transport.abortConnection()
             await until(lambda: not self.node.events.callbacks)
 
-    async def test_without_following(self) -> None:
+    async def test_stream_without_follow_ends_after_the_retained_events(self) -> None:
         code, content, _ = await self.ask("GET", "/v1/events?from=0&follow=0")
         self.assertEqual((code, content.count(b"event: node_inactive\n")), (200, 3))
 
-    async def test_gaps_are_named(self) -> None:
+    async def test_discarded_events_are_reported_as_a_gap(self) -> None:
         self.node.events.kept = self.node.events.kept[-1:]
         content = (await self.ask("GET", "/v1/events?from=1&follow=0"))[1]
         self.assertIn(b'event: gap\ndata: {"kind":"gap","asked":1,"oldest":3}\n\nid: 3\n', content)
         content = (await self.ask("GET", "/v1/events?from=0&follow=0"))[1]
         self.assertNotIn(b"gap", content)
 
-    async def test_numbers_of_an_earlier_life(self) -> None:
-        """A client that knows more events than there are hears so, and gets all that there are."""
+    async def test_id_from_an_earlier_incarnation_gives_a_gap_and_all_events(self) -> None:
         content = (await self.ask("GET", "/v1/events?follow=0", last_event_id="9"))[1]
         self.assertIn(b'{"kind":"gap","asked":10,"oldest":1}', content)
         self.assertEqual(content.count(b"\nid: "), 3)
 
-    async def test_bad_input(self) -> None:
+    async def test_invalid_parameter_or_event_id_is_rejected(self) -> None:
         await self.refused(400, "bad-request", "GET", "/v1/events?from=x")
         await self.refused(400, "bad-request", "GET", "/v1/events?follow=yes")
         document = await self.refused(400, "bad-request", "GET", "/v1/events", last_event_id="abc")
         self.assertEqual(document["field"], "Last-Event-ID")
 
-    async def test_clients_are_bounded(self) -> None:
+    async def test_stream_over_the_limit_is_rejected(self) -> None:
         for _ in range(3):
             await self.follow()
         await self.refused(429, "overloaded", "GET", "/v1/events")
 
-    async def test_leaving(self) -> None:
+    async def test_disconnect_unsubscribes_the_stream(self) -> None:
         client = await self.follow()
         client.transport.abortConnection()
         await until(lambda: not self.node.events.callbacks)
         self.node.events.add("node_normal")
         self.assertEqual(self.api._streams, set())
 
-    async def test_close(self) -> None:
+    async def test_closing_the_api_ends_the_stream(self) -> None:
         client = await self.follow()
         self.api.close()
         await until(lambda: client.got.endswith(b"0\r\n\r\n"))
@@ -957,8 +935,8 @@ class Events(HttpCase):
         self.node.events.add("node_normal", 3)
         await until(lambda: b"node_normal" in quick.got)
 
-    async def test_reader_that_catches_up(self) -> None:
-        """A pause that stays within the bound loses nothing, and what was there before does not count."""
+    async def test_pause_within_the_backlog_limit_loses_no_events(self) -> None:
+        """Events from before the pause do not count towards the limit."""
         self.node.events.keep = 100_000
         for _ in range(3000):
             self.node.events.add("node_catching_up", 2, "x" * 5000)
@@ -970,8 +948,8 @@ class Events(HttpCase):
         self.assertEqual(self.ids(client), list(range(1, 3005)))
 
 
-class Streams(unittest.TestCase):
-    """One event stream by itself, with a clock and a connection that the test works."""
+class EventStreamTests(unittest.TestCase):
+    """A single event stream, with a fake clock and connection."""
 
     def setUp(self) -> None:
         self.clock = Clock()
@@ -987,7 +965,7 @@ class Streams(unittest.TestCase):
         text: bytes = self.channel.transport.written.getvalue()
         return text
 
-    def test_keep_alive(self) -> None:
+    def test_keep_alive_is_sent_unless_paused(self) -> None:
         stream = self.stream()
         stream.start(follow=True)
         self.clock.advance(14)
@@ -1000,8 +978,7 @@ class Streams(unittest.TestCase):
         stream.stopProducing()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_paused_at_every_write(self) -> None:
-        """A client that takes one piece at a time gets each once, and the gap is named once."""
+    def test_pause_after_every_write_repeats_no_event_or_gap(self) -> None:
         self.log.keep = 2
         for _ in range(5):
             self.log.add("node_normal")

@@ -1,4 +1,4 @@
-"""Backups over HTTP: as fast as the client reads, whole or cut off, and never more than a few."""
+"""Tests of backups over HTTP: back-pressure, failures and the concurrency limit."""
 
 from __future__ import annotations
 
@@ -15,54 +15,51 @@ from txvbcast.errors import NoQuorum, StoreError
 from txvbcast.wire.kv import put_payload
 
 GET = b"GET /v1/backup HTTP/1.1\r\nHost: a\r\n\r\n"
-#: More than the buffers of two sockets take.
+#: Larger than the buffers of both sockets together.
 LARGE = b"." * (1 << 20)
 
 
 class FakeBackup:
-    """Gives pieces at once, one of which may be an error."""
+    """A backup that returns the given chunks immediately, and fails with any that is an exception."""
 
-    def __init__(self, pieces: Iterable[bytes | Exception]) -> None:
-        self._pieces: Iterator[bytes | Exception] = iter(pieces)
+    def __init__(self, chunks: Iterable[bytes | Exception]) -> None:
+        self._chunks: Iterator[bytes | Exception] = iter(chunks)
         self.given = 0
         self.closed = 0
 
     def read(self) -> Deferred[bytes]:
         self.given += 1
-        piece = next(self._pieces, b"")
-        return fail(piece) if isinstance(piece, Exception) else succeed(piece)
+        chunk = next(self._chunks, b"")
+        return fail(chunk) if isinstance(chunk, Exception) else succeed(chunk)
 
     def close(self) -> None:
         self.closed += 1
 
 
 class BackupTests(HttpCase):
-    """What a client gets, and what the node hears."""
+    """``GET /v1/backup``.  The test case is also the node's backup provider."""
 
-    limits = HttpLimits(backups_max=1, backup_still_s=0.1)
+    limits = HttpLimits(backups_max=1, backup_stall_s=0.1)
 
     def setUp(self) -> None:
         self.backups = self
         super().setUp()
         self.node.submit("kv", put_payload("key", b"value"))
-        self.pieces: Iterable[bytes | Exception] = [b"one", b"two"]
+        self.chunks: Iterable[bytes | Exception] = [b"one", b"two"]
         self.begun: list[FakeBackup] = []
 
     def begin(self, without_quorum: bool) -> FakeBackup:
-        """What the interface asks the node for."""
         self.without_quorum = without_quorum
-        self.begun.append(FakeBackup(self.pieces))
+        self.begun.append(FakeBackup(self.chunks))
         return self.begun[-1]
 
-    async def test_whole(self) -> None:
-        """With the seq that it is of."""
+    async def test_backup_is_sent_whole_with_its_seq(self) -> None:
         code, body, headers = await self.ask("GET", "/v1/backup")
         self.assertEqual((code, body, self.begun[0].closed), (200, b"onetwo", 1))
         self.assertEqual(headers.getRawHeaders("content-type"), ["application/octet-stream"])
         self.assertEqual(headers.getRawHeaders("vbcast-applied"), [str(self.node.applied)])
 
-    async def test_head(self) -> None:
-        """Nothing is read for it."""
+    async def test_head_request_starts_no_backup(self) -> None:
         code, body, headers = await self.ask("HEAD", "/v1/backup")
         self.assertEqual((code, body, self.begun), (200, b"", []))
         self.assertEqual(headers.getRawHeaders("vbcast-applied"), [str(self.node.applied)])
@@ -77,60 +74,55 @@ class BackupTests(HttpCase):
         self.assertEqual((code, body), (200, b"onetwo"))
         self.assertEqual((headers.getRawHeaders("vbcast-quorum"), self.without_quorum), (["false"], True))
 
-    async def test_disk_fails(self) -> None:
-        """No client takes a part for the whole."""
-        self.pieces = [b"one", StoreError("the disk is gone"), b"two"]
+    async def test_disk_error_aborts_the_connection(self) -> None:
+        """The client must not mistake a truncated backup for a complete one."""
+        self.chunks = [b"one", StoreError("the disk is gone"), b"two"]
         client = await self.raw(GET)
         await client.lost
         self.assertFalse(client.got.endswith(b"0\r\n\r\n"))
         self.assertFalse(client.reason.check(ConnectionDone))
         self.assertEqual(self.begun[0].closed, 1)
 
-    async def test_slow_client(self) -> None:
-        """No more is read than it takes; one that takes nothing is given up."""
-        self.pieces = repeat(LARGE)
+    async def test_stalled_client_pauses_the_backup_and_is_disconnected(self) -> None:
+        self.chunks = repeat(LARGE)
         client = await self.raw(GET)
         transport: Any = client.transport
         transport.pauseProducing()
         await until(lambda: self.begun and self.begun[0].closed)
         self.assertLess(self.begun[0].given, 32)
 
-    async def test_client_goes(self) -> None:
-        """Then nothing is kept for it, and the next one has its place."""
-        self.pieces = repeat(LARGE)
+    async def test_disconnect_frees_the_backup_slot(self) -> None:
+        self.chunks = repeat(LARGE)
         client = await self.raw(GET)
         await until(lambda: client.got)
         document = await self.refused(429, "overloaded", "GET", "/v1/backup")
-        self.assertIn("1 backups are being read already", document["detail"])
+        self.assertIn("too many backups in progress (1)", document["detail"])
         transport: Any = client.transport
         transport.abortConnection()
         await until(lambda: self.begun[0].closed)
-        self.pieces = [b"one"]
+        self.chunks = [b"one"]
         self.assertEqual((await self.ask("GET", "/v1/backup"))[:2], (200, b"one"))
 
-    async def test_node_stops(self) -> None:
-        """Whoever reads hears the end of the connection."""
-        self.pieces = repeat(LARGE)
+    async def test_shutdown_aborts_the_backup(self) -> None:
+        self.chunks = repeat(LARGE)
         client = await self.raw(GET)
         await until(lambda: client.got)
         self.api.close()
         await client.lost
         self.assertEqual(self.begun[0].closed, 1)
 
-    async def test_nothing(self) -> None:
-        """A node that has just got an empty disk is not taken for a cluster without keys."""
+    async def test_node_that_has_applied_nothing_has_no_backup(self) -> None:
+        """A node with a new, empty disk must not look like a cluster without keys."""
         self.node.applied = 0
         document = await self.refused(404, "not-found", "GET", "/v1/backup")
-        self.assertIn("ask another", document["detail"])
+        self.assertIn("use another node", document["detail"])
 
-    async def test_parameters(self) -> None:
-        """There are none."""
+    async def test_query_parameter_is_rejected(self) -> None:
         await self.refused(400, "bad-request", "GET", "/v1/backup?seq=1")
 
 
 class DisklessTests(HttpCase):
     """A node that cannot make backups."""
 
-    async def test_refused(self) -> None:
-        """It says so."""
+    async def test_backup_is_not_found(self) -> None:
         await self.refused(404, "not-found", "GET", "/v1/backup")

@@ -1,4 +1,4 @@
-"""Transactions on several keys over HTTP."""
+"""Tests of multi-key transactions over HTTP."""
 
 from __future__ import annotations
 
@@ -19,21 +19,20 @@ class KeyCase(Revisions, HttpCase):
     """A node whose store has revisions."""
 
     def held(self) -> dict[str, bytes]:
-        """All keys and values."""
+        """Return all keys and values of the store."""
         return {key: value for key, value, _ in self.node.kv.items()}
 
     async def done(self, method: str, path: str, body: Any = None) -> Any:
-        """The document of a request that has to be done."""
+        """Send a request, assert that it succeeds, and return the response body."""
         code, document, _ = await self.ask(method, path, body)
         self.assertEqual(code, 200, document)
         return document
 
 
-class Transactions(KeyCase):
+class TransactionTests(KeyCase):
     """``POST /v1/kv``."""
 
-    async def test_then(self) -> None:
-        """All steps are one change, and what they read is as of their place."""
+    async def test_operations_are_one_revision_and_see_earlier_ones(self) -> None:
         self.put("jobs/1", "old")
         steps = [
             {"get": "jobs/1"},
@@ -57,15 +56,14 @@ class Transactions(KeyCase):
         self.assertEqual(document, {"succeeded": True, "seq": 3, "revision": 3, "results": results})
         self.assertEqual(self.held(), {})
 
-    async def test_else(self) -> None:
+    async def test_failed_condition_runs_the_else_branch(self) -> None:
         self.put("leader", "n1")
         for value in ("n2", "n3"):
             body = {"if": [{"key": "leader", "version": 0}], "then": [{"put": "leader", "value": value}]}
             document = await self.done("POST", "/v1/kv", {**body, "else": [{"get": "leader"}]})
             self.assertEqual((document["succeeded"], document["results"][0]["value"]), (False, "n1"))
 
-    async def test_conditions(self) -> None:
-        """Each fact, also of all keys with a prefix."""
+    async def test_conditions_compare_each_attribute_of_a_key_or_prefix(self) -> None:
         self.put("a/1", "x")
         self.put("a/2", "y")
         self.put("a/2", "y")
@@ -86,15 +84,13 @@ class Transactions(KeyCase):
             document = await self.done("POST", "/v1/kv", {"if": [condition]})
             self.assertEqual(document["succeeded"], expected, condition)
 
-    async def test_reading_is_no_entry(self) -> None:
-        """It waits until the node has what was committed, and changes nothing."""
+    async def test_read_only_transaction_uses_a_barrier_and_no_log_entry(self) -> None:
         self.put("a", "1")
         document = await self.done("POST", "/v1/kv?timeout_ms=700", {"then": [{"get": "a"}]})
         self.assertEqual((document["seq"], document["results"][0]["value"]), (2, "1"))
         self.assertEqual((self.node.applied, self.node.asked[-1]), (2, ("barrier", 0.7)))
 
-    async def test_long_lists(self) -> None:
-        """More than one answer should hold is left out, and it is said."""
+    async def test_oversized_list_is_truncated_and_marked(self) -> None:
         self.patch(txn_results, "KEYS_MAX", 3)
         for key in "abcd":
             self.put(key)
@@ -106,8 +102,7 @@ class Transactions(KeyCase):
         (result,) = (await self.done("POST", "/v1/kv", {"then": [{"list": ""}]}))["results"]
         self.assertEqual((len(result["items"]), result["more"]), (1, True))
 
-    async def test_many_lists(self) -> None:
-        """The node does other work between them, and all are as of one moment."""
+    async def test_many_lists_yield_to_the_reactor_and_see_one_revision(self) -> None:
         self.patch(kv, "KEYS_AT_ONCE", 1)
         for key in "abc":
             self.put(key)
@@ -118,8 +113,7 @@ class Transactions(KeyCase):
         first, *others = (await asking)["results"]
         self.assertEqual((len(first["items"]), others), (3, [first] * 49))
 
-    async def test_repeat(self) -> None:
-        """It changes nothing again; what was read is told as long as the history goes back so far."""
+    async def test_duplicate_is_not_reapplied_and_returns_reads_until_they_are_compacted(self) -> None:
         self.put("a", "0")
         self.patch(history, "CHANGES", 10)
         self.patch(history, "PART_CHANGES", 5)
@@ -133,13 +127,13 @@ class Transactions(KeyCase):
         self.assertEqual(again, {**first, "results": [{"forgotten": True}, {"key": "a", "version": 3}]})
         self.assertEqual(self.held(), {"a": b"3"})
 
-    async def test_no_such_lease(self) -> None:
+    async def test_missing_lease_fails_the_whole_transaction(self) -> None:
         body = {"then": [{"put": "a", "value": ""}, {"put": "b", "value": "", "lease": 5}]}
         document = await self.refused(404, "not-found", "POST", "/v1/kv", body)
         self.assertIn("there is no such lease", document["detail"])
         self.assertEqual(self.held(), {})
 
-    async def test_bad_input(self) -> None:
+    async def test_invalid_transaction_is_rejected_by_field(self) -> None:
         for body, field, expected in (
             ({"do": []}, "do", "known fields: if, then, else"),
             ({"then": [{"set": "a"}]}, "then[0]", "exactly one of put, get, list, delete, delete_prefix, got set"),
@@ -169,9 +163,9 @@ class Transactions(KeyCase):
         self.assertEqual(document["field"], "request_id")
 
 
-class Early(HttpCase):
-    """While a member may run an earlier program."""
+class BeforeRevisionsTests(HttpCase):
+    """A cluster in which a member may still run a version without revisions."""
 
-    async def test_refused(self) -> None:
+    async def test_transaction_is_aborted(self) -> None:
         document = await self.refused(409, "aborted", "POST", "/v1/kv", {"then": [{"get": "a"}]})
         self.assertIn("start every node with the version that this one has", document["detail"])

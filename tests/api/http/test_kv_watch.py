@@ -1,4 +1,4 @@
-"""Watches of keys over HTTP: nothing is missing, nothing comes twice, and what is not known any more is named."""
+"""Tests of key watches over HTTP: no change is lost or repeated, and gaps are reported."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from txvbcast.wire.kv_operations import Command, Compact, DeleteRangeOp, PutOp, 
 
 
 def documents(stream: bytes) -> list[Any]:
-    """What the events of a stream say that have come whole."""
+    """Parse the data of the complete events in a stream."""
     return [json.loads(line[6:]) for line in stream.split(b"\n")[:-1] if line.startswith(b"data: ")]
 
 
 def seqs(stream: bytes) -> list[int]:
-    """The entries that it tells of."""
+    """Return the seqs of the change events in a stream."""
     return [document["seq"] for document in documents(stream) if document["kind"] == "change"]
 
 
-class Watches(Revisions, HttpCase):
+class WatchRouteTests(Revisions, HttpCase):
     """``GET /v1/kv?watch=1``."""
 
     limits = HttpLimits(watches_max=3)
@@ -42,8 +42,7 @@ class Watches(Revisions, HttpCase):
         await until(lambda: b"\r\n\r\n" in client.got and b"\nid: " in client.got)
         return client
 
-    async def test_changes(self) -> None:
-        """A list and a watch from behind it are everything that ever happens."""
+    async def test_watch_starting_after_a_listing_gets_every_later_change(self) -> None:
         self.put("a/1", "old")
         applied = (await self.ask("GET", "/v1/kv?prefix=a/"))[1]["applied"]
         client = await self.watch(f"&prefix=a/&from={applied + 1}")
@@ -64,16 +63,15 @@ class Watches(Revisions, HttpCase):
         self.assertIn(b"Content-Type: text/event-stream\r\n", client.got)
         self.assertIn(b"id: 6\nevent: change\n", client.got)
 
-    async def test_an_entry_is_one_event(self) -> None:
-        """However many keys it changes, and however often the store is told to perform a part of it."""
+    async def test_entry_that_changes_several_keys_is_one_event(self) -> None:
         client = await self.watch()
         for number in range(3):
-            self.node.applied = 8  # which makes all of them parts of entry 9
+            self.node.applied = 8  # so that all the puts belong to entry 9
             self.put(f"k{number}")
         await until(lambda: seqs(client.got))
         self.assertEqual([len(document["changes"]) for document in documents(client.got)], [3])
 
-    async def test_where_it_begins(self) -> None:
+    async def test_watch_starts_at_from_or_after_last_event_id(self) -> None:
         for key in "abc":
             self.put(key)
         cases = [("", "", []), ("", "Last-Event-ID: 2\r\n", [3, 4]), ("&from=0", "", [2, 3, 4]), ("&from=5", "", [])]
@@ -109,15 +107,13 @@ class Watches(Revisions, HttpCase):
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=9&follow=0")
         self.assertEqual(content, b"id: 8\n\nid: 8\n\n")
 
-    async def test_without_following(self) -> None:
-        """Whoever asks now and then is told where to go on, also if nothing has happened to its own keys."""
+    async def test_poll_ends_with_the_position_after_unrelated_changes(self) -> None:
         self.put("a")
         self.put("b")
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=2&prefix=a&follow=0")
         self.assertEqual((seqs(content), content.endswith(b"\n\nid: 3\n\n")), ([2], True))
 
-    async def test_what_is_gone_is_named(self) -> None:
-        """With the first entry that is known; whoever asks for everything that is known lacks nothing."""
+    async def test_discarded_changes_give_a_gap_unless_starting_from_zero(self) -> None:
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for _ in range(60):
@@ -133,16 +129,14 @@ class Watches(Revisions, HttpCase):
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=50&follow=0")
         self.assertEqual(documents(content)[0], {"kind": "gap", "asked": 50, "oldest": 61})
 
-    async def test_many_changes(self) -> None:
-        """They are looked at in parts, while the node does its other work."""
+    async def test_long_history_is_delivered_over_several_reactor_turns(self) -> None:
         self.patch(kv_watch, "CHANGES_AT_ONCE", 10)
         for number in range(100):
             self.put("ab"[number % 2])
         _, content, _ = await self.ask("GET", "/v1/kv?watch=1&from=0&prefix=b&follow=0")
         self.assertEqual(seqs(content), list(range(3, 102, 2)))
 
-    async def test_slow_reader(self) -> None:
-        """It misses nothing, and the node keeps nothing for it."""
+    async def test_slow_reader_misses_no_changes(self) -> None:
         slow = await self.watch()
         slow.transport.pauseProducing()
         (watch,) = self.api._keys._watches
@@ -155,26 +149,28 @@ class Watches(Revisions, HttpCase):
         await until(lambda: slow.got.endswith(b"\n\n\r\n") and seqs(slow.got)[-1:] == [self.node.applied])
         self.assertEqual(seqs(slow.got), list(range(2, self.node.applied + 1)))
 
-    async def test_large_entry(self) -> None:
-        """It comes in parts, of which only the last has an id: whoever comes back before that hears all of it again."""
+    async def test_large_entry_is_split_and_only_its_last_part_has_an_id(self) -> None:
+        """A client that reconnects before the last part must receive the whole entry again."""
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         for number in range(35):
             self.put(f"{number:02}")
         self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
         for prefix, counts in (("", [10, 10, 10, 5]), ("0", [10, 0]), ("15", [1, 0]), ("34", [1]), ("x", [])):
             _, content, _ = await self.ask("GET", f"/v1/kv?watch=1&from=37&follow=0&prefix={prefix}")
-            told = documents(content)
-            self.assertEqual([len(document["changes"]) for document in told], counts, prefix)
-            self.assertEqual(["more" in document for document in told], [True] * (len(told) - 1) + [False] * bool(told))
-            self.assertEqual(content.count(b"id: 37\nevent"), bool(told))
+            received = documents(content)
+            self.assertEqual([len(document["changes"]) for document in received], counts, prefix)
+            self.assertEqual(
+                ["more" in document for document in received], [True] * (len(received) - 1) + [False] * bool(received)
+            )
+            self.assertEqual(content.count(b"id: 37\nevent"), bool(received))
 
-    async def test_bad_input(self) -> None:
+    async def test_invalid_parameter_is_rejected(self) -> None:
         for query in ("watch=2", "watch=1&from=x", "watch=1&follow=yes", "watch=1&consistency=local", "from=3"):
             await self.refused(400, "bad-request", "GET", f"/v1/kv?{query}")
         await self.refused(400, "bad-request", "GET", "/v1/kv?watch=1", last_event_id="abc")
         self.assertEqual((await self.ask("HEAD", "/v1/kv?watch=1"))[:2], (200, b""))
 
-    async def test_clients_are_bounded(self) -> None:
+    async def test_watch_over_the_limit_is_rejected_until_one_closes(self) -> None:
         clients = [await self.watch() for _ in range(3)]
         await self.refused(429, "overloaded", "GET", "/v1/kv?watch=1")
         clients[0].transport.abortConnection()
@@ -185,16 +181,16 @@ class Watches(Revisions, HttpCase):
         self.assertEqual(self.node.kv._listeners, [])
 
 
-class Early(HttpCase):
-    """While a member may run an earlier program."""
+class BeforeRevisionsTests(HttpCase):
+    """A cluster in which a member may still run a version without revisions."""
 
-    async def test_refused(self) -> None:
+    async def test_watch_is_aborted(self) -> None:
         document = await self.refused(409, "aborted", "GET", "/v1/kv?watch=1")
         self.assertIn("start every node with the version that this one has", document["detail"])
 
 
-class Apart(unittest.TestCase):
-    """A watch by itself, with a clock that the test works."""
+class KeyWatchTests(unittest.TestCase):
+    """A single watch, with a fake clock and connection."""
 
     def setUp(self) -> None:
         self.node, self.clock, self.channel = FakeNode(), Clock(), DummyChannel()
@@ -210,8 +206,7 @@ class Apart(unittest.TestCase):
     def written(self) -> bytes:
         return self.channel.transport.written.getvalue()
 
-    def test_place(self) -> None:
-        """A quiet one says how far it is: whoever comes back after long goes on there."""
+    def test_quiet_watch_sends_its_position_as_keep_alive(self) -> None:
         watch = self.watch("quiet")
         self.node.applied = 6
         self.node.submit("kv", put_payload("other", ""))
@@ -255,8 +250,7 @@ class Apart(unittest.TestCase):
         events = self.install(PutOp(b"a", b""), DeleteRangeOp(b"a", None), Compact(3))
         self.assertEqual(events, [("gap", 3), ("change", 3)])
 
-    def test_forgotten_half_way(self) -> None:
-        """A slow client has read only a part of an entry: the gap begins with that entry."""
+    def test_gap_starts_at_a_partially_sent_entry_that_was_discarded(self) -> None:
         for module in (change_feed, kv_watch):
             self.patch(module, "CHANGES_AT_ONCE", 10)
         self.patch(history, "CHANGES", 20)

@@ -1,6 +1,6 @@
-"""The metrics of a node, and what ``examples/prometheus/`` makes of them.
+"""Tests of a node's metrics and of the examples in ``examples/prometheus/``.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes the table of ``docs/reference/metrics.md`` anew.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates the table in ``docs/reference/metrics.md``.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ BEGIN, END = "<!-- generated from txvbcast/api/http/metrics.py: begin -->\n", "<
 EXAMPLES = ROOT / "examples" / "prometheus"
 BOARD = json.loads((EXAMPLES / "board.json").read_text())
 
-#: What Prometheus asks for.
+#: The ``Accept`` header that Prometheus sends.
 OPENMETRICS = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,*/*;q=0.1"
 
-#: Names as users may choose them.
+#: A user-chosen name that needs escaping.
 ODD = '<script>alert("1")</script>\\ {x="y"} ü\u2028'
 
 
 def table() -> str:
-    """The metrics of today."""
-    lines = ["| metric | labels | kind | |", "| --- | --- | --- | --- |"]
-    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.told} |" for each in METRICS]
+    """Return the Markdown table of the current metrics."""
+    lines = ["| metric | labels | type | description |", "| --- | --- | --- | --- |"]
+    lines += [f"| `{each.name}` | {', '.join(each.labels)} | {each.kind} | {each.help} |" for each in METRICS]
     return "\n".join(lines)
 
 
@@ -52,7 +52,7 @@ if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
 
 
 def real_status() -> dict[str, Any]:
-    """That of a real node, as ``docs/reference/http-api.md`` shows it."""
+    """Return the status of a real node, from the example in ``docs/reference/http-api.md``."""
     found = re.search(
         r"GET /v1/status\n```\n```http\n200 OK\n[^\n]*\n\n(.*?)```",
         (ROOT / "docs" / "reference/http-api.md").read_text(),
@@ -64,7 +64,7 @@ def real_status() -> dict[str, Any]:
 
 
 class Node:
-    """One whose status is given."""
+    """A metrics source with a fixed status."""
 
     def __init__(self) -> None:
         self.figures = NodeMetrics()
@@ -74,8 +74,8 @@ class Node:
         return self.document
 
 
-class Turns(Clock):
-    """:ivar count: how often somebody has let others have their turn."""
+class CountingClock(Clock):
+    """A clock that counts how often the code under test yields to the reactor."""
 
     count = 0
 
@@ -85,42 +85,40 @@ class Turns(Clock):
 
 
 class MetricsTests(unittest.SynchronousTestCase):
-    """What a node tells."""
+    """The response to ``GET /metrics``."""
 
     def setUp(self) -> None:
         self.node = Node()
-        self.clock = Turns()
+        self.clock = CountingClock()
 
-    def page(self, accepted: str = "") -> str:
-        """As it is now."""
-        found = Deferred.fromCoroutine(Metrics(self.node, self.clock).page(accepted))
+    def render(self, accepted: str = "") -> str:
+        """Scrape the metrics with the given ``Accept`` header."""
+        found = Deferred.fromCoroutine(Metrics(self.node, self.clock).render(accepted))
         self.clock.advance(0)
         text, kind = self.successResultOf(found)
         self.assertTrue(kind.startswith("application/openmetrics-text; version=1.0.0" if accepted else "text/plain"))
         return str(text.decode())
 
     def samples(self) -> dict[tuple[str, ...], float]:
-        """By name and the values of the labels, the same in both forms."""
+        """Return the samples by name and label values, and assert that both exposition formats agree."""
         forms = []
         for read, accepted in ((read_text, ""), (read_openmetrics, OPENMETRICS)):
-            found = [sample for family in read(self.page(accepted)) for sample in family.samples]
+            found = [sample for family in read(self.render(accepted)) for sample in family.samples]
             ours = [each for each in found if each.name.startswith("txvbcast_")]
             named = [(each.name, *(value for _, value in sorted(each.labels.items()))) for each in ours]
             forms.append(dict(zip(named, (each.value for each in ours), strict=True)))
-            self.assertEqual(len(forms[-1]), len(ours), "no series is there twice")
+            self.assertEqual(len(forms[-1]), len(ours), "duplicate series")
         self.assertEqual(forms[0], forms[1])
         return forms[0]
 
-    def test_all(self) -> None:
-        """Each has samples but those for which nothing has happened, or that this node does not know."""
+    def test_every_metric_with_data_has_samples(self) -> None:
         names = {name for name, *_ in self.samples()}
         lacking = {each.name for each in METRICS if not {each.name, f"{each.name}_bucket"} & names}
-        told = {each.name for each in METRICS if "absences" in each.name}
-        told |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
-        self.assertEqual(lacking, told | {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining")})
+        expected = {each.name for each in METRICS if "absences" in each.name}
+        expected |= {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
+        self.assertEqual(lacking, expected | {f"txvbcast_member_{name}_seconds" for name in ("expected", "remaining")})
 
-    def test_values(self) -> None:
-        """Base units, and one of several."""
+    def test_values_use_base_units_and_standing_is_one_hot(self) -> None:
         self.node.document["members"][1] |= {"standing": "inactive", "expected_ms": 2500, "remaining_ms": 0}
         self.node.document["disk"]["full_in_ms"] = 1500
         found = self.samples()
@@ -130,8 +128,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         of_members = [(key[3], value) for key, value in found.items() if key[0] == "txvbcast_member_standing"]
         self.assertEqual(dict(of_members[4:8]), {"normal": 0, "inactive": 1, "catching_up": 0, "failed": 0})
 
-    def test_figures(self) -> None:
-        """What is counted for each flight."""
+    def test_flight_latencies_fill_cumulative_buckets(self) -> None:
         latencies = self.node.figures.committed[Mode.TWO_PHASE]
         for latency_s in (0.0004, 0.0005, 0.003, 100.0):
             latencies.observe(latency_s, 10)
@@ -141,8 +138,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(buckets, {"0.0005": 2, "0.002": 2, "8.0": 3, "+Inf": 4})
         self.assertEqual(found["txvbcast_commit_seconds_count", "2pc"], 4)
 
-    def test_names(self) -> None:
-        """What users have chosen stays text."""
+    def test_user_chosen_names_are_escaped(self) -> None:
         self.node.document["cluster"] = self.node.document["members"][0]["name"] = ODD
         absence = {"kind": "freeze", "source": f"{ODD}\nup 0", "ended": 3, "confirmed": 1, "unsafe": 0, "overdue": 0}
         self.node.document["absences"] = [absence | {"announced_s_total": 1.5, "actual_s_total": 2.5}]
@@ -151,37 +147,32 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(found["txvbcast_member_linked", "1", ODD], 1)
         self.assertEqual(found["txvbcast_absences_total", "freeze", f"{ODD}\nup 0"], 3)
 
-    def test_witness(self) -> None:
-        """It has no leases."""
+    def test_witness_has_no_lease_count(self) -> None:
         self.node.document |= {"leases": None, "disk": None, "master": None}
         found = self.samples()
         self.assertNotIn(("txvbcast_leases",), found)
         self.assertEqual(found["txvbcast_leases_held",], 0)
 
-    def test_large(self) -> None:
-        """However much there is to tell, others have their turn meanwhile."""
-        self.page()
+    def test_large_response_yields_to_the_reactor_more_often(self) -> None:
+        self.render()
         few = self.clock.count
         kinds = [f"kind {number}" for number in range(100)]
         counts = dict.fromkeys(("ended", "confirmed", "unsafe", "overdue", "announced_s_total", "actual_s_total"), 1)
         self.node.document["absences"] = [{"kind": kind, "source": OTHERS, **counts} for kind in kinds]
-        self.page()
+        self.render()
         self.assertEqual(self.clock.count - few, few + len(counts))
 
-    def test_page(self) -> None:
-        """The table of ``docs/reference/metrics.md`` is what there is."""
+    def test_documented_table_matches_the_metrics(self) -> None:
         _, begin, rest = PAGE.read_text().partition(BEGIN)
-        self.assertEqual(rest.partition(END)[0].strip(), table(), "TXVBCAST_REWRITE_DOCS=1 writes it anew")
+        self.assertEqual(rest.partition(END)[0].strip(), table(), "regenerate it with TXVBCAST_REWRITE_DOCS=1")
 
     @extended
-    def test_words(self) -> None:
-        """Prometheus' own tool finds nothing wrong with names, units and help."""
+    def test_promtool_accepts_names_units_and_help(self) -> None:
         need_prometheus()
-        done = subprocess.run(["promtool", "check", "metrics"], input=self.page(), capture_output=True, text=True)
+        done = subprocess.run(["promtool", "check", "metrics"], input=self.render(), capture_output=True, text=True)
         self.assertEqual((done.returncode, done.stdout + done.stderr), (0, ""))
 
-    def test_failures(self) -> None:
-        """By the words that HTTP has for them."""
+    def test_failure_labels_match_the_http_error_kinds(self) -> None:
         counted = [labels[0] for name, *labels in self.samples() if name == "txvbcast_transactions_failed_total"]
         self.assertEqual(sorted(counted), sorted(FAILURES.values()))
 
@@ -195,18 +186,16 @@ class ExampleTests(unittest.SynchronousTestCase):
         self.assertEqual(done.returncode, 0, done.stdout + done.stderr)
 
     @extended
-    def test_alerts(self) -> None:
-        """They fire when they should, and else not."""
+    def test_alert_rules_pass_their_promtool_tests(self) -> None:
         self.promtool("check", "rules", "alerts.yml")
         self.promtool("test", "rules", "alerts_test.yml")
 
     @extended
-    def test_configuration(self) -> None:
-        """It is one, though its token is not there yet."""
+    def test_configuration_has_valid_syntax(self) -> None:
+        """Only the syntax can be checked, because the token file does not exist."""
         self.promtool("check", "config", "--syntax-only", "prometheus.yml")
 
-    def test_every_alert(self) -> None:
-        """Each has a test in which it fires, and its row on the page."""
+    def test_every_alert_is_tested_and_documented(self) -> None:
         (group,) = yaml.safe_load((EXAMPLES / "alerts.yml").read_text())["groups"]
         names = [rule["alert"] for rule in group["rules"]]
         tests = yaml.safe_load((EXAMPLES / "alerts_test.yml").read_text())["tests"]
@@ -214,15 +203,14 @@ class ExampleTests(unittest.SynchronousTestCase):
         self.assertEqual(fired, names)
         self.assertEqual(re.findall(r"^\| (Txvbcast\w+) \|", PAGE.read_text(), re.M), names)
 
-    def test_board(self) -> None:
-        """Its panels have numbers of their own, and none covers another."""
+    def test_grafana_panels_have_unique_ids_and_do_not_overlap(self) -> None:
         panels = BOARD["panels"]
         self.assertEqual([panel["id"] for panel in panels], list(range(1, len(panels) + 1)))
         fields = [
             (x, y)
-            for place in (panel["gridPos"] for panel in panels)
+            for position in (panel["gridPos"] for panel in panels)
             for x, y in itertools.product(
-                range(place["x"], place["x"] + place["w"]), range(place["y"], place["y"] + place["h"])
+                range(position["x"], position["x"] + position["w"]), range(position["y"], position["y"] + position["h"])
             )
         ]
         self.assertEqual(len(set(fields)), len(fields))

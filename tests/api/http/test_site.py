@@ -1,4 +1,4 @@
-"""What the connections of the HTTP interface come to when its node stops and the process goes on."""
+"""Tests of HTTP connections when the client disconnects early or the node stops."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from txvbcast.security.access import NOBODY, OPEN, AuthContext, Unauthenticated
 
 
 class Slow(Resource):
-    """Answers when it is told to."""
+    """A resource whose response is written by the test."""
 
     isLeaf = True
     request: Request
@@ -51,10 +51,9 @@ class SlowAuthenticationTests(unittest.TestCase):
 
 
 class StoppedTests(unittest.TestCase):
-    """A node whose disk was full goes on in the same process: nobody may ask the one that was."""
+    """A node restarts in the same process after a full disk, so clients must not reach the stopped instance."""
 
-    def test_connections_end(self) -> None:
-        """One that is idle or comes late at once, one that waits for an answer when it has that."""
+    def test_idle_and_late_connections_close_at_once_and_busy_ones_after_the_response(self) -> None:
         slow = Slow()
         site = ApiSite(slow, 1000, 10, Clock())
         site.doStart()

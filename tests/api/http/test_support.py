@@ -1,4 +1,4 @@
-"""What ``GET /v1/support`` leaves out."""
+"""Tests of redaction in ``GET /v1/support``."""
 
 from __future__ import annotations
 
@@ -18,26 +18,30 @@ SECRET = "unspeakable"
 
 
 class RedactorTests(unittest.SynchronousTestCase):
-    """Texts."""
+    """Redaction of strings."""
 
-    def test_patterns(self) -> None:
+    def test_known_secret_patterns_are_redacted(self) -> None:
         redactor = Redactor()
         for text, left in (
-            (f"hooks[0] has failed; it has printed '{SECRET}\\n'", "hooks[0] has failed; it has printed (left out)"),
-            (f"it ended with exit code 3: {SECRET}: more", "it ended with exit code 3: (left out)"),
-            (f"f:3: a.b: expected text, got '{SECRET}'", "f:3: a.b: expected text, got (left out)"),
-            (f"cannot reach https://ann:{SECRET}@host:1/x", "cannot reach https://(left out)@host:1/x"),
-            (f"Authorization: Bearer {SECRET}", "Authorization: Bearer (left out)"),
-            (f"run --api-key={SECRET} --force", "run --api-key=(left out) --force"),
-            (f'{{"password": "{SECRET}"}}', '{"password": (left out)'),
+            (f"hooks[0] has failed; it has printed '{SECRET}\\n'", "hooks[0] has failed; it has printed (redacted)"),
+            (f"it ended with exit code 3: {SECRET}: more", "it ended with exit code 3: (redacted)"),
+            (f"exited with code 3; output: '{SECRET}'", "exited with code 3; output: (redacted)"),
+            (f"exited with code 3: {SECRET}: more", "exited with code 3: (redacted)"),
+            (f"terminated by signal 9: {SECRET}", "terminated by signal 9: (redacted)"),
+            (f"printed an invalid line b'{SECRET}': not JSON", "printed an invalid line (redacted)"),
+            (f"f:3: a.b: expected text, got '{SECRET}'", "f:3: a.b: expected text, got (redacted)"),
+            (f"cannot reach https://ann:{SECRET}@host:1/x", "cannot reach https://(redacted)@host:1/x"),
+            (f"Authorization: Bearer {SECRET}", "Authorization: Bearer (redacted)"),
+            (f"run --api-key={SECRET} --force", "run --api-key=(redacted) --force"),
+            (f'{{"password": "{SECRET}"}}', '{"password": (redacted)'),
             (
                 f"-----BEGIN PRIVATE KEY-----\n{SECRET}\n-----END PRIVATE KEY-----",
-                "-----BEGIN PRIVATE KEY-----(left out)-----END PRIVATE KEY-----",
+                "-----BEGIN PRIVATE KEY-----(redacted)-----END PRIVATE KEY-----",
             ),
         ):
             self.assertEqual(redactor.text(text), left)
 
-    def test_what_stays(self) -> None:
+    def test_text_without_secrets_is_unchanged(self) -> None:
         for text in (
             "node_inactive node 1: it announced its absence (freeze) (standing inactive, expected_ms 4000)",
             "adapter qmp hears unix:/run/guest.sock",
@@ -46,21 +50,20 @@ class RedactorTests(unittest.SynchronousTestCase):
         ):
             self.assertEqual(Redactor().text(text), text)
 
-    def test_words(self) -> None:
-        """Longer ones first, short ones not at all; names of fields stay."""
+    def test_longest_word_is_redacted_first_and_short_words_and_keys_are_kept(self) -> None:
         redactor = Redactor(["-c", SECRET, f"{SECRET}-and-more"])
         found = redactor.redact_json({SECRET: [f"a -c {SECRET}-and-more", 3, None, {"b": (SECRET, True)}]})
-        self.assertEqual(found, {SECRET: ["a -c (left out)", 3, None, {"b": ["(left out)", True]}]})
+        self.assertEqual(found, {SECRET: ["a -c (redacted)", 3, None, {"b": ["(redacted)", True]}]})
 
 
 class SettingsTests(unittest.SynchronousTestCase):
-    """A configuration."""
+    """Redaction of the configuration."""
 
     def setUp(self) -> None:
         (path,) = write_cluster(Path(self.mktemp()), 1, ["127.0.0.1"], 8400, "rack", insecure=True)
         self.config: Config = load(path)
 
-    def test_secrets(self) -> None:
+    def test_command_arguments_and_third_party_options_are_redacted(self) -> None:
         options = {"dsn": SECRET, "pool": {"size": 3, "names": [SECRET]}}
         config = attrs.evolve(
             self.config,
@@ -74,12 +77,11 @@ class SettingsTests(unittest.SynchronousTestCase):
         document, words = settings_of(config, ("qmp", "command"))
         self.assertNotIn(SECRET, json.dumps(document))
         self.assertEqual(set(words), {SECRET, "--as"})
-        self.assertEqual(document["hooks"][0]["command"], ["/bin/tell", "(left out)", "(left out)"])
+        self.assertEqual(document["hooks"][0]["command"], ["/bin/tell", "(redacted)", "(redacted)"])
         self.assertEqual(document["adapters"][0]["options"], {"socket": "unix:q"})
-        hidden = {"dsn": "(left out)", "pool": {"size": 3, "names": ["(left out)"]}}
+        hidden = {"dsn": "(redacted)", "pool": {"size": 3, "names": ["(redacted)"]}}
         self.assertEqual(document["resource_managers"][0]["options"], hidden)
 
-    def test_the_rest(self) -> None:
-        """Is there, ready for JSON."""
+    def test_other_settings_are_kept_and_serializable(self) -> None:
         document, words = settings_of(self.config, ())
         self.assertEqual((json.loads(json.dumps(document))["listen"]["http"]["port"], words), (8412, []))

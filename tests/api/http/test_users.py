@@ -1,4 +1,4 @@
-"""Users and roles over HTTP; and what each path, and each query of a client, needs."""
+"""Tests of user and role management, and of the permissions for each HTTP route and native query."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from txvbcast.wire.users import encode_command as encode_users
 EVE = AuthContext(Trust.NAMED, "eve")
 LEASE = 7
 
-#: A request for every path, all about the key or the lease that eve may not touch unless she is told to be allowed.
+#: A sample request for every route.  All use a key or lease that eve can only access once she is granted permission.
 REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
     ("GET", "/v1/status"): ("/v1/status", None),
     ("GET", "/metrics"): ("/metrics", None),
@@ -84,7 +84,7 @@ REQUESTS: dict[tuple[str, str], tuple[str, Any]] = {
 
 
 def allow(node: FakeNode, *roles: str) -> None:
-    """Have eve these roles alone; ``elsewhere`` is for keys that nobody asks for here."""
+    """Give eve exactly these roles.  The role ``elsewhere`` covers keys that no sample request uses."""
     node.users.roles["elsewhere"] = (Permission(Allowed.WRITE, b"x/", b"x0"),)
     node.users.roles["k"] = (Permission(Allowed.WRITE, b"k", b"l"),)
     node.users.put("eve", User(roles))
@@ -101,20 +101,19 @@ class UsersCase(Revisions, HttpCase):
             node, 1, self.clock, node.kv, limits=self.limits, leases=node.leases, access=node.users, users=changes
         )
 
-    def come(self, auth: AuthContext) -> None:
-        """Requests are this one's from now on, whatever their connection says."""
+    def authenticate_as(self, auth: AuthContext) -> None:
+        """Treat all further requests as authenticated as ``auth``, regardless of their connection."""
         self.patch(ApiRequest, "auth", property(lambda request: auth, lambda request, told: None))
 
 
-class RightsTests(UsersCase):
-    """Every path."""
+class RoutePermissionTests(UsersCase):
+    """The permissions that each HTTP route requires."""
 
     def setUp(self) -> None:
         super().setUp()
         self.patch(self.node, "status", real_status)
 
-    def test_every_path_has_its_need(self) -> None:
-        """And here its request, too."""
+    def test_every_route_has_a_requirement_and_a_sample_request(self) -> None:
         declared = {
             (method, rule.rule) for rule in HttpApi.app.url_map.iter_rules() for method in rule.methods - {"HEAD"}
         }
@@ -122,17 +121,16 @@ class RightsTests(UsersCase):
         self.assertEqual(set(REQUESTS), declared)
 
     async def statuses(self, *roles: str) -> dict[tuple[str, str], int]:
-        """What eve hears from each path with these roles alone."""
+        """Return the status that eve gets from each route with exactly these roles."""
         found = {}
-        for place, (path, body) in REQUESTS.items():
+        for route, (path, body) in REQUESTS.items():
             allow(self.node, *roles)
             self.node.submit("kv", encode_command(PutOp(b"k", b"", LEASE)))
-            found[place], _, _ = await self.ask(place[0], path, body)
+            found[route], _, _ = await self.ask(route[0], path, body)
         return found
 
-    async def test_nobody(self) -> None:
-        """Whoever has not said who he is may see whether the node is well."""
-        self.come(NOBODY)
+    async def test_anonymous_caller_gets_only_health_checks_and_static_files(self) -> None:
+        self.authenticate_as(NOBODY)
         for (method, _), (path, body) in REQUESTS.items():
             code, document, headers = await self.ask(method, path, body)
             if path in ("/healthz", "/readyz", "/page/main.js"):
@@ -143,33 +141,31 @@ class RightsTests(UsersCase):
                 self.assertIn("Log in" if path == "/" else "urn:txvbcast:error:unauthenticated", told)
                 self.assertIn("Basic", headers.getRawHeaders("www-authenticate")[0])
 
-    async def test_rights(self) -> None:
-        """Somebody has no rights, then some for other keys, then for these, then others, then all."""
+    async def test_each_role_allows_exactly_its_routes(self) -> None:
         self.node.submit("kv", encode_command(PutOp(b"k", b"")))
         self.node.submit("kv", encode_command(GrantLease(LEASE, 60)))
-        self.come(EVE)
+        self.authenticate_as(EVE)
         needs = HttpApi.route.needs
         of_keys, free = (
             {READ_KEYS, WRITE_KEYS, KEYS, KEEP, TRANSACTION},
-            {place for place, need in needs.items() if need is NOTHING},
+            {route for route, need in needs.items() if need is NOTHING},
         )
-        told = {place: need.told.partition(";")[0] for place, need in needs.items()}
-        refused = {place for place, status in (await self.statuses()).items() if status == 403}
+        told = {route: need.told.partition(";")[0] for route, need in needs.items()}
+        refused = {route for route, status in (await self.statuses()).items() if status == 403}
         self.assertEqual(refused, set(needs) - free)
-        refused = {place for place, status in (await self.statuses("elsewhere")).items() if status == 403}
-        above = {place for place in needs if told[place] in ("`operate`", "`admin`")}
-        self.assertEqual(refused, above | {place for place, need in needs.items() if need in of_keys})
+        refused = {route for route, status in (await self.statuses("elsewhere")).items() if status == 403}
+        above = {route for route in needs if told[route] in ("`operate`", "`admin`")}
+        self.assertEqual(refused, above | {route for route, need in needs.items() if need in of_keys})
         for roles, allowed in (
             (("k",), ()),
             (("k", "operate"), ("`operate`",)),
             (("admin",), ("`operate`", "`admin`")),
         ):
-            refused = {place for place, status in (await self.statuses(*roles)).items() if status == 403}
-            self.assertEqual(refused, {place for place in above if told[place] not in allowed}, roles)
+            refused = {route for route, status in (await self.statuses(*roles)).items() if status == 403}
+            self.assertEqual(refused, {route for route in above if told[route] not in allowed}, roles)
 
-    async def test_transactions(self) -> None:
-        """Each part of one is looked at."""
-        self.come(EVE)
+    async def test_every_part_of_a_transaction_is_checked(self) -> None:
+        self.authenticate_as(EVE)
         allow(self.node, "k")
         for body, code in (
             ({"then": [{"put": "k1", "value": ""}, {"delete_prefix": "k"}, {"list": "k"}]}, 200),
@@ -187,19 +183,17 @@ class RightsTests(UsersCase):
             body = {"rm": rm, "payload_b64": base64.b64encode(payload).decode()}
             self.assertEqual((await self.ask("POST", "/v1/tx", body))[0], code, rm)
 
-    async def test_lease_of_another(self) -> None:
-        """Whoever could not delete its keys can neither have his own go with it nor keep it."""
+    async def test_lease_with_forbidden_keys_cannot_be_used_renewed_or_revoked(self) -> None:
         self.node.submit("kv", encode_command(GrantLease(LEASE, 60)))
         self.node.submit("kv", encode_command(PutOp(b"j", b"", LEASE)))
-        self.come(EVE)
+        self.authenticate_as(EVE)
         allow(self.node, "k")
         for method, path in (("PUT", "/v1/kv/k?lease=7"), ("POST", "/v1/leases/7/keep"), ("DELETE", "/v1/leases/7")):
             document = await self.refused(403, "forbidden", method, path)
             self.assertIn("user eve may not write 'j'", document["detail"])
 
-    async def test_streams_end(self) -> None:
-        """With the right that has allowed them."""
-        self.come(EVE)
+    async def test_stream_ends_when_its_permission_is_revoked(self) -> None:
+        self.authenticate_as(EVE)
         for path, role in (("/v1/kv?watch=1&prefix=k", "k"), ("/v1/events", "read")):
             allow(self.node, role)
             client = await self.raw(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
@@ -211,15 +205,14 @@ class RightsTests(UsersCase):
 
 
 class AdministrationTests(UsersCase):
-    """What administrators do."""
+    """Managing users, tokens and roles."""
 
     async def done(self, method: str, path: str, body: Any = None) -> Any:
         code, document, _ = await self.ask(method, path, body)
         self.assertEqual(code, 200, document)
         return document
 
-    async def test_user(self) -> None:
-        """A user's life."""
+    async def test_user_can_be_added_changed_given_a_token_and_removed(self) -> None:
         eve = {"name": "eve/é", "roles": ["read"], "has_password": True, "tokens": []}
         added = await self.done("POST", "/v1/users", {"name": "eve/é", "roles": ["read"], "password": "secret"})
         self.assertEqual(added, eve)
@@ -236,12 +229,11 @@ class AdministrationTests(UsersCase):
         await self.done("DELETE", f"/v1/tokens/{token['id']}")
         await self.done("DELETE", "/v1/users/eve/%C3%A9")
         await self.refused(404, "not-found", "GET", "/v1/users/eve/%C3%A9")
-        said = repr(self.node.asked)
-        self.assertNotIn("secret", said)
-        self.assertNotIn(token["token"], said)
+        text = repr(self.node.asked)
+        self.assertNotIn("secret", text)
+        self.assertNotIn(token["token"], text)
 
-    async def test_role(self) -> None:
-        """Keys are told as they were given, whatever they are."""
+    async def test_role_returns_its_key_ranges_in_the_form_given(self) -> None:
         keys = [{"key": "a"}, {"prefix": "a/"}, {"prefix": ""}, {"key": "b", "end": "d"}, {"key": "b", "end": ""}]
         keys += [{"key_b64": "/w=="}, {"prefix_b64": "/wA="}]
         allow = [{"right": "read", **each} for each in keys]
@@ -255,8 +247,8 @@ class AdministrationTests(UsersCase):
         await self.done("DELETE", "/v1/roles/app")
         await self.refused(404, "not-found", "GET", "/v1/roles/app")
 
-    async def test_refusals(self) -> None:
-        for status, kind, method, path, body, said in (
+    async def test_invalid_change_is_rejected_with_its_reason(self) -> None:
+        for status, kind, method, path, body, text in (
             (400, "bad-request", "POST", "/v1/users", {"name": " x"}, "name: expected 1 to 64 printable characters"),
             (400, "bad-request", "POST", "/v1/users", {"name": "é" * 40}, "at most 64 bytes"),
             (400, "bad-request", "POST", "/v1/roles", {"name": ""}, "name: "),
@@ -276,16 +268,15 @@ class AdministrationTests(UsersCase):
             (409, "aborted", "PUT", "/v1/roles/read", {}, "the role read is always there as it is"),
         ):
             document = await self.refused(status, kind, method, path, body)
-            self.assertIn(said, document["detail"])
+            self.assertIn(text, document["detail"])
 
-    async def test_older_node(self) -> None:
-        """It is named."""
+    async def test_change_blocked_by_an_older_member_names_it(self) -> None:
         self.node.older = "node 3 runs an older version"
         document = await self.refused(409, "aborted", "POST", "/v1/users", {"name": "eve"})
         self.assertEqual(document["detail"], "users and roles cannot change yet: node 3 runs an older version")
 
 
-#: A query of every kind, each about keys that eve may not touch.
+#: A sample query of every kind, each on keys that eve can only access once she is granted permission.
 QUERIES = (
     m.GetKeys(1, "kv", ("k",), False, 5000),
     m.ListKeys(1, "kv", "k", "", 10, False, 5000),
@@ -301,8 +292,8 @@ QUERIES = (
 )
 
 
-class ClientTests(Revisions, unittest.SynchronousTestCase):
-    """The port for clients."""
+class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
+    """The permissions that native queries and submissions require."""
 
     def setUp(self) -> None:
         self.node = FakeNode()
@@ -320,7 +311,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
         self.told.clear()
 
     def failures(self, queries: Iterable[Any], *roles: str) -> set[type]:
-        """The kinds of query that eve may not ask with these roles."""
+        """Return the query types that are forbidden to eve with these roles."""
         found = set()
         for query in queries:
             allow(self.node, *roles)
@@ -330,8 +321,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
                 found.add(type(query))
         return found
 
-    def test_queries(self) -> None:
-        """Every kind, with no rights, with those for other keys, and with the right ones."""
+    def test_each_role_allows_exactly_its_queries(self) -> None:
         self.assertEqual({type(query) for query in QUERIES}, set(NEEDS))
         self.assertEqual(set(NEEDS), set(self.connection.queries._answers))
         self.assertEqual(self.failures(QUERIES), set(NEEDS) - {m.Unfollow})
@@ -341,7 +331,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
         self.assertEqual(self.failures(QUERIES, "k"), serving)
         self.assertEqual(self.failures(QUERIES, "write"), set())
 
-    def test_transaction_that_looks(self) -> None:
+    def test_read_only_transaction_needs_read_permission_on_its_keys(self) -> None:
         allow(self.node, "k")
         for key, kind in ((b"k", m.Spans), (b"j", m.QueryFailed)):
             looking = encode_command(TxnCommand((Txn((), 1), RangeOp(key, key + b"\0"))))
@@ -349,8 +339,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
             self.connection.received(m.ReadSpans(1, "kv", (), 5000, looking))
             self.assertEqual([type(told) for told in self.told], [kind])
 
-    def test_submissions(self) -> None:
-        """Of many in one message only those are refused that touch other keys; the others keep their places."""
+    def test_only_forbidden_transactions_of_a_batch_fail_and_the_rest_keep_their_offsets(self) -> None:
         allow(self.node, "k")
         payloads = [put_payload(key, b"2") for key in ("k1", "j", "k2", "k3", "i")]
         payloads.append(encode_command(RevokeLease(LEASE)))
@@ -363,7 +352,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
         self.assertEqual(self.node.outcomes["s#12"].seq, self.node.outcomes["s#13"].seq)
         self.assertEqual(set(self.node.outcomes), {"s#10", "s#12", "s#13", "s#15"})
 
-    def test_other_managers(self) -> None:
+    def test_other_managers_need_the_write_role_and_the_users_manager_is_rejected(self) -> None:
         allow(self.node, "k")
         self.connection.received(submit(1, b"x"))
         self.connection.received(submit(2))
@@ -373,8 +362,7 @@ class ClientTests(Revisions, unittest.SynchronousTestCase):
         self.connection.received(submit(4, encode_users(ChangeUser("eve")), rm=USERS_MANAGER))
         self.assertEqual([getattr(told, "kind", None) for told in self.told[2:]], [None, FailureKind.BAD_REQUEST])
 
-    def test_waiting_ends(self) -> None:
-        """A watch, and whoever follows the events, hears that it may not any more."""
+    def test_watch_and_subscription_fail_when_their_permission_is_revoked(self) -> None:
         allow(self.node, "k")
         first = self.node.kv.store.history.last_seq + 1
         self.connection.received(m.AskChanges(1, "kv", "k", first))

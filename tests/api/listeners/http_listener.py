@@ -1,4 +1,4 @@
-"""An HTTP port with doors in front, which tells whoever asks who he is; and clients in threads."""
+"""Test helpers: an HTTP port that reports the caller's identity, and blocking clients that run in threads."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ TIMEOUT_S = 30
 
 
 class WhoAmI(Resource):
-    """Answers every request with the trust in whoever asks, and his name."""
+    """A resource that responds with the caller's trust level and user name."""
 
     isLeaf = True
 
@@ -35,8 +35,8 @@ class WhoAmI(Resource):
         return f"{request.auth.trust.value} {request.auth.user}".strip().encode()
 
 
-class DoorCase(unittest.TestCase):
-    """Node 1 of a cluster that has node 2 as its other member."""
+class ListenerCase(unittest.TestCase):
+    """A base class for the listeners of node 1, in a cluster whose other member is node 2."""
 
     timeout = 60
 
@@ -51,15 +51,15 @@ class DoorCase(unittest.TestCase):
         self.site.is_own_name = listeners.is_own_name
         return listeners
 
-    def listen(self, entrance: Any) -> int:
-        """The port that it gets."""
-        port = reactor.listenTCP(0, entrance, interface="127.0.0.1")
+    def listen(self, listener: Any) -> int:
+        """Listen on a free port, and return its number."""
+        port = reactor.listenTCP(0, listener, interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         number: int = port.getHost().port
         return number
 
     async def ask(self, port: int, tls: ClientCredentials | None = None, **headers: str) -> tuple[int, str, Any]:
-        """Status, body and headers of an answer."""
+        """Send a GET request, and return the status, body and headers."""
 
         def get() -> tuple[int, str, Any]:
             connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
@@ -74,20 +74,20 @@ class DoorCase(unittest.TestCase):
 
         return await deferToThread(get)
 
-    async def who(self, port: int, tls: ClientCredentials | None = None, **headers: str) -> str:
-        """Who the port takes a client for."""
-        status, said, _ = await self.ask(port, tls, **headers)
-        self.assertEqual(status, 200, said)
-        return said
+    async def identity(self, port: int, tls: ClientCredentials | None = None, **headers: str) -> str:
+        """Return the identity that the port assigns to a client."""
+        status, response, _ = await self.ask(port, tls, **headers)
+        self.assertEqual(status, 200, response)
+        return response
 
     async def until(self, holds: Any) -> None:
-        """Wait for a condition; trial's own timeout ends a wait in vain."""
+        """Run the reactor until ``holds()`` is true, or trial's timeout fails the test."""
         while not holds():
             await deferLater(reactor, 0.002)
 
 
 def client_hello() -> bytes:
-    """How a handshake begins."""
+    """Return the bytes of a TLS ClientHello."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     out = ssl.MemoryBIO()
     try:
@@ -97,17 +97,17 @@ def client_hello() -> bytes:
     raise AssertionError
 
 
-def heard(port: int, *pieces: bytes) -> bytes:
-    """What a port says to whoever writes these to it, until it ends the connection; in a thread."""
+def exchange(port: int, *chunks: bytes) -> bytes:
+    """Send the chunks to a port, and return all that it sends until it closes.  This blocks, so use a thread."""
     with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
-        for piece in pieces:
+        for piece in chunks:
             connection.sendall(piece)
-        said = b""
+        response = b""
         while data := connection.recv(65536):
-            said += data
-        return said
+            response += data
+        return response
 
 
-def later(call: Any, *args: Any) -> Deferred[Any]:
-    """Its result, from a thread."""
+def in_thread(call: Any, *args: Any) -> Deferred[Any]:
+    """Run ``call`` in a thread, and return a Deferred for its result."""
     return deferToThread(call, *args)

@@ -1,4 +1,4 @@
-"""Who is wrong too often has to wait."""
+"""Tests of rate limiting for failed authentication attempts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from txvbcast.security.access import AuthContext, Unauthenticated
 
 
 class Slow(Users):
-    """Passwords are compared when the test says so."""
+    """A user database whose password checks complete only when the test fires them."""
 
     def __init__(self) -> None:
         self.compared: list[Deferred[None]] = []
@@ -26,21 +26,20 @@ class Slow(Users):
         return await super().by_password(name, password)
 
 
-class Attempts(unittest.SynchronousTestCase):
-    """Tokens and passwords of several addresses."""
+class RateLimitTests(unittest.SynchronousTestCase):
+    """Wrong tokens and passwords from several addresses."""
 
     def setUp(self) -> None:
         self.clock = Clock()
         self.authenticator = Authenticator(Users(), self.clock)
 
     def guess(self, address: str, times: int) -> type[Exception]:
-        """How the last of so many wrong tokens failed."""
+        """Present a wrong token ``times`` times, and return the type of the last error."""
         for _ in range(times):
             caught = self.assertRaises(Unauthenticated, self.authenticator.by_token, "x", address)
         return type(caught)
 
-    def test_a_few_a_second(self) -> None:
-        """One a second may go on for ever; more of them lead to a pause, after which all begins anew."""
+    def test_one_failure_per_second_is_allowed_and_a_burst_is_blocked_temporarily(self) -> None:
         for _ in range(3 * FAILURES_MAX):
             self.assertIs(self.guess("192.0.2.1", 1), Unauthenticated)
             self.clock.advance(1)
@@ -48,8 +47,7 @@ class Attempts(unittest.SynchronousTestCase):
         self.clock.advance(PAUSE_S)
         self.assertIs(self.guess("192.0.2.1", 1), Unauthenticated)
 
-    def test_others(self) -> None:
-        """Another machine is not held back, and one has a whole network in IPv6; a right token always counts."""
+    def test_block_covers_one_address_or_ipv6_network_and_spares_valid_tokens(self) -> None:
         for first, near, far in (
             ("192.0.2.1", "192.0.2.1", "192.0.2.2"),
             ("2001:db8::1", "2001:db8::2", "2001:db9::1"),
@@ -59,15 +57,13 @@ class Attempts(unittest.SynchronousTestCase):
             self.assertIs(self.guess(far, 1), Unauthenticated)
             self.assertEqual(self.authenticator.by_token(TOKEN, near).user, "bob")
 
-    def test_many_addresses(self) -> None:
-        """Of so many it is known what they did."""
+    def test_number_of_tracked_addresses_is_limited(self) -> None:
         self.patch(authentication, "ADDRESSES_MAX", 3)
         for number in range(9):
             self.guess(f"192.0.2.{number}", 1)
         self.assertEqual(len(self.authenticator._attempts._failures), 3)
 
-    def test_many_passwords_at_once(self) -> None:
-        """They are compared one after the other, and no more once too many were wrong."""
+    def test_concurrent_password_checks_are_queued_and_stop_after_too_many_failures(self) -> None:
         slow = Slow()
         authenticator = Authenticator(slow, self.clock)
         attempts: list[Deferred[Any]] = [

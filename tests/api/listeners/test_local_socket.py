@@ -1,29 +1,29 @@
-"""Commands on a node's own machine: by the socket whose ends know each other."""
+"""Tests of the local socket, on which commands and nodes authenticate each other by user ID."""
 
 from __future__ import annotations
 
 import os
 from typing import Any
 
-from tests.api.listeners.http_listener import DoorCase, later, reactor
+from tests.api.listeners.http_listener import ListenerCase, in_thread, reactor
 from tests.net.samples import free_port
 from txvbcast.api.listeners import listener_set, local_socket
 from txvbcast.api.listeners.local_socket import dial
 from txvbcast.config import Address
 
 
-class LocalSockets(DoorCase):
-    """The socket alone."""
+class LocalSocketTests(ListenerCase):
+    """The local socket without the rest of a node."""
 
     def open(self, host: str, port: int, **options: bool) -> Any:
-        """One for a node that listens there."""
+        """Open the local socket of a node whose HTTP address is ``host`` and ``port``."""
         listening = listener_set.listen_on_machine(
             reactor, Address(host, port), self.listeners(**options).of_machine(self.site), 5
         )
         self.addCleanup(listening.stopListening)
 
-    async def said(self, host: str, port: int) -> str:
-        """What a command gets from there; empty: it does not find it."""
+    async def response(self, host: str, port: int) -> str:
+        """Return the response body from the local socket, or an empty string if no trusted socket is found."""
 
         def ask() -> str:
             connection = dial(host, port, 20)
@@ -31,48 +31,43 @@ class LocalSockets(DoorCase):
                 return ""
             with connection:
                 connection.sendall(b"GET / HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\n\r\n")
-                said = b""
+                response = b""
                 while data := connection.recv(65536):
-                    said += data
-                return said.decode().rpartition("\r\n")[2]
+                    response += data
+                return response.decode().rpartition("\r\n")[2]
 
-        found: str = await later(ask)
+        found: str = await in_thread(ask)
         return found
 
-    async def test_found_by_the_port(self) -> None:
-        """One that listens for other machines is found at any address of the loopback, and nowhere else."""
+    async def test_node_on_an_external_address_is_found_only_through_loopback(self) -> None:
         port = free_port()
         self.open("192.0.2.1", port)
         for host in ("127.0.0.1", "localhost", "::1", "127.3.2.1"):
-            self.assertEqual(await self.said(host, port), "local")
+            self.assertEqual(await self.response(host, port), "local")
         for host in ("192.0.2.1", "node1.example"):
-            self.assertEqual(await self.said(host, port), "")
+            self.assertEqual(await self.response(host, port), "")
 
-    async def test_several_nodes_on_the_loopback(self) -> None:
-        """Each is found at its own address alone."""
+    async def test_node_on_a_loopback_address_is_found_only_at_that_address(self) -> None:
         port = free_port()
         self.open("127.0.0.2", port)
-        self.assertEqual([await self.said(f"127.0.0.{k}", port) for k in (1, 2, 3)], ["", "local", ""])
+        self.assertEqual([await self.response(f"127.0.0.{k}", port) for k in (1, 2, 3)], ["", "local", ""])
 
-    async def test_taken(self) -> None:
-        """The second one is told."""
+    async def test_second_socket_with_the_same_name_fails(self) -> None:
         port = free_port()
         self.open("192.0.2.1", port)
         caught = self.assertRaises(OSError, self.open, "192.0.2.2", port)
         self.assertIn("in use", str(caught))
 
-    async def test_another_user(self) -> None:
-        """He may no more there than without TLS; and a command does not speak with a process of his."""
+    async def test_other_user_is_a_plaintext_client_and_an_untrusted_server(self) -> None:
         port = free_port()
         self.open("127.0.0.1", port)
         self.patch(local_socket, "is_own", lambda uid: False)
         self.patch(local_socket, "_may_serve", lambda uid: True)
-        self.assertIn("use https://127.0.0.1", await self.said("127.0.0.1", port))
+        self.assertIn("use https://127.0.0.1", await self.response("127.0.0.1", port))
         self.patch(local_socket, "_may_serve", lambda uid: False)
-        self.assertEqual(await self.said("127.0.0.1", port), "")
+        self.assertEqual(await self.response("127.0.0.1", port), "")
 
-    def test_whom_a_command_believes(self) -> None:
-        """Root and his own user; root also accounts of the system, and whoever has called sudo."""
+    def test_command_trusts_root_and_its_own_user_and_root_also_system_and_sudo_users(self) -> None:
         self.patch(os, "geteuid", lambda: 1000)
         self.assertEqual([local_socket._may_serve(uid) for uid in (0, 1000, 1001, 105)], [True, True, False, False])
         self.patch(os, "geteuid", lambda: 0)
@@ -80,7 +75,7 @@ class LocalSockets(DoorCase):
         uids = (0, 1000, 1001, 105, 62000, 65534)
         self.assertEqual([local_socket._may_serve(uid) for uid in uids], [True, True, False, True, True, False])
 
-    def test_a_user_whom_nobody_knows(self) -> None:
-        """The kernel shows users of other namespaces as this one: a node that runs as it trusts root alone."""
+    def test_node_running_as_the_overflow_uid_trusts_only_root(self) -> None:
+        """The kernel reports the users of other namespaces as this UID."""
         self.patch(os, "geteuid", lambda: 65534)
         self.assertEqual([local_socket.is_own(uid) for uid in (0, 65534)], [True, False])

@@ -1,4 +1,4 @@
-"""The ports of a whole node that takes nobody without TLS, and programs that know nothing of the test."""
+"""Tests of a complete TLS-only node's ports with real clients."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from txvbcast.service import api_servers
 TIMEOUT_S = 30
 
 
-class ClosedNode(TlsCase):
-    """Commands as processes of their own."""
+class TlsOnlyNodeTests(TlsCase):
+    """A TLS-only node, accessed by client libraries and by commands in subprocesses."""
 
     async def vbcast(self, *words: str, **environment: str) -> tuple[int, str]:
-        """Exit code, and all that it says."""
+        """Run ``vbcast``, and return its exit code and combined output."""
 
         def run() -> tuple[int, str]:
             command = [sys.executable, "-m", "txvbcast.cli.main", *words]
@@ -31,17 +31,15 @@ class ClosedNode(TlsCase):
 
         return await deferToThread(run)
 
-    async def test_commands(self) -> None:
-        """On the node's machine they need nothing; by TCP they say who they are."""
+    async def test_commands_work_through_the_local_socket_or_with_a_certificate(self) -> None:
         await self.start()
         node = str(self.configs[0].listen.http)
-        code, said = await self.vbcast("kv", "put", "k", "v", "--node", node)
-        self.assertEqual(code, 0, said)
+        code, response = await self.vbcast("kv", "put", "k", "v", "--node", node)
+        self.assertEqual(code, 0, response)
         admin = str(self.there.files("admin").certificate.absolute())
         self.assertEqual(await self.vbcast("--node", node, "kv", "get", "k", VBCAST_CERT=admin), (0, "v"))
 
-    async def test_without_the_socket(self) -> None:
-        """A node whose socket cannot be opened goes on, and is reached by TCP alone."""
+    async def test_node_without_its_local_socket_is_still_reachable_by_tls(self) -> None:
         taken = OSError(98, "Address already in use")
 
         def listen(*args: object) -> None:
@@ -50,15 +48,14 @@ class ClosedNode(TlsCase):
         self.patch(api_servers, "listen_on_machine", listen)
         await self.start()
         node = str(self.configs[0].listen.http)
-        code, said = await self.vbcast("status", "--node", node)
+        code, response = await self.vbcast("status", "--node", node)
         self.assertEqual(code, 2)
-        self.assertIn(f"use https://{node}", said)
+        self.assertIn(f"use https://{node}", response)
         admin = str(self.there.files("admin").certificate.absolute())
-        code, said = await self.vbcast("status", "--node", node, "--cert", admin)
-        self.assertEqual(code, 0, said)
+        code, response = await self.vbcast("status", "--node", node, "--cert", admin)
+        self.assertEqual(code, 0, response)
 
-    async def test_a_renewed_certificate(self) -> None:
-        """The ports show it once the node has read its files again."""
+    async def test_renewed_certificate_is_presented_after_a_reload(self) -> None:
         await self.start()
         address = self.configs[0].listen.http
         context = program(self.there).context
@@ -77,8 +74,8 @@ class ClosedNode(TlsCase):
         self.assertEqual(self.services[0].reload().changed, ())
         self.assertNotEqual(await deferToThread(shown), before)
 
-    async def test_a_new_authority(self) -> None:
-        """Programs that were there before it connect again, since they read their files again, too."""
+    async def test_existing_clients_reconnect_after_ca_rotation(self) -> None:
+        """Clients also reload their certificate files."""
         await self.start()
         programs = {"certificate": program(self.there), "token": program(self.there, None, TOKEN)}
         connections = await self.connections()
@@ -95,8 +92,7 @@ class ClosedNode(TlsCase):
                 put, _ = await connecting(tls=credentials)
                 await put(f"{kind} with a {shown}", b"v")
 
-    async def test_half_copied(self) -> None:
-        """While a program's files do not go together it shows what they had before."""
+    async def test_client_keeps_its_old_credentials_while_key_and_certificate_mismatch(self) -> None:
         await self.start()
         credentials = program(self.there)
         connections = await self.connections()

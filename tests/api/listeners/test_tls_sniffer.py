@@ -1,4 +1,4 @@
-"""One port with TLS and without, over real connections."""
+"""Tests of TLS and plaintext on one port, over real connections."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import Any
 from twisted.internet.task import Clock
 from twisted.logger import capturedLogs, formatEvent
 
-from tests.api.listeners.http_listener import DoorCase, client_hello, heard, later
+from tests.api.listeners.http_listener import ListenerCase, client_hello, exchange, in_thread
 from tests.security.certified import NOW, PASSWORD, TOKEN, Users, program
 from txvbcast.api.listeners import tls_sniffer
 from txvbcast.api.listeners.authentication import FAILURES_MAX, PAUSE_S, Authenticator
@@ -21,58 +21,53 @@ from txvbcast.security.credentials import told
 
 
 def basic(name: str, password: str) -> str:
-    """The value of ``Authorization``."""
+    """Return the ``Authorization`` header value for Basic authentication."""
     return "Basic " + base64.b64encode(f"{name}:{password}".encode()).decode()
 
 
-class Entering(DoorCase):
-    """Who is let in, and as whom."""
+class AdmissionTests(ListenerCase):
+    """The clients that a port accepts, and the identities that it assigns."""
 
-    async def test_both(self) -> None:
-        """An open port takes everybody without TLS for anybody, and with TLS for who he is."""
+    async def test_insecure_port_accepts_plaintext_and_identifies_tls_clients(self) -> None:
         port = self.listen(self.listeners(is_open=True).of_http(self.site))
-        self.assertEqual(await self.who(port), "open")
-        self.assertEqual(await self.who(port, program(self.there)), "named admin")
-        self.assertEqual(await self.who(port, program(self.there, None)), "none")
+        self.assertEqual(await self.identity(port), "open")
+        self.assertEqual(await self.identity(port, program(self.there)), "named admin")
+        self.assertEqual(await self.identity(port, program(self.there, None)), "none")
 
-    async def test_nodes(self) -> None:
-        """A member may do everything, and a node that is none, nothing."""
+    async def test_node_certificate_has_full_access_only_for_a_member(self) -> None:
         port = self.listen(self.listeners().of_http(self.site))
-        self.assertEqual(await self.who(port, program(self.there, "node2")), "local")
+        self.assertEqual(await self.identity(port, program(self.there, "node2")), "local")
         with capturedLogs() as events:
             for _ in range(2):
-                self.assertEqual(await self.who(port, program(self.there, "node3")), "none")
-        said = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
-        why = "a program at 127.0.0.1 has the certificate of node 3, which is not a member: it opens nothing"
-        self.assertEqual(said, [why])
+                self.assertEqual(await self.identity(port, program(self.there, "node3")), "none")
+        response = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
+        why = "ignoring the certificate of the client at 127.0.0.1: it belongs to node 3, which is not a member"
+        self.assertEqual(response, [why])
 
-    async def test_a_certificate_that_expires_soon(self) -> None:
-        """Users are not asked to look at theirs: the node's log tells of it in time."""
+    async def test_user_certificate_that_expires_soon_is_logged_once(self) -> None:
         port = self.listen(self.listeners().of_http(self.site))
         with capturedLogs() as events:
-            await self.who(port, program(self.there))
+            await self.identity(port, program(self.there))
             end = self.there.renew("admin", NOW, datetime.timedelta(days=20)).not_valid_after_utc
             for _ in range(2):
-                self.assertEqual(await self.who(port, program(self.there)), "named admin")
-        said = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
-        why = f"the certificate of user admin expires on {told(end)}: renew it with vbcast cert renew"
-        self.assertEqual(said, [why])
+                self.assertEqual(await self.identity(port, program(self.there)), "named admin")
+        response = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
+        why = f"the certificate of user admin expires on {told(end)}; renew it with vbcast cert renew"
+        self.assertEqual(response, [why])
 
-    async def test_plain_where_it_is_closed(self) -> None:
-        """The answer names the way in; nobody is asked who he is."""
+    async def test_plaintext_on_a_tls_only_port_is_rejected_with_the_https_url(self) -> None:
         port = self.listen(self.listeners().of_http(self.site))
-        status, said, headers = await self.ask(port, Authorization=f"Bearer {TOKEN}")
+        status, response, headers = await self.ask(port, Authorization=f"Bearer {TOKEN}")
         self.assertEqual((status, headers["Content-Type"]), (400, "application/problem+json"))
-        self.assertIn(f"use https://127.0.0.1:{port}", json.loads(said)["detail"])
+        self.assertIn(f"use https://127.0.0.1:{port}", json.loads(response)["detail"])
 
-    async def test_who_comes_plain(self) -> None:
-        """An operator sees who has still to turn to TLS."""
+    async def test_recent_plaintext_clients_are_listed_up_to_a_limit(self) -> None:
         clock = Clock()
         found = self.listeners(is_open=True, clock=clock)
         port = self.listen(found.of_http(self.site))
-        await self.who(port, program(self.there))
+        await self.identity(port, program(self.there))
         self.assertEqual(found.plain_programs(), [])
-        await self.who(port)
+        await self.identity(port)
         clock.advance(2)
         self.assertEqual(found.plain_programs(), [{"address": "127.0.0.1", "port": "http", "since_ms": 2000}])
         for number in range(2 * PLAIN_MAX):
@@ -80,86 +75,85 @@ class Entering(DoorCase):
         self.assertEqual([each["address"] for each in found.plain_programs()][:2], ["63", "62"])
         self.assertEqual(len(found.plain_programs()), PLAIN_MAX)
 
-    async def test_tls_where_there_is_none(self) -> None:
+    async def test_tls_on_a_plaintext_port_is_rejected_with_advice(self) -> None:
         port = self.listen(self.listeners(has_tls=False, is_open=True).of_http(self.site))
-        self.assertEqual(await self.who(port), "open")
-        said = await later(heard, port, client_hello())
-        self.assertTrue(said.startswith(b"HTTP/1.1 400 "))
-        self.assertIn(b"use http://", said)
+        self.assertEqual(await self.identity(port), "open")
+        response = await in_thread(exchange, port, client_hello())
+        self.assertTrue(response.startswith(b"HTTP/1.1 400 "))
+        self.assertIn(b"use http://", response)
 
-    async def test_byte_by_byte(self) -> None:
-        """The first byte is enough."""
+    async def test_plaintext_is_detected_from_the_first_byte(self) -> None:
         listeners = self.listeners(is_open=True)
         port = self.listen(listeners.of_http(self.site))
         request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
-        said = await later(heard, port, *(request[at : at + 1] for at in range(len(request))))
-        self.assertTrue(said.endswith(b"\r\n\r\nopen"), said)
+        response = await in_thread(exchange, port, *(request[at : at + 1] for at in range(len(request))))
+        self.assertTrue(response.endswith(b"\r\n\r\nopen"), response)
 
-    async def test_files_that_change(self) -> None:
-        """They hold from the next connection on."""
+    async def test_new_connections_succeed_after_credentials_are_replaced(self) -> None:
         listeners = self.listeners()
         port = self.listen(listeners.of_http(self.site))
         listeners.use(listeners._credentials)  # type: ignore[arg-type]
-        self.assertEqual(await self.who(port, program(self.there)), "named admin")
+        self.assertEqual(await self.identity(port, program(self.there)), "named admin")
 
-    async def test_names(self) -> None:
-        """A closed node answers under its own names alone."""
+    async def test_tls_only_node_rejects_foreign_host_names(self) -> None:
         port = self.listen(self.listeners().of_http(self.site))
         admin = program(self.there)
         for name in ("localhost", "node1.example", "NODE1.example.:8412", "alpha", "[::1]:8412", "192.0.2.7"):
-            self.assertEqual(await self.who(port, admin, Host=name), "named admin")
+            self.assertEqual(await self.identity(port, admin, Host=name), "named admin")
         for name in ("evil.example", "node1.example.evil.example", "::1", "a b", "node1"):
-            status, said, _ = await self.ask(port, admin, Host=name)
-            self.assertEqual((status, json.loads(said)["type"]), (403, "urn:txvbcast:error:forbidden"), name)
+            status, response, _ = await self.ask(port, admin, Host=name)
+            self.assertEqual((status, json.loads(response)["type"]), (403, "urn:txvbcast:error:forbidden"), name)
         self.listeners(is_open=True)
-        self.assertEqual(await self.who(port, admin, Host="evil.example"), "named admin")
+        self.assertEqual(await self.identity(port, admin, Host="evil.example"), "named admin")
 
 
-class LoggingIn(DoorCase):
-    """Tokens and passwords."""
+class LoginTests(ListenerCase):
+    """Authentication by token and password."""
 
     def setUp(self) -> None:
         super().setUp()
-        self.site.by_authorization = Authenticator(Users(), Clock()).by_field  # all in one moment
+        self.site.by_authorization = Authenticator(Users(), Clock()).by_field  # a clock that never advances
         self.nobody = program(self.there, None)
         self.port = self.listen(self.listeners().of_http(self.site))
 
-    async def test_right(self) -> None:
-        """They count more than a certificate."""
-        for said in (f"Bearer {TOKEN}", f"bearer  {TOKEN} ", basic("bob", PASSWORD)):
-            self.assertEqual(await self.who(self.port, self.nobody, Authorization=said), "named bob")
-        self.assertEqual(await self.who(self.port, program(self.there), Authorization=f"Bearer {TOKEN}"), "named bob")
+    async def test_valid_token_or_password_authenticates_and_overrides_a_certificate(self) -> None:
+        for response in (f"Bearer {TOKEN}", f"bearer  {TOKEN} ", basic("bob", PASSWORD)):
+            self.assertEqual(await self.identity(self.port, self.nobody, Authorization=response), "named bob")
+        self.assertEqual(
+            await self.identity(self.port, program(self.there), Authorization=f"Bearer {TOKEN}"), "named bob"
+        )
 
-    async def test_wrong(self) -> None:
-        for said in ("Bearer x", "Bearer", "Digest x", "Basic !", "Basic Ym9i"):
-            status, answer, headers = await self.ask(self.port, self.nobody, Authorization=said)
-            self.assertEqual((status, json.loads(answer)["type"]), (401, "urn:txvbcast:error:unauthenticated"), said)
+    async def test_invalid_authorization_gets_401(self) -> None:
+        for response in ("Bearer x", "Bearer", "Digest x", "Basic !", "Basic Ym9i"):
+            status, answer, headers = await self.ask(self.port, self.nobody, Authorization=response)
+            self.assertEqual(
+                (status, json.loads(answer)["type"]), (401, "urn:txvbcast:error:unauthenticated"), response
+            )
             self.assertIn("Basic realm=", headers["WWW-Authenticate"])
 
-    async def test_too_often(self) -> None:
-        """Then no password is looked at for a while, which the answer names; a right token counts."""
+    async def test_too_many_failures_block_passwords_but_not_a_valid_token(self) -> None:
         for _ in range(FAILURES_MAX + 1):
             status, _, _ = await self.ask(self.port, self.nobody, Authorization=basic("bob", "x"))
             self.assertEqual(status, 401)
         status, answer, headers = await self.ask(self.port, self.nobody, Authorization=basic("bob", PASSWORD))
         self.assertEqual(status, 429)
         self.assertEqual(int(headers["Retry-After"]), PAUSE_S)
-        self.assertIn("have come from 127.0.0.1: try again in 5 s", json.loads(answer)["detail"])
-        self.assertEqual(await self.who(self.port, self.nobody, Authorization=f"Bearer {TOKEN}"), "named bob")
+        self.assertIn("failed authentication attempts from 127.0.0.1: try again in 5 s", json.loads(answer)["detail"])
+        self.assertEqual(await self.identity(self.port, self.nobody, Authorization=f"Bearer {TOKEN}"), "named bob")
 
 
-class Handshakes(DoorCase):
-    """Those that do not come to an end."""
+class HandshakeTests(ListenerCase):
+    """TLS handshakes that do not complete."""
 
     def dial(self, port: int) -> socket.socket:
-        """A connection on which a handshake has begun."""
+        """Open a connection and start a TLS handshake on it."""
         connection = socket.create_connection(("127.0.0.1", port))
         self.addCleanup(connection.close)
         connection.sendall(client_hello())
         return connection
 
     async def ended(self, connection: socket.socket) -> None:
-        """Wait until the other end has given it up."""
+        """Wait until the server closes the connection."""
 
         def read() -> None:
             try:
@@ -168,33 +162,32 @@ class Handshakes(DoorCase):
             except ConnectionResetError:
                 pass
 
-        await later(read)
+        await in_thread(read)
 
-    async def test_one_that_stands_still(self) -> None:
+    async def test_stalled_handshake_times_out(self) -> None:
         clock = Clock()
-        door: Any = self.listeners(clock=clock).of_http(self.site)
-        connection = self.dial(self.listen(door))
-        await self.until(lambda: door._handshakes)
+        listener: Any = self.listeners(clock=clock).of_http(self.site)
+        connection = self.dial(self.listen(listener))
+        await self.until(lambda: listener._handshakes)
         clock.advance(HANDSHAKE_S)
         await self.ended(connection)
-        await self.until(lambda: not door._handshakes)
+        await self.until(lambda: not listener._handshakes)
 
-    async def test_too_many_of_one_address(self) -> None:
+    async def test_handshake_over_the_per_address_limit_is_aborted(self) -> None:
         self.patch(tls_sniffer, "HANDSHAKES_MAX", 1)
-        door: Any = self.listeners().of_http(self.site)
-        port = self.listen(door)
+        listener: Any = self.listeners().of_http(self.site)
+        port = self.listen(listener)
         first = self.dial(port)
-        await self.until(lambda: door._handshakes)
+        await self.until(lambda: listener._handshakes)
         await self.ended(self.dial(port))
         first.close()
-        await self.until(lambda: not door._handshakes)
-        self.assertEqual(await self.who(port, program(self.there)), "named admin")
+        await self.until(lambda: not listener._handshakes)
+        self.assertEqual(await self.identity(port, program(self.there)), "named admin")
 
-    async def test_one_that_fails(self) -> None:
-        """Its reason stands in the log, once."""
-        door: Any = self.listeners().of_http(self.site)
-        port = self.listen(door)
+    async def test_repeated_handshake_failure_is_logged_once(self) -> None:
+        listener: Any = self.listeners().of_http(self.site)
+        port = self.listen(listener)
         for _ in range(2):
-            await later(heard, port, client_hello(), b"\x17\x03\x03\x00\x01x")
-            await self.until(lambda: not door._handshakes)
-        self.assertEqual(len(door._is_new._told), 1)
+            await in_thread(exchange, port, client_hello(), b"\x17\x03\x03\x00\x01x")
+            await self.until(lambda: not listener._handshakes)
+        self.assertEqual(len(listener._is_new._told), 1)

@@ -1,4 +1,4 @@
-"""Changes, spans and leases on the client port of a node that has no cluster."""
+"""Tests of watches, key ranges and leases on the native port, against a fake node."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ class KeyCase(ClientCase):
         self.node.begin_revisions()
 
     def put(self, *keys: str) -> None:
-        """Set keys, in an entry each."""
+        """Set each key in its own log entry."""
         for key in keys:
             self.node.submit("kv", put_payload(key, b"v"))
         self.turn()
 
     def turn(self) -> None:
-        """The turn of the event loop ends."""
+        """Run the calls scheduled for the end of the reactor turn."""
         later, self.later[:] = self.later[:], []
         for call in later:
             call()
@@ -57,15 +57,15 @@ class KeyCase(ClientCase):
         return m.AskChanges(query, "kv", prefix, first)
 
     async def waits(self, client: Client, *queries: m.AskChanges) -> None:
-        """These are asked, and there is nothing to tell."""
+        """Send the queries, and assert that no response arrives."""
         client.say(*queries, m.Ping(9))
         self.assertEqual(await self.answers(client), [m.Pong(9)])
 
 
-class Changes(KeyCase):
-    """Questions for them."""
+class WatchTests(KeyCase):
+    """``AskChanges`` queries."""
 
-    async def test_what_there_is(self) -> None:
+    async def test_past_changes_are_returned_immediately(self) -> None:
         client = await self.welcomed()
         self.put("a", "b", "a/1")
         answer = await self.ask(client, self.ask_changes(1))
@@ -73,13 +73,12 @@ class Changes(KeyCase):
         self.assertEqual(answer.entries[0].keys, (m.KeyState(b"a", b"v", 2, 2, 2, 1),))
         self.assertEqual(await self.ask(client, self.ask_changes(2, first=None)), m.Changes(2, 5))
 
-    async def test_what_comes(self) -> None:
-        """Whoever waits is told of an entry once it is complete, and of no other keys."""
+    async def test_waiting_watch_gets_a_matching_entry_once_it_is_complete(self) -> None:
         client = await self.welcomed()
         await self.waits(client, self.ask_changes(1), self.ask_changes(2, "b"))
         self.put("c")
         for key in ("a/1", "a/2"):
-            self.node.applied = 4  # which makes both parts of entry 5
+            self.node.applied = 4  # so that both puts belong to entry 5
             self.node.submit("kv", put_payload(key, b""))
         await self.waits(client)
         self.turn()
@@ -88,8 +87,7 @@ class Changes(KeyCase):
         client.say(m.Unfollow(2))
         await self.until(lambda: not self.node.kv._listeners)
 
-    async def test_in_parts(self) -> None:
-        """A client that is far behind is told as much as one answer holds."""
+    async def test_long_history_is_returned_over_several_responses(self) -> None:
         self.patch(kv, "CHANGES_AT_ONCE", 10)
         self.put(*("ab"[number % 2] for number in range(40)))
         client = await self.welcomed()
@@ -99,26 +97,24 @@ class Changes(KeyCase):
             seen += [entry.seq for entry in answer.entries]
         self.assertEqual((seen, answer.next), (list(range(2, 42, 2)), 42))
 
-    async def test_large_entry(self) -> None:
-        """An entry with more keys than one answer holds comes in parts, and is one for whoever watches."""
+    async def test_large_entry_is_split_and_reassembled_by_the_client(self) -> None:
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put("a", *(f"a{number:02}" for number in range(25)), "a")
         self.node.submit("kv", encode_command(DeleteRangeOp(b"a", None)))
-        client, watching, told = await self.welcomed(), Watching("kv", "a", 28), []
+        client, watching, received = await self.welcomed(), Watching("kv", "a", 28), []
         for query in range(1, 5):
             question = msgspec.structs.replace(watching.question, query=query)
             answer = await self.ask(client, question)
             watching.add(answer)
-            told.append((answer.next, answer.told))
+            received.append((answer.next, answer.told))
             if answer.next > 29:
                 break
-        self.assertEqual(told, [(29, 10), (29, 20), (30, 0)])
+        self.assertEqual(received, [(29, 10), (29, 20), (30, 0)])
         first, second = watching.take(), watching.take()
         assert first is not None and second is not None
         self.assertEqual((first.seq, second.seq, len({key.key for key in second.keys})), (28, 29, 26))
 
-    async def test_few_keys_of_a_large_entry(self) -> None:
-        """The parts without them tell nothing, and the entry is told all the same; or not, if there are none."""
+    async def test_large_entry_is_delivered_only_if_some_part_matches(self) -> None:
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put(*(f"{number:02}" for number in range(35)))
         self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
@@ -131,8 +127,7 @@ class Changes(KeyCase):
             entry = watching.take()
             self.assertEqual(len(entry.keys) if entry else 0, expected, prefix)
 
-    async def test_quiet(self) -> None:
-        """Whoever waits long is told how far the node is, before the history forgets where it was."""
+    async def test_quiet_watch_gets_its_position_before_the_history_is_discarded(self) -> None:
         self.patch(waiters, "QUIET_CHANGES", 10)
         client = await self.welcomed()
         await self.waits(client, self.ask_changes(1))
@@ -141,7 +136,7 @@ class Changes(KeyCase):
         self.put("b")
         self.assertEqual(await self.answers(client), [m.Changes(1, 12)])
 
-    async def test_lost(self) -> None:
+    async def test_start_before_the_retained_history_reports_lost_changes(self) -> None:
         self.patch(history, "CHANGES", 10)
         self.patch(history, "PART_CHANGES", 5)
         self.put(*"a" * 40)
@@ -171,7 +166,7 @@ class Changes(KeyCase):
         (answer,) = await self.answers(client)
         self.assertEqual((answer.lost, [entry.seq for entry in answer.entries]), (False, [4]))
 
-    async def test_without_a_quorum_the_client_is_told_to_ask_again_from_the_same_position(self) -> None:
+    async def test_without_a_quorum_the_client_must_retry_from_the_same_position(self) -> None:
         client, self.node.failure = await self.welcomed(), NoQuorum("no master")
         self.assertEqual(await self.ask(client, m.AskChanges(1, "kv", "a", 9, 20)), m.Changes(1, 9, told=20))
 
@@ -195,7 +190,7 @@ class Changes(KeyCase):
         answer = await self.install(PutOp(b"a", b""), DeleteRangeOp(b"a", None), Compact(3))
         self.assertEqual(answer, m.Changes(1, 3, lost=True))
 
-    async def test_bounded(self) -> None:
+    async def test_watch_over_the_limit_is_rejected(self) -> None:
         self.patch(kv, "WATCHES_MAX", 2)
         client = await self.welcomed()
         await self.waits(client, self.ask_changes(1), self.ask_changes(2))
@@ -204,11 +199,10 @@ class Changes(KeyCase):
         self.assertEqual(self.node.kv._listeners, [])
 
 
-class Others(KeyCase):
-    """Spans and leases."""
+class RangeAndLeaseTests(KeyCase):
+    """``ReadSpans`` and ``AskLease`` queries."""
 
-    async def test_spans(self) -> None:
-        """As they are, and as they were."""
+    async def test_current_and_past_key_ranges_are_read_within_the_limits(self) -> None:
         self.put("a", "b")
         self.node.submit("kv", encode_command(DeleteRangeOp(b"a", b"b")))
         client = await self.welcomed()
@@ -218,12 +212,11 @@ class Others(KeyCase):
         self.assertEqual(self.node.asked[-1], ("barrier", 0.5))
         self.patch(kv, "SPANS_BYTES_MAX", 2)
         answer = await self.ask(client, m.ReadSpans(2, "kv", spans, 500))
-        self.assertEqual(len(answer.spans), 2, "the rest has to be asked for")
+        self.assertEqual(len(answer.spans), 2, "the remaining ranges need another query")
         answer = await self.ask(client, m.ReadSpans(3, "kv", spans * 50, 500))
-        self.assertIn("names 150 spans of keys, it must be at most 128", answer.reason)
+        self.assertIn("has 150 key ranges; the limit is 128", answer.reason)
 
-    async def test_transactions(self) -> None:
-        """Those that change nothing, whatever bytes a client takes for one."""
+    async def test_query_runs_only_read_only_transactions(self) -> None:
         self.put("a")
         client = await self.welcomed()
         look = TxnCommand((Txn((), 1), RangeOp(b"a", b"b")))
@@ -232,10 +225,10 @@ class Others(KeyCase):
         put = TxnCommand((PutOp(b"a", b""),))
         for query, wrong in enumerate((encode_command(put), put_payload("a", b""), b"?"), start=2):
             answer = await self.ask(client, m.ReadSpans(query, "kv", (), 500, wrong))
-            self.assertIn("only a transaction that changes nothing", answer.reason)
+            self.assertIn("can only run a read-only transaction", answer.reason)
         self.assertEqual(self.node.applied, 2)
 
-    async def test_leases(self) -> None:
+    async def test_lease_renewal_returns_the_ttl_and_needs_a_lessor(self) -> None:
         self.node.submit("kv", encode_command(GrantLease(7, 20)))
         client = await self.welcomed()
         for query, lease, full_s in ((1, 7, 20), (2, 8, 0)):
@@ -244,20 +237,20 @@ class Others(KeyCase):
         self.assertEqual(self.node.leases.kept, [7, 8])
         self.connections.key_values["kv"].leases = None
         answer = await self.ask(client, m.AskLease(3, "kv", 7, True, 500))
-        self.assertIn("nobody counts the time of leases", answer.reason)
+        self.assertIn("does not support leases", answer.reason)
 
-    async def test_lease_that_cannot_be(self) -> None:
-        """The master would not understand the question either: it ends this connection, and not one between nodes."""
+    async def test_out_of_range_lease_id_closes_the_client_connection(self) -> None:
+        """If it were forwarded, the master could not decode it, and would close the link between the nodes."""
         client = await self.welcomed()
         client.say(m.AskLease(1, "kv", 1 << 63, True, 500))
         await self.until(lambda: bool(client.of(m.Refused)))
         self.assertEqual(self.node.leases.kept, [])
 
 
-class Early(ClientCase):
-    """While a member may run an earlier program."""
+class BeforeRevisionsTests(ClientCase):
+    """A cluster in which a member may still run a version without revisions."""
 
-    async def test_refused(self) -> None:
+    async def test_watch_and_range_queries_are_aborted(self) -> None:
         client = await self.welcomed()
         for question in (m.AskChanges(1, "kv", ""), m.ReadSpans(2, "kv", (), 500)):
             answer = await self.ask(client, question)

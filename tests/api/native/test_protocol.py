@@ -1,4 +1,4 @@
-"""The port for clients over loopback, with a node that has no cluster: messages, bad input, who does not read."""
+"""Tests of the native port over loopback, against a fake node: messages, invalid input and slow clients."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ from txvbcast.wire.messages import Label, Mode
 
 reactor: Any = _reactor
 POLL_INTERVAL_S = 0.001
-#: So many turns of the reactor without a change: nothing moves any more.
+#: The connection counts as settled after this many reactor turns without a change.
 SETTLED_TURNS = 200
 
 T = TypeVar("T")
@@ -65,16 +65,17 @@ FACTS = PortInfo(
 
 
 def submit(batch: int, *payloads: bytes, rm: str = "echo", **more: Any) -> m.Submit:
-    """Transactions that are numbered from 10 times the batch on."""
+    """Return a ``Submit`` message whose transactions are numbered from ``10 * batch``."""
     fields: dict[str, Any] = {"mode": Mode.BROADCAST, "timeout_ms": 5000, "first": 10 * batch, "done": 0, **more}
     return m.Submit(batch=batch, rm=rm, payloads=payloads, **fields)
 
 
 class Client(Protocol):
-    """A client made by hand.
+    """A minimal native protocol client.
 
-    :ivar got: the messages that came in; ``raw``: the bytes.
-    :ivar lost: whether the connection is gone.
+    :ivar got: the received messages.
+    :ivar raw: the received bytes.
+    :ivar lost: whether the connection is closed.
     """
 
     def __init__(self, changed: Callable[[], None]) -> None:
@@ -104,12 +105,12 @@ class Client(Protocol):
         self.tcp.write(b"".join(map(encode_frame, messages)))
 
     def of(self, kind: type[T]) -> list[T]:
-        """The messages of one kind that came in."""
+        """Return the received messages of one type."""
         return [message for message in self.got if isinstance(message, kind)]
 
 
 class ClientCase(NetCase):
-    """A port with a node behind it, whose timers stand still."""
+    """A base class that serves the native port for a fake node, with a fake clock."""
 
     timeout = 10
     unread_bytes_max = UNREAD_BYTES_MAX
@@ -127,12 +128,12 @@ class ClientCase(NetCase):
         self.addCleanup(self.until, lambda: not self.port._open)
 
     async def until(self, condition: Callable[[], bool]) -> None:  # type: ignore[override]
-        """Let the reactor turn until ``condition`` holds; trial's own timeout ends a wait in vain."""
+        """Run the reactor until ``condition()`` is true, or trial's timeout fails the test."""
         while not condition():
             await deferLater(reactor, POLL_INTERVAL_S)
 
     async def dial(self) -> Client:  # type: ignore[override]
-        """A connection that has said nothing."""
+        """Open a connection without sending a handshake."""
         endpoint = TCP4ClientEndpoint(reactor, "127.0.0.1", self.listening.getHost().port)
         client = await endpoint.connect(Factory.forProtocol(lambda: Client(self.changed)))
         assert isinstance(client, Client)
@@ -140,12 +141,12 @@ class ClientCase(NetCase):
         return client
 
     def leave(self, client: Client) -> Any:
-        """Abort a connection; fires when it is gone."""
+        """Abort a connection, and wait until it is closed."""
         client.tcp.abortConnection()
         return self.until(lambda: client.lost)
 
     async def welcomed(self, hello: m.ClientHello = HELLO) -> Client:
-        """A connection that has been greeted; nothing that came before is left in ``got``."""
+        """Open a connection and complete the handshake, leaving ``got`` empty."""
         client = await self.dial()
         client.say(hello)
         await self.until(lambda: bool(client.got))
@@ -153,33 +154,32 @@ class ClientCase(NetCase):
         return client
 
     async def answers(self, client: Client, count: int = 1) -> list[Any]:
-        """The next ``count`` messages, taken out."""
+        """Wait for the next ``count`` messages, and remove and return them."""
         await self.until(lambda: len(client.got) >= count)
         found, client.got = client.got[:count], client.got[count:]
         return found
 
     async def ask(self, client: Client, message: Any) -> Any:
-        """Send a message; the next answer."""
+        """Send a message and return the next response."""
         client.say(message)
         (answer,) = await self.answers(client)
         return answer
 
     async def refused(self, client: Client, *parts: str) -> str:
-        """The last message says why, with all these parts, the connection ends, and the log has it."""
+        """Assert that the client is rejected and disconnected, and that the reason and the log contain ``parts``."""
         await self.until(lambda: client.lost)
         (last,) = client.of(m.Refused)
         self.assertIs(client.got[-1], last)
         for part in parts:
             self.assertIn(part, last.reason)
-        self.assertTrue(self.log_has("ending the connection of client", "at 127.0.0.1", *parts), self.logged)
+        self.assertTrue(self.log_has("closing the connection of client", "at 127.0.0.1", *parts), self.logged)
         return last.reason
 
 
-class Greetings(ClientCase):
-    """Who may stay."""
+class HandshakeTests(ClientCase):
+    """The handshake and the connection limits."""
 
-    async def test_welcome(self) -> None:
-        """The node tells of itself, its bounds, and where the others are."""
+    async def test_welcome_has_the_identity_limits_and_node_addresses(self) -> None:
         client = await self.dial()
         answer = await self.ask(client, HELLO)
         nodes = (m.NodeLine(1, "one", "127.0.0.1:8411"), NODES[1])
@@ -187,8 +187,7 @@ class Greetings(ClientCase):
         (connection,) = self.port._open
         self.assertTrue(connection.transport.getTcpNoDelay() and connection.transport.getTcpKeepAlive())
 
-    async def test_other_nodes(self) -> None:
-        """A client hears when the cluster's nodes change, and only then."""
+    async def test_node_list_is_sent_only_when_it_changes(self) -> None:
         client = await self.welcomed()
         self.connections.tell_nodes()
         nodes = (m.NodeLine(8, "eight", "192.0.2.8:8411"),)
@@ -197,8 +196,7 @@ class Greetings(ClientCase):
         self.assertEqual(await self.ask(client, m.Ping(7)), m.Pong(0, nodes))
         self.assertEqual(await self.answers(client), [m.Pong(7)])
 
-    async def test_not_serving(self) -> None:
-        """Without a quorum or a master another node is the better one."""
+    async def test_node_without_a_quorum_or_master_neither_serves_nor_forwards(self) -> None:
         self.node.quorum = False
         answer = await self.ask(await self.dial(), HELLO)
         self.assertEqual((answer.serving, answer.passes_on), (False, False))
@@ -206,8 +204,7 @@ class Greetings(ClientCase):
         answer = await self.ask(await self.dial(), HELLO)
         self.assertEqual((answer.serving, answer.passes_on), (False, False))
 
-    async def test_passing_on(self) -> None:
-        """A node that is away, or comes back, is good for clients that reach no other one."""
+    async def test_absent_or_returning_node_offers_to_forward(self) -> None:
         status = self.node.status()
         self.patch(self.node, "status", lambda: status)
         for status["state"] in ("leaving", "inactive", "catching_up"):
@@ -216,8 +213,7 @@ class Greetings(ClientCase):
             self.assertEqual((answer.serving, answer.passes_on), (False, True))
             await self.leave(client)
 
-    async def test_byte_by_byte(self) -> None:
-        """Frames may be cut anyhow."""
+    async def test_frames_sent_byte_by_byte_are_decoded(self) -> None:
         client = await self.dial()
         client.tcp.setTcpNoDelay(True)
         for byte in encode_frame(HELLO) + encode_frame(m.Ping(3)):
@@ -225,8 +221,7 @@ class Greetings(ClientCase):
             await self.turn()
         self.assertEqual((await self.answers(client, 2))[1], m.Pong(3))
 
-    async def test_all_at_once(self) -> None:
-        """Greeting and requests in one write, the beginning of another behind them."""
+    async def test_requests_in_the_same_write_as_the_handshake_are_served(self) -> None:
         client = await self.dial()
         rest = encode_frame(m.Ping(2))
         frames = map(encode_frame, (HELLO, m.Ping(1), submit(1, b"x" * 2 * HELLO_BYTES_MAX)))
@@ -236,15 +231,13 @@ class Greetings(ClientCase):
         client.tcp.write(rest[-1:])
         self.assertEqual(await self.answers(client), [m.Pong(2)])
 
-    async def test_versions(self) -> None:
-        """The ranges must meet."""
+    async def test_client_without_a_common_version_is_rejected(self) -> None:
         client = await self.dial()
         client.say(msgspec.structs.replace(HELLO, version_min=2, version_max=3))
-        await self.refused(client, "this node speaks 1, the client 2 to 3", "use a client library")
+        await self.refused(client, "this node supports 1, the client 2 to 3", "use a client library")
         await self.welcomed(msgspec.structs.replace(HELLO, version_max=9))
 
-    async def test_cluster(self) -> None:
-        """Only the cluster that the client wants, if it wants one."""
+    async def test_client_expecting_another_cluster_is_rejected(self) -> None:
         client = await self.dial()
         client.say(msgspec.structs.replace(HELLO, cluster_id="\x1b[2Jdecaf" * 200))
         reason = await self.refused(client, "cluster 'c0ffee' (name 'test')", "decaf", "correct the address")
@@ -252,32 +245,28 @@ class Greetings(ClientCase):
         self.assertLess(len(reason), 600)
         await self.welcomed(msgspec.structs.replace(HELLO, cluster_id="c0ffee"))
 
-    async def test_sessions(self) -> None:
-        """A session has a name of bounded length."""
+    async def test_empty_or_long_session_id_is_rejected(self) -> None:
         for session in ("", "s" * 65):
             client = await self.dial()
             client.say(msgspec.structs.replace(HELLO, session=session))
-            await self.refused(client, f"has {len(session)} characters, it must have 1 to 64")
+            await self.refused(client, f"is {len(session)} characters long; it must be 1 to 64")
 
-    async def test_order(self) -> None:
-        """ClientHello is first, and comes once."""
+    async def test_missing_or_repeated_hello_is_rejected(self) -> None:
         client = await self.dial()
         client.say(submit(1, b"x"))
-        await self.refused(client, "Submit came before ClientHello")
+        await self.refused(client, "received Submit before ClientHello")
         client = await self.welcomed()
         client.say(HELLO)
         await self.refused(client, "a second ClientHello")
         self.assertEqual(self.node.asked, [])
 
-    async def test_wrong_way(self) -> None:
-        """What only nodes say."""
+    async def test_node_to_client_message_is_rejected(self) -> None:
         client = await self.welcomed()
         client.say(m.Pong(1), submit(1, b"x"))
-        await self.refused(client, "Pong is what a node says to its clients")
+        await self.refused(client, "unexpected Pong: only nodes send this message")
         self.assertEqual(self.node.asked, [])
 
-    async def test_too_many_clients(self) -> None:
-        """limits.clients; the refusal tells of the other nodes, and one that leaves makes room."""
+    async def test_client_over_the_limit_is_rejected_with_the_node_list_until_one_leaves(self) -> None:
         clients = [await self.welcomed() for _ in range(FACTS.clients_max)]
         late = await self.dial()
         late.say(HELLO)
@@ -287,8 +276,7 @@ class Greetings(ClientCase):
         await self.until(lambda: len(self.port._open) == FACTS.clients_max - 1)
         await self.welcomed()
 
-    async def test_standbys_give_way(self) -> None:
-        """Whoever uses another node takes the place of none who has no other."""
+    async def test_standby_is_evicted_for_an_active_client_and_never_evicts_one(self) -> None:
         standby = msgspec.structs.replace(HELLO, standby=True)
         first, second = await self.welcomed(standby), await self.welcomed(standby)
         one = await self.welcomed()
@@ -296,7 +284,7 @@ class Greetings(ClientCase):
         late.say(standby)
         await self.until(lambda: late.lost)
         self.assertIn("limits.clients", late.of(m.Refused)[0].reason)
-        self.assertFalse(self.log_has("ending the connection"), "who has another node troubles nobody")
+        self.assertFalse(self.log_has("closing the connection"), "rejecting a standby must not be logged")
         self.assertEqual(await self.ask(first, m.Ping(1, standby=False)), m.Pong(1))
         two = await self.welcomed()
         await self.until(lambda: second.lost)
@@ -309,8 +297,7 @@ class Greetings(ClientCase):
         await self.until(lambda: one.lost)
         self.assertEqual([client for client in (first, two) if client.lost], [])
 
-    async def test_all_at_one_moment(self) -> None:
-        """However many connect before one of them is heard, all are let in that may."""
+    async def test_burst_of_connections_within_the_limit_is_admitted(self) -> None:
         count = 5 * BESIDE_MAX
         self.connections.facts = attrs.evolve(FACTS, clients_max=count)
         clients = [await self.dial() for _ in range(count)]
@@ -319,15 +306,13 @@ class Greetings(ClientCase):
         await self.until(lambda: all(client.got for client in clients))
         self.assertEqual({type(client.got[0]) for client in clients}, {m.Welcome})
 
-    async def test_too_many_strangers(self) -> None:
-        """Of those who do not say who they are the oldest goes, and hears why."""
+    async def test_oldest_connection_without_a_handshake_is_evicted(self) -> None:
         known = await self.welcomed()
         strangers = [await self.dial() for _ in range(FACTS.clients_max + BESIDE_MAX)]
-        await self.refused(strangers[0], "have not said ClientHello", "limits.clients allows 3", "another node")
+        await self.refused(strangers[0], "have not sent ClientHello", "limits.clients allows 3", "another node")
         self.assertEqual([client for client in [known, *strangers[1:]] if client.lost], [])
 
-    async def test_strangers_that_stay(self) -> None:
-        """Those who do not end their side either are cut off: there is a bound to all connections."""
+    async def test_rejected_connections_that_stay_open_are_limited(self) -> None:
         for client in [await self.dial() for _ in range(2 * BESIDE_MAX)]:
             client.tcp.pauseProducing()
         await self.dial()
@@ -335,25 +320,24 @@ class Greetings(ClientCase):
             await self.dial()
             self.assertLessEqual(len(self.port._open), FACTS.clients_max + 2 * BESIDE_MAX + 1)
 
-    async def test_late_hello(self) -> None:
-        """Whoever says nothing is told that it is his turn: a node that dialled this port waits for us."""
+    async def test_silent_client_is_rejected_after_the_hello_timeout(self) -> None:
+        """A peer that dials this port by mistake waits for the other side to send first."""
         client = await self.dial()
         await self.until(lambda: bool(self.port._open))
         self.clock.advance(HELLO_TIMEOUT_S)
-        await self.refused(client, "no ClientHello came within 5 s", "listen.client")
+        await self.refused(client, "no ClientHello received within 5 s", "listen.client")
 
-    async def test_known_clients_may_be_silent(self) -> None:
-        """The time limit is for the greeting."""
+    async def test_client_may_be_idle_after_the_handshake(self) -> None:
         client = await self.welcomed()
         self.clock.advance(100 * HELLO_TIMEOUT_S)
         self.assertEqual(await self.ask(client, m.Ping(1)), m.Pong(1))
 
 
-class Strange(ClientCase):
-    """What is not a client, or a broken one."""
+class InvalidInputTests(ClientCase):
+    """Broken clients and other protocols on the native port."""
 
     async def sent(self, data: bytes, *parts: str, greeted: bool = False) -> None:
-        """These bytes get that answer, also when they come one by one."""
+        """Assert that ``data`` is rejected with these reasons, whether it is sent whole or byte by byte."""
         for size in (len(data), 1):
             client = await (self.welcomed() if greeted else self.dial())
             client.tcp.setTcpNoDelay(True)
@@ -363,50 +347,41 @@ class Strange(ClientCase):
             await self.refused(client, *parts)
             self.logged.clear()
 
-    async def test_garbage(self) -> None:
-        """Neither length nor anything."""
+    async def test_garbage_is_rejected(self) -> None:
         await self.sent(b"\xff" * 64, "a frame has a body of 4294967295 bytes")
         await self.sent(b"\xff" * 64, "a frame has a body of 4294967295 bytes", greeted=True)
 
-    async def test_trailing(self) -> None:
-        """A body that goes on behind its end, or stops before it."""
+    async def test_body_with_extra_or_missing_bytes_is_rejected(self) -> None:
         body = encode_frame(m.Ping(1))[12:]
         for bad in (body + b"\0", body[:-1]):
             await self.sent(framed(bad, number=132), "the body is not a Ping", greeted=True)
 
-    async def test_other_wire_version(self) -> None:
-        """Of the frame itself."""
+    async def test_other_wire_version_is_rejected(self) -> None:
         await self.sent(framed(b"\x80", number=128, version=2)[:12], "wire version 2, this program reads version 1")
 
-    async def test_peer(self) -> None:
-        """Another node that dials this port."""
+    async def test_peer_handshake_is_rejected_naming_both_ports(self) -> None:
         peer = encode_frame(hello(2, members(3)))
-        said = ("type 1 (Hello) belongs to the port for nodes (listen.peer)", "the port for clients (listen.client)")
-        await self.sent(peer, *said)
+        reason = ("type 1 (Hello) belongs to the port for nodes (listen.peer)", "the port for clients (listen.client)")
+        await self.sent(peer, *reason)
 
-    async def test_refusal_of_a_node(self) -> None:
-        """What a node that dialled wrong reads as our answer tells it so, too."""
+    async def test_peer_that_decodes_the_rejection_learns_of_the_wrong_port(self) -> None:
         with self.assertRaises(errors.RemoteProtocolError) as caught:
             list(FrameDecoder().feed(encode_frame(m.Refused("x"))))
         self.assertIn("type 130 (Refused) belongs to the port for clients (listen.client)", str(caught.exception))
 
-    async def test_long_hello(self) -> None:
-        """No stranger makes the node keep much."""
+    async def test_oversized_hello_is_rejected(self) -> None:
         await self.sent(
             struct.pack("!I", HELLO_BYTES_MAX + 1), f"body of {HELLO_BYTES_MAX + 1} bytes where 1 to {HELLO_BYTES_MAX}"
         )
 
-    async def test_long_frame(self) -> None:
-        """Later more may come at once, as limits.payload says, but not anything."""
+    async def test_oversized_frame_is_rejected_after_the_handshake(self) -> None:
         bytes_max = FRAME_SPARE_BYTES + FACTS.payload_bytes_max
         await self.sent(struct.pack("!I", bytes_max + 1), f"where 1 to {bytes_max} are allowed", greeted=True)
 
-    async def test_tls(self) -> None:
-        """The port is in the clear."""
-        await self.sent(b"\x16\x03\x01\x02\x00\x01", "it speaks TLS", "connect in the clear")
+    async def test_tls_on_a_plaintext_port_is_rejected(self) -> None:
+        await self.sent(b"\x16\x03\x01\x02\x00\x01", "TLS is not enabled", "connect without TLS")
 
-    async def test_http(self) -> None:
-        """Someone has taken this port for the other one."""
+    async def test_http_request_gets_a_response_that_names_the_http_port(self) -> None:
         for line in (b"GET / HTTP/1.1\r\n\r\n", b"POST /v1/tx HTTP/1.1\r\n", b"PUT /v1/kv/a HTTP/1.1\r\n"):
             client = await self.dial()
             for byte in line:
@@ -418,32 +393,28 @@ class Strange(ClientCase):
             self.assertIn(b"Content-Length: %d" % len(body), head)
             self.assertIn(b"This is not the HTTP port of this node but the port for clients (listen.client)", body)
             self.assertIn(b"listen.http", body)
-            self.assertTrue(self.log_has("it speaks HTTP"))
+            self.assertTrue(self.log_has("the client sent HTTP"))
 
-    async def test_http_later(self) -> None:
-        """Behind a greeting it is garbage."""
+    async def test_http_after_the_handshake_is_an_invalid_frame(self) -> None:
         await self.sent(b"GET / HTTP/1.1\r\n\r\n", "a frame has a body of", greeted=True)
 
 
-class Transactions(ClientCase):
-    """Submit and its answers."""
+class SubmitTests(ClientCase):
+    """``Submit`` messages and their responses."""
 
-    async def test_committed(self) -> None:
-        """Many in one message; their names follow from the session and the first number."""
+    async def test_batch_commits_with_ids_from_the_session_and_first_number(self) -> None:
         client = await self.welcomed()
         answer = await self.ask(client, submit(7, b"a", b"b", b"", first=40, done=39, mode=Mode.TWO_PHASE))
         self.assertEqual(answer, m.Committed(7, 0, 1, 0, (b"a", b"b", b"")))
         labels = (Label(3, "echo", "s", 40, 39),)
         self.assertEqual(self.node.asked, [((b"a", b"b", b""), labels, Mode.TWO_PHASE, 5.0)])
 
-    async def test_named(self) -> None:
-        """Names that the client's user gave."""
+    async def test_explicit_request_ids_become_labels(self) -> None:
         client = await self.welcomed()
         await self.ask(client, submit(1, b"a", b"b", first=0, request_ids=("order-7", "z#5")))
         self.assertEqual(self.node.asked[0][1], (Label(1, "echo", "order-7"), Label(1, "echo", "z", 5)))
 
-    async def test_failures(self) -> None:
-        """Each class of failure has its word."""
+    async def test_each_submission_error_maps_to_its_failure_kind(self) -> None:
         client = await self.welcomed()
         for batch, (kind, error) in enumerate(
             (
@@ -458,26 +429,24 @@ class Transactions(ClientCase):
             answer = await self.ask(client, submit(batch, b"a", b"b"))
             self.assertEqual(answer, m.Failed(batch, (0, 1), kind, error.reason, error.who))
 
-    async def test_bad_requests(self) -> None:
-        """What nobody could do; the connection goes on."""
+    async def test_invalid_batch_fails_and_the_connection_stays_open(self) -> None:
         client = await self.welcomed()
-        for batch, (bad, said) in enumerate(
+        for batch, (bad, reason) in enumerate(
             (
                 ({"rm": "nobody"}, "there is no resource manager 'nobody'"),
                 ({"timeout_ms": TIMEOUT_MS_MAX + 1}, f"600001 ms, it must be at most {TIMEOUT_MS_MAX}"),
-                ({"request_ids": ("",)}, "a request id has 1 to 128 characters"),
-                ({"request_ids": ("x" * 129,)}, "a request id has 1 to 128 characters"),
+                ({"request_ids": ("",)}, "a request ID must be 1 to 128 characters"),
+                ({"request_ids": ("x" * 129,)}, "a request ID must be 1 to 128 characters"),
             ),
             1,
         ):
             answer = await self.ask(client, submit(batch, b"a", **bad))
             self.assertEqual((answer.batch, answer.places, answer.kind), (batch, (0,), FailureKind.BAD_REQUEST))
-            self.assertIn(said, answer.reason)
-        self.assertIn("there is no transaction", (await self.ask(client, submit(8))).reason)
+            self.assertIn(reason, answer.reason)
+        self.assertIn("no transactions to submit", (await self.ask(client, submit(8))).reason)
         self.assertIsInstance(await self.ask(client, submit(9, b"a")), m.Committed)
 
-    async def test_numbers(self) -> None:
-        """Those of batches rise, and so do those of queries."""
+    async def test_batch_or_query_number_that_does_not_increase_is_rejected(self) -> None:
         for first, second, what in (
             (submit(2, b"a"), submit(2, b"b"), "batch"),
             (submit(2, b"a"), submit(1, b"b"), "batch"),
@@ -485,10 +454,9 @@ class Transactions(ClientCase):
         ):
             client = await self.welcomed()
             client.say(first, second)
-            await self.refused(client, f"{what} ", f"came after {what} 2")
+            await self.refused(client, f"received {what} ", f"after {what} 2")
 
-    async def test_pieces(self) -> None:
-        """Answers come as the driver gives them."""
+    async def test_partial_results_are_sent_as_the_driver_delivers_them(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.say(submit(1, b"a", b"b", b"c"))
@@ -502,8 +470,7 @@ class Transactions(ClientCase):
         )
         self.assertEqual(self.connections._open.popitem()[0]._batches, {})
 
-    async def test_one_write(self) -> None:
-        """What is answered in one turn leaves at once."""
+    async def test_responses_of_one_reactor_turn_are_written_together(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.say(*(submit(batch, b"a") for batch in range(1, 6)))
@@ -515,8 +482,7 @@ class Transactions(ClientCase):
         await self.answers(client, 5)
         self.assertEqual(len(reads), 1)
 
-    async def test_large_results(self) -> None:
-        """They come in several messages; one that is too large is not told."""
+    async def test_large_results_are_split_and_an_oversized_one_is_withheld(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.say(submit(1, *[b""] * 6))
@@ -527,21 +493,20 @@ class Transactions(ClientCase):
         await self.until(lambda: sum(len(each.results) for each in client.of(m.Committed)) == 5)
         found = {each.place + at: (each.seq, each.index + at, result)
                  for each in client.of(m.Committed) for at, result in enumerate(each.results)}  # fmt: skip
-        told = {0: half, 1: half, 2: half, 3: b"", 5: b"e"}
-        self.assertEqual(found, {place: (5, 2 + place, result) for place, result in told.items()})
+        expected = {0: half, 1: half, 2: half, 3: b"", 5: b"e"}
+        self.assertEqual(found, {place: (5, 2 + place, result) for place, result in expected.items()})
         (failed,) = client.of(m.Failed)
         self.assertEqual((failed.places, failed.kind), ((4,), FailureKind.OUTCOME_UNKNOWN))
-        self.assertIn("committed at seq 5, index 6, but its result has 16777217 bytes", failed.reason)
+        self.assertIn("committed at seq 5, index 6, but its result is 16777217 bytes", failed.reason)
 
-    async def test_flood(self) -> None:
-        """More than may be unanswered is refused, batch by batch, until there is room."""
+    async def test_batch_over_the_outstanding_limit_is_rejected(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.say(submit(1, *[b"x"] * 98), submit(2, *[b"x"] * 3), submit(3, b"x", b"x"))
         (failed,) = await self.answers(client)
         self.assertEqual((failed.batch, failed.places, failed.kind), (2, (0, 1, 2), FailureKind.OVERLOADED))
-        self.assertIn("98 transactions are unanswered", failed.reason)
-        self.assertIn("than the 100 that may", failed.reason)
+        self.assertIn("98 transactions are outstanding", failed.reason)
+        self.assertIn("exceed the limit of 100", failed.reason)
         await self.until(lambda: len(self.node.held or ()) == 2)
         self.node.held[1].committed(0, 1, 0, [b""] * 98)
         self.assertIsInstance((await self.answers(client))[0], m.Committed)
@@ -549,15 +514,13 @@ class Transactions(ClientCase):
         self.assertIsInstance(await self.ask(client, submit(4, *[b"x"] * 98)), m.Committed)
         self.assertEqual((await self.ask(client, submit(5, *[b"x"] * 99))).kind, FailureKind.OVERLOADED)
 
-    async def test_bad_requests_take_no_room(self) -> None:
-        """What was refused is not unanswered."""
+    async def test_rejected_batch_does_not_count_as_outstanding(self) -> None:
         client = await self.welcomed()
         for batch in range(1, 4):
             await self.ask(client, submit(batch, *[b"x"] * 60, rm="nobody"))
         self.assertIsInstance(await self.ask(client, submit(4, *[b"x"] * 100)), m.Committed)
 
-    async def test_lost(self) -> None:
-        """Nobody listens any more to what is under way; late answers hurt nobody."""
+    async def test_disconnect_forgets_outstanding_batches_and_ignores_late_results(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.say(submit(1, b"x", b"y"), submit(2, b"x"), m.Ping(1))
@@ -570,26 +533,25 @@ class Transactions(ClientCase):
         self.node.held[1].committed(0, 1, 0, (b"", b""))
 
 
-class Halves(ClientCase):
-    """Messages of which only a part comes."""
+class PartialFrameTests(ClientCase):
+    """Partially received frames and the receive budget."""
 
-    #: Of a frame that is the longest that is read.
+    #: The header of a frame of the maximum size.
     HEADER = struct.pack("!IBBHI", FRAME_SPARE_BYTES + FACTS.payload_bytes_max, 1, 140, 0, 0)
 
     def held_bytes(self) -> int:
-        """What the port keeps."""
+        """Return the number of bytes that the port has buffered."""
         return sum(connection._decoder.buffered_bytes for connection in self.port._open)
 
     async def settled(self) -> None:
-        """Wait until nothing more comes in."""
+        """Wait until the port stops receiving data."""
         held = -1
         while held < self.held_bytes():
             held = self.held_bytes()
             for _ in range(SETTLED_TURNS):
                 await self.turn()
 
-    async def test_late(self) -> None:
-        """The rest has its time, however it trickles; what is whole has all the time."""
+    async def test_partial_frame_times_out_from_its_first_byte(self) -> None:
         client = await self.welcomed()
         client.say(m.Ping(1))
         await self.answers(client)
@@ -604,10 +566,9 @@ class Halves(ClientCase):
         self.clock.advance(FRAME_S - 1)
         self.assertFalse(client.lost)
         self.clock.advance(1)
-        await self.refused(client, "only a part of a message has come within 30 s")
+        await self.refused(client, "message still incomplete after 30 s")
 
-    async def test_all_together(self) -> None:
-        """Many long ones take no more than there is room for; small ones go on, and the others in their turn."""
+    async def test_large_frames_stay_within_the_budget_and_do_not_block_small_ones(self) -> None:
         length = FRAME_SPARE_BYTES + FACTS.payload_bytes_max
         self.connections.facts = attrs.evolve(FACTS, clients_max=100)
         count = 2 * (BUDGET_BYTES // length)
@@ -627,25 +588,24 @@ class Halves(ClientCase):
         self.assertGreater(self.held_bytes(), BUDGET_BYTES / 2)
         self.clock.advance(FRAME_S)
         await self.until(lambda: all(client.lost for client in clients))
-        self.assertEqual(self.port.room._free_bytes, BUDGET_BYTES)
+        self.assertEqual(self.port.budget._free_bytes, BUDGET_BYTES)
 
-    async def test_each_in_its_turn(self) -> None:
-        """Whoever finds no room is read when the others are done."""
-        self.port.room = ReceiveBudget(self.clock, 3 << 20)
+    async def test_frame_waiting_for_budget_is_read_when_others_complete(self) -> None:
+        self.port.budget = ReceiveBudget(self.clock, 3 << 20)
         self.connections.facts = attrs.evolve(FACTS, clients_max=100)
         clients = [await self.welcomed() for _ in range(20)]
         for number, client in enumerate(clients):
             client.say(submit(1, bytes((number,)) * (1 << 20)), m.Ping(1))
         await self.until(lambda: all(len(client.got) == 2 for client in clients))
         self.assertEqual({type(client.got[0]) for client in clients}, {m.Committed})
-        self.assertEqual(self.port.room._free_bytes, 3 << 20)
+        self.assertEqual(self.port.budget._free_bytes, 3 << 20)
 
 
-class Readers(ClientCase):
-    """Queries."""
+class QueryTests(ClientCase):
+    """Queries for keys, outcomes and status."""
 
     async def asked(self, *queries: Any) -> list[Any]:
-        """The answers to queries on a new connection."""
+        """Send the queries on a new connection, and return the responses."""
         client = await self.welcomed()
         client.say(*queries)
         found = await self.answers(client, len(queries))
@@ -653,19 +613,18 @@ class Readers(ClientCase):
         return found
 
     def put(self, **values: bytes) -> None:
-        """Let the store hold these."""
+        """Write these keys and values to the store."""
         for key, value in values.items():
             self.node.submit("kv", self.node.kv.put_payload(key, value))
 
     async def failed(self, query: Any, kind: FailureKind, *parts: str) -> None:
-        """A query is not answered, and why."""
+        """Assert that a query fails with ``kind``, and that the reason contains ``parts``."""
         (answer,) = await self.asked(query)
         self.assertEqual((type(answer), answer.query, answer.kind), (m.QueryFailed, query.query, kind))
         for part in parts:
             self.assertIn(part, answer.reason)
 
-    async def test_get(self) -> None:
-        """Values and versions, and 0 for what is not there; local or behind a barrier."""
+    async def test_get_returns_values_and_uses_a_barrier_only_if_linearizable(self) -> None:
         self.put(a=b"1", b=b"2")
         keys = ("b", "none", "a")
         values = (m.Value(b"2", 2), m.Value(b"", 0), m.Value(b"1", 1))
@@ -675,31 +634,29 @@ class Readers(ClientCase):
         self.assertEqual(await self.asked(m.GetKeys(1, "kv", keys, True, 900)), [m.Values(1, 2, values)])
         self.assertEqual(self.node.asked, [("barrier", 0.9)])
 
-    async def test_barrier_fails(self) -> None:
-        """Without a quorum."""
+    async def test_linearizable_get_fails_without_a_quorum(self) -> None:
         self.node.failure = errors.NoQuorum("alone")
         await self.failed(m.GetKeys(1, "kv", ("a",), True, 900), FailureKind.NO_QUORUM, "alone")
 
-    async def test_bad(self) -> None:
-        """What nobody could answer."""
+    async def test_invalid_query_fails_as_a_bad_request(self) -> None:
         bad = FailureKind.BAD_REQUEST
-        await self.failed(m.GetKeys(1, "nobody", ("a",), False, 9), bad, "no key-value store", "'nobody'", "are: kv")
+        await self.failed(
+            m.GetKeys(1, "nobody", ("a",), False, 9), bad, "no key-value store", "'nobody'", "available: kv"
+        )
         await self.failed(m.ListKeys(1, "nobody", "", "", 1, True, 9), bad, "no key-value store")
-        await self.failed(m.GetKeys(1, "kv", ("a",) * 10_001, False, 9), bad, "names 10001 keys", "ask in parts")
+        await self.failed(m.GetKeys(1, "kv", ("a",) * 10_001, False, 9), bad, "has 10001 keys", "split the query")
         await self.failed(m.GetKeys(1, "kv", (), True, TIMEOUT_MS_MAX + 1), bad, "the timeout is 600001 ms")
 
-    async def test_much(self) -> None:
-        """An answer has its bounds, but one value always goes."""
-        large = b"v" * client_queries.ANSWER_BYTES_MAX
+    async def test_response_size_is_limited_but_one_value_is_always_returned(self) -> None:
+        large = b"v" * client_queries.RESPONSE_BYTES_MAX
         self.put(a=large, b=b"1")
-        await self.failed(m.GetKeys(1, "kv", ("a", "b"), False, 9), FailureKind.BAD_REQUEST, "ask for fewer keys")
+        await self.failed(m.GetKeys(1, "kv", ("a", "b"), False, 9), FailureKind.BAD_REQUEST, "request fewer keys")
         (values,) = await self.asked(m.GetKeys(1, "kv", ("a",), False, 9))
         self.assertEqual(values.values, (m.Value(large, 1),))
         (items,) = await self.asked(m.ListKeys(1, "kv", "", "", 10, False, 9))
         self.assertEqual(([item.key for item in items.items], items.more), (["a"], True))
 
-    async def test_list(self) -> None:
-        """In parts, each from behind the last key of the one before."""
+    async def test_list_is_paginated_by_the_last_key(self) -> None:
         self.put(**{f"k{n}": b"%d" % n for n in range(5)}, other=b"")
         found, after = [], ""
         for count, more in ((2, True), (2, True), (1, False)):
@@ -715,8 +672,7 @@ class Readers(ClientCase):
         await self.asked(m.ListKeys(1, "kv", "", "", 10, False, 9))
         self.assertEqual(self.node.asked, [("barrier", 0.009)])
 
-    async def test_keys_are_put_in_order_first(self) -> None:
-        """In steps between which the node does other things: the listing itself has nothing left to sort."""
+    async def test_keys_are_sorted_cooperatively_before_listing(self) -> None:
         self.patch(sorted_keys, "RUN_KEYS", 2)
         self.put(e=b"", d=b"", c=b"", b=b"", a=b"")
         steps: list[int] = []
@@ -727,23 +683,20 @@ class Readers(ClientCase):
             self.assertEqual([item.key for item in part.items], list("abcde"))
         self.assertEqual(steps, [0, 0])
 
-    async def test_outcome(self) -> None:
-        """Known, unknown, and too large to tell."""
+    async def test_outcome_query_reports_known_unknown_and_oversized_results(self) -> None:
         self.node.outcomes["s#7"] = errors.Committed(4, 2, b"r")
-        self.node.outcomes["big"] = errors.Committed(5, 1, b"r" * (client_queries.ANSWER_BYTES_MAX + 1))
+        self.node.outcomes["big"] = errors.Committed(5, 1, b"r" * (client_queries.RESPONSE_BYTES_MAX + 1))
         found = await self.asked(m.AskOutcome(1, "s#7"), m.AskOutcome(2, "?"))
         self.assertEqual(found, [m.Outcome(1, 4, 2, b"r"), m.Outcome(2, 0, 0, b"")])
         await self.failed(
             m.AskOutcome(1, "big"), FailureKind.BAD_REQUEST, "committed at seq 5, index 1, but its result"
         )
 
-    async def test_status(self) -> None:
-        """The same document as over HTTP."""
+    async def test_status_query_returns_the_same_json_as_http(self) -> None:
         (answer,) = await self.asked(m.AskStatus(1))
         self.assertEqual(msgspec.json.decode(answer.document), self.node.status())
 
-    async def test_too_many(self) -> None:
-        """Queries that wait are bounded, and are given up with their connection."""
+    async def test_waiting_queries_are_limited_and_cancelled_on_disconnect(self) -> None:
         self.node.holding = []
         client = await self.welcomed()
         count = client_queries.QUERIES_MAX
@@ -755,47 +708,45 @@ class Readers(ClientCase):
         self.assertEqual([barrier for barrier in self.node.holding if not barrier.called], [])
 
 
-class Happenings(ClientCase):
-    """Events, and the word that the node leaves."""
+class EventTests(ClientCase):
+    """Event subscriptions and ``Leaving`` notifications."""
 
-    def happen(self, count: int) -> None:
-        """So many events."""
+    def raise_events(self, count: int) -> None:
+        """Raise ``count`` events."""
         for _ in range(count):
             self.node.events.add("node_normal", 2)
 
     @staticmethod
     def ids(found: list[Any]) -> list[int]:
-        """Of events."""
+        """Return the IDs of the event messages."""
         return [msgspec.json.decode(event.document)["id"] for event in found]
 
-    async def test_from_now_on(self) -> None:
-        """Without ``after`` only what comes, as the log has it."""
-        self.happen(3)
+    async def test_subscription_without_after_gets_only_new_events(self) -> None:
+        self.raise_events(3)
         client = await self.welcomed()
         client.say(m.Follow(1), m.Ping(1))
         self.assertEqual(await self.answers(client), [m.Pong(1)])
-        self.happen(2)
+        self.raise_events(2)
         found = await self.answers(client, 2)
         self.assertEqual([(event.query, event.missed) for event in found], [(1, 0), (1, 0)])
         self.assertEqual(msgspec.json.decode(found[1].document), self.node.events.kept[-1])
 
-    async def test_resume(self) -> None:
-        """Over a new connection, without a gap."""
+    async def test_subscription_resumes_on_a_new_connection_without_a_gap(self) -> None:
         client = await self.welcomed()
         client.say(m.Follow(1, 0))
-        self.happen(2)
+        self.raise_events(2)
         self.assertEqual(self.ids(await self.answers(client, 2)), [1, 2])
         client.tcp.abortConnection()
         await self.until(lambda: not self.port._open)
-        self.happen(2)
+        self.raise_events(2)
         client = await self.welcomed()
         client.say(m.Follow(1, 2))
         self.assertEqual(self.ids(await self.answers(client, 2)), [3, 4])
-        self.happen(1)
+        self.raise_events(1)
         self.assertEqual(self.ids(await self.answers(client)), [5])
 
-    def see(self) -> None:
-        """What a cluster goes through, as this node sees it."""
+    def raise_cluster_events(self) -> None:
+        """Raise a typical sequence of cluster events."""
         add = self.node.events.add
         add("own_standing", 1, state="normal", before="returning")  # 1
         add("master_changed", 3, master=3, epoch=7)
@@ -806,33 +757,31 @@ class Happenings(ClientCase):
         add("node_catching_up", 2, standing="catching_up", seq=23)
         add("master_changed", 1, master=1, epoch=8)
         add("node_inactive", 3, standing="inactive")
-        add("node_inactive", 2, standing="inactive")  # 10: nothing came of it
+        add("node_inactive", 2, standing="inactive")  # 10: this absence never reached the log
         add("node_normal", 2, standing="normal")
 
     async def place(self, client: Client, follow: m.Follow) -> m.Following:
-        """Follow; what the node answers."""
+        """Subscribe, and return the node's ``Following`` response."""
         answer = await self.ask(client, follow)
         self.assertIsInstance(answer, m.Following)
         return answer
 
-    async def test_place(self) -> None:
-        """A follower may know how far it has come: by the log, and by this node's count."""
-        self.see()
+    async def test_subscriber_gets_a_position_that_it_can_resume_from(self) -> None:
+        self.raise_cluster_events()
         self.node.applied = 23
         client = await self.welcomed()
         begun = await self.place(client, m.Follow(1, None, m.Place()))
-        self.assertEqual(begun, m.Following(1, m.Place(self.connections.life, 11, 24, 9, (2,))))
+        self.assertEqual(begun, m.Following(1, m.Place(self.connections.incarnation, 11, 24, 9, (2,))))
         self.node.events.add("own_standing", 1)
         self.assertEqual(self.ids(await self.answers(client)), [12])
         again = await self.place(client, m.Follow(2, 0, begun.place))
         self.assertEqual(again.place, begun.place)
         self.assertEqual(self.ids(await self.answers(client)), [12])
 
-    async def test_place_of_another_node(self) -> None:
-        """It goes on with what the log stands for, and with what it does not speak of yet."""
-        self.see()
+    async def test_position_from_another_node_resumes_with_later_cluster_events(self) -> None:
+        self.raise_cluster_events()
         self.node.applied = 23
-        for seq, epoch, inactive, behind in (
+        for seq, epoch, inactive, expected_ids in (
             (22, 8, (), [5, 7, 8, 9]),
             (21, 9, (), [3, 4, 5, 7, 9]),
             (21, 9, (2, 3), [4, 5, 7]),
@@ -843,21 +792,21 @@ class Happenings(ClientCase):
             place = m.Place("another", 99, seq, epoch, inactive)
             following = await self.place(client, m.Follow(1, 0, place))
             self.assertEqual(
-                following.place, msgspec.structs.replace(place, life=self.connections.life, event=behind[0] - 1)
+                following.place,
+                msgspec.structs.replace(place, life=self.connections.incarnation, event=expected_ids[0] - 1),
             )
             self.node.events.add("own_standing", 1)
-            found = self.ids(await self.answers(client, len(behind) + 1))
-            self.assertEqual(found, [*behind, self.node.events.newest_id])
+            found = self.ids(await self.answers(client, len(expected_ids) + 1))
+            self.assertEqual(found, [*expected_ids, self.node.events.newest_id])
             await self.leave(client)
 
-    async def test_place_ahead_of_this_node(self) -> None:
-        """First it performs what another one has told of; without a quorum it tells what it sees."""
+    async def test_lagging_node_catches_up_before_sending_events_unless_there_is_no_quorum(self) -> None:
         self.node.holding = []
         client = await self.welcomed()
         client.say(m.Follow(1, 0, m.Place("another", 99, 24, 9)), m.Follow(2, 0, m.Place("another", 99, 24, 9)))
         client.say(m.Follow(3, 0, m.Place("another", 99, 24, 9)), m.Unfollow(3), m.Ping(1))
         self.assertEqual(await self.answers(client), [m.Pong(1)])
-        self.see()
+        self.raise_cluster_events()
         one, two, _ = self.node.holding
         self.node.applied = 23
         one.callback(23)
@@ -868,7 +817,7 @@ class Happenings(ClientCase):
         self.assertEqual([each.query for each in await self.answers(client, 2)], [1, 2])
 
     async def test_position_beyond_the_log_is_reset_once_a_quorum_confirms_it(self) -> None:
-        self.see()
+        self.raise_cluster_events()
         self.node.applied = 23
         client, place = await self.welcomed(), m.Place("another", 99, 50, 20)
         following = await self.place(client, m.Follow(1, 0, place))
@@ -878,18 +827,16 @@ class Happenings(ClientCase):
         following = await self.place(client, m.Follow(2, 0, place))
         self.assertEqual((following.place.seq, following.place.epoch), (50, 20))
 
-    async def test_place_of_a_node_that_did_not_know_the_log(self) -> None:
-        """All that is kept, then."""
-        self.happen(3)
+    async def test_position_without_a_seq_gets_all_retained_events(self) -> None:
+        self.raise_events(3)
         client = await self.welcomed()
         following = await self.place(client, m.Follow(1, 0, m.Place()))
-        self.assertEqual(following.place, m.Place(self.connections.life, 0, 1, 0))
+        self.assertEqual(following.place, m.Place(self.connections.incarnation, 0, 1, 0))
         self.assertEqual(self.ids(await self.answers(client, 3)), [1, 2, 3])
 
-    async def test_missed(self) -> None:
-        """What is not kept any more is counted; numbers of an earlier life are none."""
+    async def test_discarded_events_are_counted_and_invalid_ids_restart_from_zero(self) -> None:
         self.node.events.keep = 3
-        self.happen(10)
+        self.raise_events(10)
         for after, missed in ((2, 5), (99, 7), (-5, 7)):
             client = await self.welcomed()
             client.say(m.Follow(1, after))
@@ -898,24 +845,21 @@ class Happenings(ClientCase):
             self.assertEqual([event.missed for event in found], [missed, 0, 0])
             await self.leave(client)
 
-    async def test_unfollow(self) -> None:
-        """Of two followers one ends."""
+    async def test_unfollow_ends_only_its_own_subscription(self) -> None:
         client = await self.welcomed()
         client.say(m.Follow(1), m.Follow(2), m.Unfollow(1), m.Unfollow(77), m.Ping(1))
         await self.answers(client)
-        self.happen(1)
+        self.raise_events(1)
         self.assertEqual([event.query for event in await self.answers(client)], [2])
 
-    async def test_too_many_followers(self) -> None:
-        """Of one connection."""
+    async def test_subscription_over_the_limit_is_rejected(self) -> None:
         client = await self.welcomed()
         client.say(*(m.Follow(n) for n in range(1, client_queries.FOLLOWERS_MAX + 2)))
         (failed,) = await self.answers(client)
         self.assertEqual((failed.query, failed.kind), (17, FailureKind.BAD_REQUEST))
-        self.assertIn("16 queries follow the events", failed.reason)
+        self.assertIn("already has 16 event subscriptions", failed.reason)
 
-    async def test_leaving(self) -> None:
-        """Everyone hears it at once, before the event itself, with how long it takes."""
+    async def test_own_absence_notifies_all_clients_before_the_event(self) -> None:
         clients = [await self.welcomed(), await self.welcomed()]
         clients[0].say(m.Follow(1), m.Ping(1))
         await self.answers(clients[0])
@@ -926,16 +870,14 @@ class Happenings(ClientCase):
         self.assertEqual((leaving, type(event)), (m.Leaving("a change begins", 4000), m.Event))
         self.assertEqual(await self.answers(clients[1]), [leaving])
 
-    async def test_not_leaving(self) -> None:
-        """What a node does on its way back, and what other nodes do, is no reason to go."""
+    async def test_own_return_and_other_members_events_send_no_leaving(self) -> None:
         client = await self.welcomed()
         self.node.events.add("own_standing", 1, "back", state="normal", before="catching_up")
         self.node.events.add("own_standing", 1, "it was stopped")
-        self.happen(1)
+        self.raise_events(1)
         self.assertEqual(await self.ask(client, m.Ping(1)), m.Pong(1))
 
-    async def test_stop(self) -> None:
-        """First the word, then answers to what is under way, then the end; nobody new comes in."""
+    async def test_shutdown_notifies_clients_rejects_new_ones_and_flushes_results(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.say(submit(1, b"x"))
@@ -944,7 +886,7 @@ class Happenings(ClientCase):
         self.assertEqual(await self.answers(client), [m.Leaving("node 1 stops")])
         late = await self.dial()
         late.say(HELLO)
-        await self.refused(late, "node 1 stops: connect to another one")
+        await self.refused(late, "node 1 stops; connect to another node")
         self.node.held[1].failed((0,), errors.OutcomeUnknown("it stops"))
         closed = self.port.close()
         await closed
@@ -953,8 +895,7 @@ class Happenings(ClientCase):
         self.assertEqual([type(each) for each in client.got], [m.Failed])
         self.assertEqual(self.node.events.callbacks, [])
 
-    async def test_stop_with_a_client_that_stays(self) -> None:
-        """It has a moment to end its side, no more."""
+    async def test_shutdown_aborts_a_client_that_does_not_close_in_time(self) -> None:
         client = await self.welcomed()
         client.tcp.pauseProducing()
         closed = self.port.close()
@@ -965,19 +906,19 @@ class Happenings(ClientCase):
         await closed
 
 
-class Slow(ClientCase):
-    """Clients that do not read."""
+class SlowClientTests(ClientCase):
+    """Clients that do not read their responses."""
 
     unread_bytes_max = 1 << 20
 
     @property
     def connection(self) -> Any:
-        """The node's side of the one that is connected."""
+        """The node's side of the only connection."""
         (connection,) = self.port._open
         return connection
 
     async def filled(self, count: int) -> tuple[Client, list[bytes]]:
-        """A client that sends much and reads nothing, once the node reads no more of it."""
+        """Connect a client that sends many batches and reads nothing, and wait until the node stops reading."""
         client = await self.welcomed()
         client.tcp.pauseProducing()
         payloads = [bytes((number,)) * (1 << 18) for number in range(count)]
@@ -986,15 +927,14 @@ class Slow(ClientCase):
         return client, payloads
 
     async def settled(self) -> None:
-        """Wait until nothing moves any more."""
+        """Wait until the node's send buffer is full and it has stopped reading requests."""
         taken = -1
         while taken < len(self.node.asked) or not self.connection._full:
             taken = len(self.node.asked)
             for _ in range(SETTLED_TURNS):
                 await self.turn()
 
-    async def test_back_pressure(self) -> None:
-        """The node stops to read, and loses nothing."""
+    async def test_node_stops_reading_and_loses_nothing(self) -> None:
         count = 200
         client, payloads = await self.filled(count)
         taken = len(self.node.asked)
@@ -1007,8 +947,7 @@ class Slow(ClientCase):
         client.say(m.Ping(1))
         await self.until(lambda: bool(client.of(m.Pong)))
 
-    async def test_small_questions(self) -> None:
-        """Those that came in one piece are read one by one as their large answers are."""
+    async def test_small_queries_with_large_responses_are_read_as_the_client_drains_them(self) -> None:
         self.node.submit("kv", self.node.kv.put_payload("a", bytes(1 << 19)))
         client = await self.welcomed()
         client.tcp.pauseProducing()
@@ -1019,8 +958,7 @@ class Slow(ClientCase):
         client.tcp.resumeProducing()
         await self.until(lambda: len(client.of(m.Values)) == 60)
 
-    async def test_stop_of_the_node(self) -> None:
-        """It still gets what is on its way, and is gone when it has read that."""
+    async def test_shutdown_flushes_the_buffered_responses(self) -> None:
         client, payloads = await self.filled(200)
         taken = len(self.node.asked)
         closed = self.port.close()
@@ -1028,16 +966,14 @@ class Slow(ClientCase):
         await closed
         self.assertEqual([each.results for each in client.of(m.Committed)], [(each,) for each in payloads[:taken]])
 
-    async def test_for_long(self) -> None:
-        """In the end it is disconnected."""
+    async def test_client_that_reads_nothing_for_too_long_is_disconnected(self) -> None:
         client, _ = await self.filled(200)
         self.clock.advance(UNREAD_S)
         await self.until(lambda: not self.port._open)
-        self.assertTrue(self.log_has("client 'test'", "it has read nothing, or too little, for 30 s"))
+        self.assertTrue(self.log_has("client 'test'", "responses have been unread for 30 s"))
         client.tcp.resumeProducing()
 
-    async def test_too_much(self) -> None:
-        """So it is when too much waits for it."""
+    async def test_client_with_too_many_unread_bytes_is_disconnected(self) -> None:
         self.node.held = {}
         client = await self.welcomed()
         client.tcp.pauseProducing()
@@ -1046,11 +982,10 @@ class Slow(ClientCase):
         for sink in self.node.held.values():
             sink.committed(0, 1, 0, (bytes(1 << 18),))
         await self.until(lambda: not self.port._open)
-        self.assertTrue(self.log_has("it leaves more than 1048576 bytes of answers unread"))
+        self.assertTrue(self.log_has("more than 1048576 bytes of responses are unread"))
         client.tcp.resumeProducing()
 
-    async def test_lost_in_the_middle_of_a_submission(self) -> None:
-        """The answer that comes before the driver has given its ticket is one too much: the rest is forgotten."""
+    async def test_disconnect_during_a_submission_forgets_its_ticket(self) -> None:
         client = await self.welcomed()
         connection = self.connection
         self.node.held = {}
@@ -1065,16 +1000,15 @@ class Slow(ClientCase):
         await self.until(lambda: not self.port._open)
         self.assertEqual(self.node.forgotten, [1])
 
-    async def test_queries_wait(self) -> None:
-        """What is asked is not answered before it can be read; nor are events told."""
+    async def test_responses_and_events_wait_while_the_session_is_paused(self) -> None:
         self.node.holding = []
         client = await self.welcomed()
         client.say(m.GetKeys(1, "kv", ("a",), True, 900), m.Follow(2))
         await self.until(lambda: bool(self.node.holding))
         (connection,) = self.connections._open
-        connection.hold()
+        connection.pause()
         self.node.holding[0].callback(0)
         self.node.events.add("node_normal", 2)
         self.assertEqual(await self.ask(client, m.Ping(1)), m.Pong(1))
-        connection.go_on()
+        connection.resume()
         self.assertEqual([type(each) for each in await self.answers(client, 2)], [m.Values, m.Event])

@@ -1,4 +1,4 @@
-"""What the page shows now: looked up, and put into words for the wire, once for all who watch."""
+"""The dashboard's live data, collected and encoded once for all viewers."""
 
 from __future__ import annotations
 
@@ -15,31 +15,31 @@ from twisted.internet.task import LoopingCall
 from txvbcast.api.dashboard.timeline import ABSENCES_MAX, SAMPLE_S, StandingTimeline, WorkSamples, master_of, state_of
 from txvbcast.api.interfaces import ApiHost, Event
 
-#: Viewers are told of the node's work after so many samples; while there are none, standings are looked at this often.
-TOLD_SAMPLES: Final = 4
+#: Number of samples between updates to viewers, and between checks of the standings while there are no viewers.
+UPDATE_SAMPLES: Final = 4
 QUIET_SAMPLES: Final = 40
 
-#: After an event the standings are looked at as soon as all is done that belongs to it, and not again before a moment.
+#: After an event, an update waits briefly for related changes.  Such updates are at least ``PAUSE_S`` apart.
 SOON_S: Final = 0.01
 PAUSE_S: Final = 0.1
 
 _VERSIONS: Final = {"txvbcast": version("txvbcast"), "python": platform.python_version()}
 
-#: A node performs what the others do in these states of its own.
-_AT_WORK: Final = ("normal", "leaving")
+#: The states in which a node applies entries in step with the cluster.
+_IN_STEP: Final = ("normal", "leaving")
 
 Listener = Callable[[bytes], None]
 
 
 def frame(kind: str, document: object) -> bytes:
-    """An event of the stream."""
+    """Encode a server-sent event of the dashboard stream."""
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(document))
 
 
 class LiveFeed:
-    """That of one node.
+    """The recorder of a node's recent activity, which publishes updates to dashboard viewers.
 
-    :param wall_s: seconds of the wall clock, for the table of absences.
+    :param wall_s: returns the wall-clock time in seconds, for the table of absences.
     """
 
     def __init__(
@@ -55,20 +55,20 @@ class LiveFeed:
         self._samples = 0
         self._takes_part = False
         self._knows_others = False
-        self._told_s = float("-inf")
+        self._published_s = float("-inf")
         self._soon: IDelayedCall | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
         self._sampling = LoopingCall(self._sample)
         self._sampling.clock = clock
 
     def start(self) -> None:
-        """Begin to remember."""
+        """Start recording samples and standings."""
         self._unsubscribe = self._node.events.subscribe(self._on_event)
-        self._look()
+        self._observe()
         self._sampling.start(SAMPLE_S)
 
     def stop(self) -> None:
-        """Remember nothing more."""
+        """Stop recording."""
         self._unsubscribe()
         self._unsubscribe = lambda: None
         if self._sampling.running:
@@ -77,58 +77,58 @@ class LiveFeed:
             self._soon.cancel()
 
     def subscribe(self, listener: Listener) -> Callable[[], None]:
-        """Have ``listener`` called with everything new, until the answer is called."""
+        """Call ``listener`` with each encoded update.  Return a function that unsubscribes."""
         self._listeners[listener] = None
         return lambda: self._forget(listener)
 
     def _forget(self, listener: Listener) -> None:
         self._listeners.pop(listener, None)
 
-    def whole(self) -> bytes:
-        """All that is known, for somebody who begins to watch."""
-        now_ms, view = self._look()
+    def full_state(self) -> bytes:
+        """Encode the full recorded state, for a new or lagging viewer."""
+        now_ms, view = self._observe()
         return frame("whole", {**view, "samples": list(self._work.samples), "periods": self._standings.all(now_ms)})
 
-    # --- inside ---
+    # --- internals ---
 
     def _sample(self) -> None:
         self._work.sample(self._now_ms(), self._takes_part)
         self._samples += 1
-        if self._samples % (TOLD_SAMPLES if self._listeners else QUIET_SAMPLES) == 0:
-            self._tell()
+        if self._samples % (UPDATE_SAMPLES if self._listeners else QUIET_SAMPLES) == 0:
+            self._publish()
 
     def _on_event(self, event: Event) -> None:
         if self._soon is None:
-            wait_s = max(SOON_S, self._told_s + PAUSE_S - self._clock.seconds())
-            self._soon = self._clock.callLater(wait_s, self._tell)
+            wait_s = max(SOON_S, self._published_s + PAUSE_S - self._clock.seconds())
+            self._soon = self._clock.callLater(wait_s, self._publish)
 
-    def _tell(self) -> None:
+    def _publish(self) -> None:
         if self._soon is not None and self._soon.active():
             self._soon.cancel()
         self._soon = None
-        self._told_s = self._clock.seconds()
-        _, view = self._look()
-        news = {**view, "samples": self._work.take(), "periods": self._standings.take()}
-        told = frame("more", news) if self._listeners else b""
+        self._published_s = self._clock.seconds()
+        _, view = self._observe()
+        update = {**view, "samples": self._work.take(), "periods": self._standings.take()}
+        encoded = frame("more", update) if self._listeners else b""
         for listener in tuple(self._listeners):
-            listener(told)
+            listener(encoded)
 
     def _now_ms(self) -> int:
         return round(self._clock.seconds() * 1000)
 
-    def _look(self) -> tuple[int, dict[str, Any]]:
-        """The time, and how everything stands."""
+    def _observe(self) -> tuple[int, dict[str, Any]]:
+        """Record the current standings, and return the time and the dashboard's view of the cluster."""
         status, now_ms = self._node.status(), self._now_ms()
-        self._takes_part = status["state"] in _AT_WORK
+        self._takes_part = status["state"] in _IN_STEP
         self._knows_others = self._knows_others or status["master"] is not None
-        if self._knows_others:  # which it does not before it has heard a master
-            self._standings.look(status, now_ms, self._wall_s())
+        if self._knows_others:  # standings are unknown until a master has been seen
+            self._standings.observe(status, now_ms, self._wall_s())
         return now_ms, {"now_ms": now_ms, **_view(status), **self._absences()}
 
     def _absences(self) -> dict[str, Any]:
-        """Those that are over, the latest first, and those that were announced here and are not.
+        """Return the completed absences, newest first, and those in progress that were announced on this node.
 
-        Of its own the node has records, which outlive it.
+        This node's own absences come from its persistent records, which survive a restart.
         """
         own = [each for each in self._node.latest_absences(ABSENCES_MAX) if each["member"] == self._node_id]
         others = [each for each in self._standings.absences if each["member"] != self._node_id]
@@ -137,7 +137,7 @@ class LiveFeed:
 
 
 def _view(status: dict[str, Any]) -> dict[str, Any]:
-    """What the page shows of a status."""
+    """Extract the fields that the dashboard shows from a node's status."""
     quorum = status["quorum"]
     return {
         "node_id": status["node_id"],

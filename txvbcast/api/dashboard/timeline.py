@@ -1,6 +1,6 @@
-"""The last minutes as the page shows them: what the node did, and how each member stood.
+"""The dashboard's timeline of the last ten minutes: the node's throughput and latency, and each member's standing.
 
-All of it is bounded, and there once for all viewers.
+The data is limited in size and shared by all viewers.
 """
 
 from __future__ import annotations
@@ -13,75 +13,77 @@ import msgspec
 
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 
-#: The node's work is looked at this often, and kept for so long.
+#: The sampling interval, and how long samples are retained.
 SAMPLE_S: Final = 0.25
 PAST_S: Final = 600
 
-#: So many changes of standing are kept, and so many absences that are over.
+#: Maximum number of standing periods and of completed absences to retain.
 PERIODS_MAX: Final = 2000
 ABSENCES_MAX: Final = 20
 
-#: What a flight is taken for to have lasted that took longer than the last of the bounds.
+#: The latency reported for a flight that exceeds the last histogram bucket.
 _LONGEST_MS: Final = 2 * BOUNDS_S[-1] * 1000
 
-#: When; how many transactions were performed since the sample before; how many flights of the node's own clients were
-#: answered; how long these took on average, in microseconds; and what the slowest took at most, in milliseconds.
+#: The time; the transactions applied since the previous sample; the flights completed for this node's clients; their
+#: mean latency in microseconds; and an upper bound on their latency in milliseconds.
 Sample = tuple[int, int, int, int, float]
 
 
 class WorkSamples:
-    """Samples of what a node counts of its work.
+    """Periodic samples of a node's throughput and commit latency.
 
-    :ivar samples: the oldest first; the latest ones are those that :meth:`take` has not given out yet.
+    :ivar samples: the retained samples, oldest first.
     """
 
-    def __init__(self, figures: NodeMetrics) -> None:
+    def __init__(self, metrics: NodeMetrics) -> None:
         self.samples: deque[Sample] = deque(maxlen=round(PAST_S / SAMPLE_S))
-        self._figures = figures
-        self._performed = figures.performed
+        self._metrics = metrics
+        self._applied = metrics.performed
         self._flights, self._sum_s = self._answered()
         self._new = 0
 
     def _answered(self) -> tuple[list[int], float]:
-        """Of all modes: how many flights took how long, and the sum."""
-        modes = self._figures.committed.values()
+        """Return the latency histogram and the total latency, summed over all commit modes."""
+        modes = self._metrics.committed.values()
         return [sum(counts) for counts in zip(*(mode.flights for mode in modes), strict=True)], sum(
             mode.sum_s for mode in modes
         )
 
     def sample(self, now_ms: int, takes_part: bool = True) -> None:
-        """Look at what was done since the last time.
+        """Record the work done since the previous sample.
 
-        :param takes_part: if it does not, the node was away or makes up for that: this says nothing of the cluster.
+        :param takes_part: False if the node is absent or catching up.  The sample is then dropped, because it does not
+            reflect the cluster's throughput.
         """
-        performed = self._figures.performed
+        applied = self._metrics.performed
         flights, sum_s = self._answered()
         answered = [now - before for now, before in zip(flights, self._flights, strict=True)]
         count = sum(answered)
         mean_us = round((sum_s - self._sum_s) / count * 1_000_000) if count else 0
         if takes_part:
-            self.samples.append((now_ms, performed - self._performed, count, mean_us, _slowest_ms(answered)))
+            self.samples.append((now_ms, applied - self._applied, count, mean_us, _slowest_ms(answered)))
             self._new = min(self._new + 1, len(self.samples))
-        self._performed, self._flights, self._sum_s = performed, flights, sum_s
+        self._applied, self._flights, self._sum_s = applied, flights, sum_s
 
     def take(self) -> list[Sample]:
-        """Those that came since the last call."""
+        """Return the samples recorded since the previous call."""
         new, self._new = self._new, 0
-        return [self.samples[place - new] for place in range(new)]
+        return [self.samples[index - new] for index in range(new)]
 
 
 def _slowest_ms(answered: list[int]) -> float:
-    """The bound under which all of them were."""
-    slowest = max((place for place, count in enumerate(answered) if count), default=None)
+    """Return the upper bound of the highest non-empty latency bucket, in milliseconds."""
+    slowest = max((index for index, count in enumerate(answered) if count), default=None)
     if slowest is None:
         return 0
     return BOUNDS_S[slowest] * 1000 if slowest < len(BOUNDS_S) else _LONGEST_MS
 
 
 class StandingPeriod(msgspec.Struct):
-    """For how long a member stood in one way.  Moments are milliseconds of the node's clock.
+    """A period in which a member's standing did not change.  Times are in milliseconds of the node's clock.
 
-    :ivar due_ms: when an absence should be over; until_ms: None: it is still so.
+    :ivar due_ms: when the absence is expected to end, or None.
+    :ivar until_ms: when the period ended, or None if it is still current.
     """
 
     member: int
@@ -94,9 +96,9 @@ class StandingPeriod(msgspec.Struct):
 
 
 def state_of(member: dict[str, Any], stopped: Container[int] = ()) -> str:
-    """How a member of the status stands: what the log says of it counts only for the disk that the log names.
+    """Return the state to display for a member.  The standing in the log applies only to its registered disk.
 
-    :param stopped: the members that have ended in order.
+    :param stopped: the IDs of the members that shut down cleanly.
     """
     if member.get("has_joined") is False:
         return "joining"
@@ -110,23 +112,23 @@ def state_of(member: dict[str, Any], stopped: Container[int] = ()) -> str:
 
 
 def master_of(status: dict[str, Any]) -> int | None:
-    """The master, if it can decide anything."""
+    """Return the master's ID, or None if there is no master that can commit."""
     quorum = status["quorum"]
     return status["master"] if quorum["ok"] and not quorum["hindrance"] else None
 
 
 class StandingTimeline:
-    """How the members stood, and how long those were away who are back."""
+    """The recent history of each member's standing, and the durations of completed absences."""
 
     def __init__(self) -> None:
         self._periods: deque[StandingPeriod] = deque(maxlen=PERIODS_MAX)
         self._now: dict[int, StandingPeriod] = {}
-        self._changed: dict[int, StandingPeriod] = {}  # by identity: one may change often before it is told
+        self._changed: dict[int, StandingPeriod] = {}  # by identity: a period may change often between updates
         self._away: dict[int, dict[str, Any]] = {}
         self.absences: deque[dict[str, Any]] = deque(maxlen=ABSENCES_MAX)
 
-    def look(self, status: dict[str, Any], now_ms: int, unix_s: float) -> None:
-        """Note what is other than before."""
+    def observe(self, status: dict[str, Any], now_ms: int, unix_s: float) -> None:
+        """Record the changes of standing since the previous status."""
         master = master_of(status)
         for member in status["members"]:
             self._note(member, state_of(member, status.get("stopped", ())), member["node_id"] == master, now_ms)
@@ -139,12 +141,12 @@ class StandingTimeline:
         node_id, kind = member["node_id"], member["kind"] or ""
         due_ms = now_ms + member["remaining_ms"] if member["kind"] and member["expected_ms"] else None
         period = self._now.get(node_id)
-        is_late = due_ms == now_ms  # by how much is not said
+        is_late = due_ms == now_ms  # the status does not report by how much
         if period is None or (period.state, period.is_master, period.kind) != (state, is_master, kind):
             self._end(node_id, now_ms)
             period = self._now[node_id] = StandingPeriod(node_id, now_ms, state, is_master, kind, due_ms)
             self._periods.append(period)
-        elif is_late or not _is_later(due_ms, period.due_ms):
+        elif is_late or not _has_moved(due_ms, period.due_ms):
             return
         period.due_ms = due_ms
         self._changed[id(period)] = period
@@ -174,19 +176,19 @@ class StandingTimeline:
             self.absences.append(absence)
 
     def take(self) -> list[StandingPeriod]:
-        """Those that have begun, ended or changed since the last call."""
+        """Return the periods that have begun, ended or changed since the previous call."""
         changed, self._changed = self._changed, {}
         return list(changed.values())
 
     def all(self, now_ms: int) -> list[StandingPeriod]:
-        """Those of the time that is shown."""
+        """Return all periods within the displayed time window."""
         since_ms = now_ms - PAST_S * 1000
         past = [period for period in self._periods if period.until_ms is not None and period.until_ms > since_ms]
         return [*past, *self._now.values()]
 
 
-def _is_later(due_ms: int | None, before_ms: int | None) -> bool:
-    """Whether an absence is to end at another time: what the clocks make of one estimate differs a little each time."""
+def _has_moved(due_ms: int | None, before_ms: int | None) -> bool:
+    """Return whether an absence's expected end has moved by more than clock jitter."""
     if due_ms is None or before_ms is None:
         return due_ms is not before_ms
     return abs(due_ms - before_ms) > 50

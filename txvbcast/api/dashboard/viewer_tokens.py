@@ -1,8 +1,8 @@
-"""How a page that one node has served goes on at another one.
+"""Viewer tokens, which let a dashboard served by one node fail over to another.
 
-A browser shows what the page asks another node for only if that node allows it, and it has a login for each node
-apart.  So a node gives whoever watches it a pass for each of the others: made with a key that the other one has told
-it, good for an hour, and for nothing but to watch.  A page of anybody else has none.
+A browser needs the other node's permission for cross-origin reads, and keeps a separate login for each node.  A node
+therefore gives each viewer one token for each other node.  The token is signed with a key that the other node has
+shared, is valid for an hour, and only allows viewing the dashboard.  Other sites cannot obtain one.
 """
 
 from __future__ import annotations
@@ -18,24 +18,24 @@ from txvbcast.security import sessions
 from txvbcast.security.access import AuthContext, Trust, Unauthenticated
 
 
-def _nobody() -> Mapping[int, tuple[str, str]]:
+def _no_others() -> Mapping[int, tuple[str, str]]:
     return {}
 
 
 @attrs.frozen
 class ViewerTokens:
-    """The pages of the cluster's nodes.
+    """The issuer and verifier of viewer tokens.
 
-    :ivar own_key: of this one; empty: there are no passes for it.
-    :ivar others: where browsers reach each other one, and its key.
+    :ivar own_key: the key that verifies tokens for this node.  If it is empty, no tokens are issued for this node.
+    :ivar others: returns each other node's dashboard address and key, by node ID.
     """
 
     own_key: str = ""
-    others: Callable[[], Mapping[int, tuple[str, str]]] = _nobody
+    others: Callable[[], Mapping[int, tuple[str, str]]] = _no_others
     wall_s: Callable[[], float] = time.time
 
-    def passes(self, auth: AuthContext) -> list[dict[str, Any]]:
-        """What the page of ``visitor`` has to know of the others; an empty pass: he has to log in there."""
+    def issue(self, auth: AuthContext) -> list[dict[str, Any]]:
+        """Return each other node's address and a token for the caller.  An empty token means a separate login."""
         return [
             {
                 "node_id": node_id,
@@ -46,18 +46,18 @@ class ViewerTokens:
             if address
         ]
 
-    def holder(self, told: str, auth: AuthContext) -> AuthContext:
-        """Who shows a pass of another node.
+    def verify(self, token: str, auth: AuthContext) -> AuthContext:
+        """Return the identity of a caller that presents a token issued by another node.
 
-        :param auth: who he is without it.
-        :raises Unauthenticated: it is none, or it has ended.
+        :param auth: the caller's identity without the token.
+        :raises Unauthenticated: if the token is invalid or has expired.
         """
-        user = sessions.owner(told, lambda name: self.own_key.encode(), self.wall_s())
+        user = sessions.owner(token, lambda name: self.own_key.encode(), self.wall_s())
         if user is None:
-            raise Unauthenticated("this is no pass for the page of this node, or it has ended: load the page anew")
+            raise Unauthenticated("the viewer token is invalid for this node or has expired; reload the dashboard")
         return AuthContext(Trust.NAMED, user) if user and not auth.may_everything else auth
 
     def sources(self) -> str:
-        """The others, for a content policy, which has no way to write an address of IPv6."""
+        """Return the other nodes' addresses for the Content-Security-Policy, which cannot express IPv6 addresses."""
         known = (parse_address(address) for address, _ in self.others().values() if address)
         return " ".join(str(address) for address in known if ":" not in address.host)

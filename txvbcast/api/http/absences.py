@@ -9,7 +9,7 @@ from twisted.web.server import Request
 from txvbcast.api.http import parsing
 from txvbcast.api.http.parsing import read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
-from txvbcast.api.http.site import answer, body_of
+from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import CHANGE_OUTCOMES
 from txvbcast.node.deferrable_changes import Notice
@@ -24,7 +24,7 @@ class AbsenceRequests:
     def list_all(self, request: Request) -> bytes:
         """List this node's absences, newest last."""
         read_query(request.uri)
-        return answer(request, {"changes": self._node.absences.documents()})
+        return respond(request, {"changes": self._node.absences.documents()})
 
     async def announce(self, request: Request) -> bytes:
         """Announce an absence and wait for the cluster's response, or only check whether it would be safe."""
@@ -33,25 +33,25 @@ class AbsenceRequests:
         expected_s = None if body.expected_ms is None else body.expected_ms / 1000
         try:
             if body.dry_run:
-                return answer(request, _admission(self._node.absences.refusal(body.member, expected_s)))
+                return respond(request, _admission(self._node.absences.refusal(body.member, expected_s)))
             hold_s = body.wait_ms / 1000
             notice = Notice(body.kind, body.facts, body.source, True, hold_s, body.member, expected_s)
-            held = self._node.absences.hold(notice)
+            handle = self._node.absences.hold(notice)
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error
-        go = await held.go
+        clearance = await handle.go
         document = {
-            "change_id": held.change_id,
-            "member": held.member,
-            "confirmed": go.confirmed,
-            "expected_ms": round(held.announced_s * 1000),
+            "change_id": handle.change_id,
+            "member": handle.member,
+            "confirmed": clearance.confirmed,
+            "expected_ms": round(handle.announced_s * 1000),
         }
-        return answer(request, {**document, **({"unsafe": go.unsafe} if go.unsafe else {})})
+        return respond(request, {**document, **({"unsafe": clearance.unsafe} if clearance.unsafe else {})})
 
     def history(self, request: Request) -> bytes:
         """List past absences, including those of earlier incarnations, with the accuracy of their estimates."""
         read_query(request.uri)
-        return answer(request, self._node.history())
+        return respond(request, self._node.history())
 
     def estimate(self, request: Request, change_id: int) -> bytes:
         """Set the expected remaining time of an absence."""
@@ -63,7 +63,7 @@ class AbsenceRequests:
             raise _no_such_change(change_id) from None
         except ValueError as error:
             raise bad_field("expected_ms", str(error)) from error
-        return answer(request, {"change_id": change_id, "expected_ms": body.expected_ms})
+        return respond(request, {"change_id": change_id, "expected_ms": body.expected_ms})
 
     def end(self, request: Request, change_id: int) -> bytes:
         """End an absence."""
@@ -73,13 +73,13 @@ class AbsenceRequests:
             self._node.absences.end(change_id, outcome)
         except KeyError:
             raise _no_such_change(change_id) from None
-        return answer(request, {"change_id": change_id, "outcome": outcome})
+        return respond(request, {"change_id": change_id, "outcome": outcome})
 
 
-def _admission(refused: str) -> dict[str, Any]:
-    document = {"change_id": None, "confirmed": False, "dry_run": True, "safe": not refused}
-    return {**document, **({"unsafe": refused} if refused else {})}
+def _admission(unsafe_reason: str) -> dict[str, Any]:
+    document = {"change_id": None, "confirmed": False, "dry_run": True, "safe": not unsafe_reason}
+    return {**document, **({"unsafe": unsafe_reason} if unsafe_reason else {})}
 
 
 def _no_such_change(change_id: int) -> Problem:
-    return Problem("not-found", f"no absence {change_id} of this node is under way", {"change_id": change_id})
+    return Problem("not-found", f"absence {change_id} is not in progress on this node", {"change_id": change_id})

@@ -27,10 +27,10 @@ from txvbcast.api.http.leases import LeaseRequests
 from txvbcast.api.http.members import MemberRequests
 from txvbcast.api.http.metrics import Metrics
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
-from txvbcast.api.http.problems import Problem, bad_field, of_submission
+from txvbcast.api.http.problems import Problem, bad_field, problem_from
 from txvbcast.api.http.routing import Routes
-from txvbcast.api.http.site import ApiSite, Authenticate, answer, answer_text, auth_of, body_of, problem_body
-from txvbcast.api.http.sse import KIND, last_event_id
+from txvbcast.api.http.site import ApiSite, Authenticate, auth_of, body_of, problem_body, respond, respond_text
+from txvbcast.api.http.sse import CONTENT_TYPE, last_event_id
 from txvbcast.api.http.submit import Submitter
 from txvbcast.api.http.support import Support
 from txvbcast.api.http.users import UserRequests
@@ -66,10 +66,10 @@ CHECK_TIMEOUT_MS = 60_000
 
 #: The reason that ``/readyz`` gives for each state other than normal.
 _NOT_NORMAL = {
-    "leaving": "this node announces an absence: use another node until it is back",
-    "inactive": "this node has announced an absence: use another node until it is back",
-    "returning": "this node was away and asks the cluster whether it has missed anything: use another node",
-    "catching_up": "this node was away and takes in what it has missed: use another node",
+    "leaving": "this node is announcing an absence; use another node until it returns",
+    "inactive": "this node is inactive for an announced absence; use another node until it returns",
+    "returning": "this node is returning from an absence and checking for missed entries; use another node",
+    "catching_up": "this node is catching up after an absence; use another node",
 }
 
 
@@ -121,7 +121,7 @@ class HttpApi:
         self._users = UserRequests(self._keys, users)
         self._absences = AbsenceRequests(node)
         self._members = MemberRequests(node)
-        self._page = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())
+        self._dashboard = DashboardRequests(node, node_id, self._limits, clock, self.access, pages or ViewerTokens())
         self._backups = backups
         self._reload = reload
         self._support = support
@@ -139,7 +139,7 @@ class HttpApi:
 
     def start(self) -> None:
         """Start recording the dashboard's timeline."""
-        self._page.live.start()
+        self._dashboard.live.start()
 
     def leave(self, reason: str) -> None:
         """Report the node as not ready because it is shutting down.  Requests are still served."""
@@ -148,7 +148,7 @@ class HttpApi:
     def close(self) -> None:
         """End all streams and backups.  The caller stops the listening port."""
         self._keys.close()
-        self._page.close()
+        self._dashboard.close()
         for stream in tuple(self._streams):
             stream.close()
         for backup in tuple(self._backup_streams):
@@ -159,17 +159,17 @@ class HttpApi:
     @route("GET", "/", ANY)
     def get_page(self, request: Request) -> bytes:
         """Serve the dashboard."""
-        return self._page.file(request, "page.html")
+        return self._dashboard.file(request, "index.html")
 
     @route("GET", "/page/<name>", NOTHING)
     def get_page_file(self, request: Request, name: str) -> bytes:
         """Serve a static file of the dashboard."""
-        return self._page.file(request, name)
+        return self._dashboard.file(request, name)
 
     @route("GET", "/page/live", WATCH)
     async def get_page_stream(self, request: Request) -> bytes | None:
         """Stream updates to the dashboard.  The format is internal and may change in any version."""
-        return await self._page.watch(request)
+        return await self._dashboard.watch(request)
 
     # --- status and health ---
 
@@ -177,26 +177,26 @@ class HttpApi:
     def get_status(self, request: Request) -> bytes:
         """Return this node's view of the cluster."""
         read_query(request.uri)
-        return answer(request, self._node.status())
+        return respond(request, self._node.status())
 
     @route("GET", "/metrics", ANY)
     async def get_metrics(self, request: Request) -> bytes:
         """Return the metrics for Prometheus."""
         read_query(request.uri)
-        return answer_text(request, *await self._metrics.page(request.getHeader("accept") or ""))
+        return respond_text(request, *await self._metrics.render(request.getHeader("accept") or ""))
 
     @route("GET", "/healthz", NOTHING)
     def get_health(self, request: Request) -> bytes:
         """Report that the process is alive."""
         read_query(request.uri)
-        return answer(request, {"alive": True})
+        return respond(request, {"alive": True})
 
     @route("GET", "/readyz", NOTHING)
     def get_readiness(self, request: Request) -> bytes:
         """Report whether the node is normal and has a master and a quorum.  If not, respond with 503 and the reason."""
         read_query(request.uri)
         reason = self._leaving or _why_not_ready(self._node.status())
-        return answer(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
+        return respond(request, {"ready": not reason, "reason": reason}, 503 if reason else 200)
 
     # --- transactions ---
 
@@ -212,12 +212,12 @@ class HttpApi:
             raise bad_field("rm", str(error)) from error
         auth = auth_of(request)
         if not auth.may_everything:
-            is_of_keys = self._kv is not None and body.rm == self._kv.name
-            check_transaction(self.access, auth, payload, self._keys.of_lease if is_of_keys else None)
+            is_kv = self._kv is not None and body.rm == self._kv.name
+            check_transaction(self.access, auth, payload, self._keys.lease_keys if is_kv else None)
         committed = await self._submitter.submit(
             body.rm, payload, mode, body.timeout_ms / 1000, body.request_id, "payload"
         )
-        return answer(request, {**_committed(committed), "mode": mode.value})
+        return respond(request, {**_committed(committed), "mode": mode.value})
 
     @route("GET", "/v1/tx/<anything:request_id>", ANY)
     def get_tx(self, request: Request, request_id: str) -> bytes:
@@ -227,11 +227,11 @@ class HttpApi:
         if committed is None:
             raise Problem(
                 "not-found",
-                "this node knows of no committed transaction with that request_id; unknown is not never: "
-                "it may be under way, or older than what the cluster remembers",
+                "this node knows of no committed transaction with that request_id; the transaction may still be "
+                "in progress, or may be too old to be remembered",
                 {"request_id": request_id},
             )
-        return answer(request, {"request_id": request_id, "outcome": "committed", **_committed(committed)})
+        return respond(request, {"request_id": request_id, "outcome": "committed", **_committed(committed)})
 
     # --- keys and values ---
 
@@ -325,27 +325,27 @@ class HttpApi:
     async def post_corruption_check(self, request: Request) -> bytes:
         """Run a corruption check and return each member's result."""
         timeout_s = parsing.timeout_s({"timeout_ms": str(CHECK_TIMEOUT_MS), **read_query(request.uri, "timeout_ms")})
-        return answer(request, await self._node.check_corruption(timeout_s))
+        return respond(request, await self._node.check_corruption(timeout_s))
 
     @route("POST", "/v1/reload", OPERATE)
     def post_reload(self, request: Request) -> bytes:
         """Reload this node's configuration."""
         read_query(request.uri)
         if self._reload is None:
-            raise Problem("not-found", "this node has no configuration that it could read again")
+            raise Problem("not-found", "this node has no configuration file to reload")
         try:
             found = self._reload()
         except ConfigError as error:
             raise Problem("aborted", str(error)) from error
-        return answer(request, {"changed": list(found.changed), "waiting": list(found.waiting)})
+        return respond(request, {"changed": list(found.changed), "waiting": list(found.waiting)})
 
     @route("GET", "/v1/support", ADMIN)
     async def get_support(self, request: Request) -> bytes:
         """Return this node's part of a diagnostic bundle."""
         read_query(request.uri)
         if self._support is None:
-            raise Problem("not-found", "this node has no configuration of which it could tell")
-        return answer(request, await self._support.to_json())
+            raise Problem("not-found", "this node has no configuration to include in a diagnostic bundle")
+        return respond(request, await self._support.to_json())
 
     # --- members ---
 
@@ -395,16 +395,17 @@ class HttpApi:
             without_quorum = False
         if not self._node.applied:
             raise Problem(
-                "not-found", "this node has performed nothing yet, so there is nothing to back up: ask another"
+                "not-found",
+                "this node has not applied any entries yet, so there is nothing to back up; use another node",
             )
         if len(self._backup_streams) >= self._limits.backups_max:
-            raise Problem("overloaded", f"{len(self._backup_streams)} backups are being read already")
+            raise Problem("overloaded", f"too many backups in progress ({len(self._backup_streams)}); retry later")
         request.setHeader(b"Content-Type", b"application/octet-stream")
         request.setHeader(b"Vbcast-Applied", b"%d" % self._node.applied)
         request.setHeader(b"Vbcast-Quorum", b"false" if without_quorum else b"true")
         if request.method == b"HEAD":
             return b""
-        stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_still_s, self._clock)
+        stream = BackupStream(request, self._backups.begin(without_quorum), self._limits.backup_stall_s, self._clock)
         self._backup_streams.add(stream)
         try:
             stream.start()
@@ -422,18 +423,18 @@ class HttpApi:
         follow = parsing.choice("follow", query.get("follow", "1"), ("0", "1")) == "1"
         last_id = self._last_id(request, query)
         if len(self._streams) >= self._limits.event_streams_max:
-            raise Problem("overloaded", f"{len(self._streams)} clients follow the events already")
+            raise Problem("overloaded", f"too many event streams ({len(self._streams)}); use another node")
         if request.method == b"HEAD":
-            request.setHeader(b"Content-Type", KIND)
+            request.setHeader(b"Content-Type", CONTENT_TYPE)
             return b""
         stream = EventStream(request, self._node.events, last_id, self._limits, self._clock)
-        let_go = self.access.hold(auth_of(request), None, EVERYTHING, lambda error: stream.close())
+        release = self.access.hold(auth_of(request), None, EVERYTHING, lambda error: stream.close())
         self._streams.add(stream)
         try:
             stream.start(follow)
             await stream.done
         finally:
-            let_go()
+            release()
             self._streams.discard(stream)
         return None
 
@@ -517,7 +518,7 @@ class HttpApi:
         if auth_of(request).user:
             return problem_body(request, Problem("forbidden", failure.getErrorMessage()))
         body = problem_body(request, Problem("unauthenticated", failure.getErrorMessage()))
-        return self._page.file(request, "locked.html") if request.path == b"/" else body
+        return self._dashboard.file(request, "login.html") if request.path == b"/" else body
 
     @app.handle_errors(Problem)
     def on_problem(self, request: Any, failure: Failure) -> bytes:
@@ -531,7 +532,7 @@ class HttpApi:
         """Respond to a request that the cluster could not complete."""
         error = failure.value
         assert isinstance(error, SubmissionError)
-        return problem_body(request, of_submission(error))
+        return problem_body(request, problem_from(error))
 
     @app.handle_errors(HTTPException)
     def on_no_route(self, request: Any, failure: Failure) -> bytes:
@@ -540,15 +541,17 @@ class HttpApi:
         if isinstance(failure.value, MethodNotAllowed):
             allowed = ", ".join(sorted(failure.value.valid_methods or ()))
             request.setHeader("Allow", allowed)
-            detail = f"{request.method.decode('latin-1')} is not for {path}; expected one of {allowed}"
+            detail = f"{request.method.decode('latin-1')} is not allowed for {path}; expected one of {allowed}"
             return problem_body(request, Problem("method-not-allowed", detail))
-        return problem_body(request, Problem("not-found", f"this node serves nothing at {path}", {"field": "path"}))
+        return problem_body(request, Problem("not-found", f"unknown path {path}", {"field": "path"}))
 
     @app.handle_errors(Exception)
-    def on_defect(self, request: Any, failure: Failure) -> bytes:
+    def on_unexpected_error(self, request: Any, failure: Failure) -> bytes:
         """Log an unexpected error with its traceback, and respond without the details."""
-        _log.failure("answering {method} {path} failed", failure, method=request.method, path=request.path)
-        return problem_body(request, Problem("internal-error", "see the log of this node"))
+        _log.failure(
+            "unexpected error while handling {method} {path}", failure, method=request.method, path=request.path
+        )
+        return problem_body(request, Problem("internal-error", "unexpected error; see this node's log"))
 
 
 def _why_not_ready(status: dict[str, Any]) -> str:
@@ -557,9 +560,9 @@ def _why_not_ready(status: dict[str, Any]) -> str:
     if status["quorum"]["hindrance"]:
         return str(status["quorum"]["hindrance"])
     if status["master"] is None:
-        return "no master is known"
+        return "this node knows of no master"
     if not status["quorum"]["ok"]:
-        return "no majority of the voters can be reached"
+        return "no quorum: cannot reach a majority of the voters"
     return _NOT_NORMAL.get(status["state"], "")
 
 

@@ -1,4 +1,4 @@
-"""A backup of the node, written as it is read from the disk and as fast as the client takes it."""
+"""Stream a backup from disk to an HTTP client, with back-pressure."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from twisted.python.failure import Failure
 from twisted.web.server import Request
 from zope.interface import implementer
 
-from txvbcast.api.http.site import cut_off
+from txvbcast.api.http.site import abort_connection
 from txvbcast.api.interfaces import BackupStreamSource
 
 _log = Logger()
@@ -19,63 +19,65 @@ _log = Logger()
 
 @implementer(IPushProducer)
 class BackupStream:
-    """Writes ``backup`` to ``request``; ``done`` fires at the end.
+    """A producer that writes a backup to an HTTP response.
 
-    If it cannot be completed the connection is cut off, so that no client takes a part for the whole.
+    If the backup cannot be completed, the connection is aborted, so that the client cannot mistake a truncated backup
+    for a complete one.
 
-    :param still_s: for so long the client may take nothing.
+    :param stall_s: how long the client may stop reading before it is disconnected.
+    :ivar done: fires when the whole backup has been written.
     """
 
-    def __init__(self, request: Request, backup: BackupStreamSource, still_s: float, clock: IReactorTime) -> None:
+    def __init__(self, request: Request, backup: BackupStreamSource, stall_s: float, clock: IReactorTime) -> None:
         self._request = request
         self._backup = backup
-        self._still_s = still_s
+        self._stall_s = stall_s
         self._clock = clock
-        self._giving_up: Any = None  # an IDelayedCall while the client has enough
+        self._stall_timer: Any = None  # an IDelayedCall while the producer is paused
         self._reading = False
-        self._over = False
+        self._finished = False
         self.done: Deferred[None] = Deferred(lambda done: self._stop())
 
     def start(self) -> None:
-        """Begin."""
+        """Start streaming the backup."""
         self._request.registerProducer(self, True)
         self._read()
 
     def close(self) -> None:
-        """End it before its end."""
-        if not self._over:
+        """Abort the backup and its connection, unless it has finished."""
+        if not self._finished:
             self._stop()
-            cut_off(self._request)
+            abort_connection(self._request)
 
     # --- IPushProducer ---
 
     def pauseProducing(self) -> None:
-        """The client has enough for now."""
-        if self._giving_up is None and not self._over:
-            self._giving_up = self._clock.callLater(self._still_s, self._give_up)
+        """Stop reading the backup, and start the stall timer."""
+        if self._stall_timer is None and not self._finished:
+            self._stall_timer = self._clock.callLater(self._stall_s, self._on_stalled)
 
     def resumeProducing(self) -> None:
-        """The client has taken what was under way."""
-        self._wait_no_longer()
+        """Cancel the stall timer, and continue reading the backup."""
+        self._cancel_stall_timer()
         self._read()
 
     def stopProducing(self) -> None:
-        """The client is gone."""
+        """Release the backup, because the client has disconnected."""
         self._stop()
 
-    # --- inside ---
+    # --- internals ---
 
     def _read(self) -> None:
-        if not self._reading and self._giving_up is None and not self._over:
+        if not self._reading and self._stall_timer is None and not self._finished:
             self._reading = True
             self._backup.read().addCallbacks(self._write, self._fail)
 
-    def _write(self, piece: bytes) -> None:
+    def _write(self, chunk: bytes) -> None:
         self._reading = False
-        if self._over:
+        if self._finished:
             return
-        if piece:
-            self._request.write(piece)
+        if chunk:
+            self._request.write(chunk)
             self._read()
         else:
             self._stop()
@@ -83,21 +85,21 @@ class BackupStream:
             self.done.callback(None)
 
     def _fail(self, failure: Failure) -> None:
-        _log.error("a backup cannot be completed: {reason}", reason=failure.getErrorMessage())
+        _log.error("backup failed: {reason}", reason=failure.getErrorMessage())
         self.close()
 
-    def _give_up(self) -> None:
-        self._giving_up = None
-        _log.warn("a backup is given up: its client has taken nothing for {seconds} s", seconds=self._still_s)
+    def _on_stalled(self) -> None:
+        self._stall_timer = None
+        _log.warn("aborting backup: the client has read nothing for {seconds} s", seconds=self._stall_s)
         self.close()
 
-    def _wait_no_longer(self) -> None:
-        if self._giving_up is not None:
-            self._giving_up.cancel()
-            self._giving_up = None
+    def _cancel_stall_timer(self) -> None:
+        if self._stall_timer is not None:
+            self._stall_timer.cancel()
+            self._stall_timer = None
 
     def _stop(self) -> None:
-        if not self._over:
-            self._over = True
-            self._wait_no_longer()
+        if not self._finished:
+            self._finished = True
+            self._cancel_stall_timer()
             self._backup.close()

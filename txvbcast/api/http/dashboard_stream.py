@@ -1,4 +1,4 @@
-"""One browser that has the page open."""
+"""The update stream of one open dashboard."""
 
 from __future__ import annotations
 
@@ -14,24 +14,26 @@ from txvbcast.api.http.sse import ServerSentEvents
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.security.access import AuthContext
 
-#: Of the stream: a page goes on only at a node whose stream has the same one.
+#: The version of the stream format.  A dashboard fails over only to a node with the same version.
 VERSION: Final = 1
 
-#: Passes are given anew long before they end.
-PASSES_S: Final = 600.0
+#: The interval at which viewer tokens are reissued, well before they expire.
+TOKEN_RENEWAL_S: Final = 600.0
 
 
 class Viewer(ServerSentEvents):
-    """Writes what is new; to one that does not read fast enough, everything anew once it does.
+    """A stream of incremental dashboard updates to one browser.
 
-    :param may_operate: whether he may do more than watch, as it is now.
+    A viewer that reads too slowly skips the updates, and receives the full state when it reads again.
+
+    :param may_operate: returns whether the viewer currently has the operate permission.
     """
 
     def __init__(
         self,
         request: Request,
         live: LiveFeed,
-        pages: ViewerTokens,
+        tokens: ViewerTokens,
         auth: AuthContext,
         may_operate: Callable[[], bool],
         keep_alive_s: float,
@@ -39,7 +41,7 @@ class Viewer(ServerSentEvents):
     ) -> None:
         super().__init__(request, keep_alive_s, clock)
         self._live = live
-        self._pages = pages
+        self._tokens = tokens
         self._auth = auth
         self._may_operate = may_operate
         self._clock = clock
@@ -51,33 +53,33 @@ class Viewer(ServerSentEvents):
         self._greet()
 
     def _greet(self) -> None:
-        """Say where the others are and what the viewer may do, if that is new or the passes get old."""
-        greeting = (dict(self._pages.others()), self._may_operate())
+        """Send the other nodes' addresses and the viewer's permissions, if they changed or the tokens need renewal."""
+        greeting = (dict(self._tokens.others()), self._may_operate())
         now_s = self._clock.seconds()
-        if greeting == self._greeting and now_s < self._greeted_s + PASSES_S:
+        if greeting == self._greeting and now_s < self._greeted_s + TOKEN_RENEWAL_S:
             return
         self._greeting, self._greeted_s = greeting, now_s
-        said = {
+        message = {
             "version": VERSION,
             "may_operate": greeting[1],
             "kinds": CHANGE_KINDS,
-            "others": self._pages.passes(self._auth),
+            "others": self._tokens.issue(self._auth),
         }
-        self._request.write(frame("here", said))
+        self._request.write(frame("here", message))
 
     def _pump(self) -> None:
         if self._is_behind and self._may_write():
             self._is_behind = False
-            self._request.write(self._live.whole())
+            self._request.write(self._live.full_state())
             if not self._follow:
                 self.close()
 
     def _subscribe(self) -> Callable[[], None]:
-        return self._live.subscribe(self._on_news)
+        return self._live.subscribe(self._on_update)
 
-    def _on_news(self, told: bytes) -> None:
+    def _on_update(self, update: bytes) -> None:
         if self._is_behind or not self._may_write():
             self._is_behind = True
             return
         self._greet()
-        self._request.write(told)
+        self._request.write(update)

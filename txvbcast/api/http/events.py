@@ -1,4 +1,4 @@
-"""Server-sent events: one client's view of the node's event log, gap-free or with the gap named."""
+"""Stream a node's event log as server-sent events, and report any gap explicitly."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 from twisted.web.server import Request
 
-from txvbcast.api.http.site import cut_off
+from txvbcast.api.http.site import abort_connection
 from txvbcast.api.http.sse import ServerSentEvents, gap
 from txvbcast.api.interfaces import Event, EventSource, HttpLimits
 
@@ -17,15 +17,15 @@ _log = Logger()
 
 
 def frame(event: Event) -> bytes:
-    """An event as its lines on the stream."""
+    """Encode a node event as a server-sent event."""
     return b"id: %d\nevent: %s\ndata: %s\n\n" % (event["id"], event["kind"].encode(), msgspec.json.encode(event))
 
 
 class EventStream(ServerSentEvents):
-    """Writes the events after ``last_id`` to one request.
+    """A stream of the node's events after ``last_id`` to one client.
 
-    A client that reads slowly gets the events from the log when it is ready for more.  When the
-    events that it has left unread since then are more than the limit it is disconnected.
+    A slow client is served from the event log when it reads again.  It is disconnected if its unread events exceed
+    ``event_backlog_bytes_max``.
     """
 
     def __init__(
@@ -38,13 +38,13 @@ class EventStream(ServerSentEvents):
         self._unread_bytes = 0
 
     def resumeProducing(self) -> None:
-        """The client has read what was under way."""
+        """Reset the count of unread bytes, and continue writing."""
         self._unread_bytes = 0
         super().resumeProducing()
 
     def _begin(self) -> None:
         self._request.write(b": events\n\n")
-        if self._last_id > self._events.newest_id:  # numbers of an earlier life of this node
+        if self._last_id > self._events.newest_id:  # an ID from an earlier incarnation of this node
             self._request.write(gap(self._last_id + 1, self._events.oldest_id))
             self._last_id = 0
 
@@ -58,12 +58,12 @@ class EventStream(ServerSentEvents):
         self._unread_bytes += len(frame(event))
         if self._unread_bytes > self._limits.event_backlog_bytes_max:
             _log.info(
-                "disconnecting {client} from the events: it has left more than {bytes_max} bytes unread",
+                "closing the event stream of {client}: more than {bytes_max} bytes are unread",
                 client=self._request.getClientAddress(),
                 bytes_max=self._limits.event_backlog_bytes_max,
             )
             self._stop()
-            cut_off(self._request)
+            abort_connection(self._request)
 
     def _pump(self) -> None:
         if not self._may_write():

@@ -1,4 +1,4 @@
-"""Has the cluster perform commands of the key-value store for HTTP clients."""
+"""Submit key-value commands on behalf of HTTP clients."""
 
 from __future__ import annotations
 
@@ -21,24 +21,25 @@ from txvbcast.wire.kv_operations import (
 )
 from txvbcast.wire.messages import Mode
 
-#: The parameters of a request that has something performed.
+#: The query parameters of a request that submits a command.
 PARAMETERS: Final = ("mode", "timeout_ms", "request_id")
 
 
 def no_such_lease(lease: int) -> Problem:
-    """What is said of a lease that is not there."""
+    """Return the not-found problem for a lease."""
     return Problem(
-        "not-found", f"there is no lease {lease}: it has run out, was revoked, or never was", {"lease": lease}
+        "not-found", f"lease {lease} not found: it has expired, was revoked, or never existed", {"lease": lease}
     )
 
 
-async def perform(
+async def submit_command(
     submitter: Submitter, kv: KeyValueManager, command: Command, query: Mapping[str, str], field: str
 ) -> tuple[Committed, CommandResult]:
-    """The place of the command in the log, and what came of it.
+    """Submit a key-value command, and return its position in the log and its result.
 
-    :param query: of the request, with no others than :data:`PARAMETERS`; field: what would have to be smaller.
-    :raises Problem: it is not performed, or has changed nothing.
+    :param query: the request's query, from which the :data:`PARAMETERS` are read.
+    :param field: the request field to name in the error if the command is too large.
+    :raises Problem: if the command was not committed, or failed when it was applied.
     """
     mode = parsing.mode(query.get("mode", Mode.BROADCAST.value))
     request_id, timeout_s = parsing.request_id(query), parsing.timeout_s(query)
@@ -46,7 +47,7 @@ async def perform(
     try:
         result = decode_outcome(committed.result)
     except ValueError as error:
-        raise bad_field("request_id", "it belongs to a transaction of another kind") from error
+        raise bad_field("request_id", "already used for a different kind of transaction") from error
     if result.failure is CommandFailure.NO_SUCH_LEASE and isinstance(command, RevokeLease):
         raise no_such_lease(command.lease)
     if result.failure:

@@ -1,4 +1,4 @@
-"""Keys of the key-value store, and changes of them, as JSON objects."""
+"""Convert keys, key events and operation results to JSON objects."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from txvbcast.wire.kv_operations import PutOp, RangeOp
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
 
-def held(name: str, value: StoredValue) -> dict[str, Any]:
-    """A key and all that is known of it."""
+def key_json(name: str, value: StoredValue) -> dict[str, Any]:
+    """Return a key, its value and its metadata as a JSON object."""
     document = {
         **bytes_field("key", key_of(name)),
         **bytes_field("value", value.value),
@@ -24,23 +24,23 @@ def held(name: str, value: StoredValue) -> dict[str, Any]:
     return {**document, "lease": value.lease} if value.lease else document
 
 
-def changed(change: KeyEvent) -> dict[str, Any]:
-    """A key and what it holds since the change; version 0: it is not there any more."""
+def key_event_json(change: KeyEvent) -> dict[str, Any]:
+    """Return a key's state after a key event as a JSON object.  Version 0 means that the key was deleted."""
     if change.after.count:
-        return held(change.name, change.after)
+        return key_json(change.name, change.after)
     return {**bytes_field("key", key_of(change.name)), "version": 0, "revision": change.after.modified}
 
 
-def done(result: OpResult, seq: int) -> dict[str, Any]:
-    """What came of a step of the transaction in the entry ``seq``."""
-    step = result.step
-    if isinstance(step, PutOp):
-        return {**bytes_field("key", step.key), "version": seq}
-    if not isinstance(step, RangeOp):
+def op_result_json(result: OpResult, seq: int) -> dict[str, Any]:
+    """Return the result of an operation in the transaction at ``seq`` as a JSON object."""
+    operation = result.step
+    if isinstance(operation, PutOp):
+        return {**bytes_field("key", operation.key), "version": seq}
+    if not isinstance(operation, RangeOp):
         return {"deleted": result.count}
     if result.keys is None:
         return {"forgotten": True}
-    documents = [held(name, value) for name, value in result.keys]
-    if (step.key, step.end) == range_of(step.key):
-        return documents[0] if documents else {**bytes_field("key", step.key), "version": 0}
+    documents = [key_json(name, value) for name, value in result.keys]
+    if (operation.key, operation.end) == range_of(operation.key):
+        return documents[0] if documents else {**bytes_field("key", operation.key), "version": 0}
     return {"items": documents, "more": result.has_more}

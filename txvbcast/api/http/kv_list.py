@@ -1,4 +1,4 @@
-"""A listing of the key-value store, written in pieces, so that a large one neither stalls the node nor fills it."""
+"""Write a key listing in chunks, so that a large one neither blocks the reactor nor exhausts memory."""
 
 from __future__ import annotations
 
@@ -12,43 +12,43 @@ from zope.interface import implementer
 
 from txvbcast.api.http.parsing import bytes_field
 
-#: A piece is written when it has this many bytes or more.
+#: A chunk is written as soon as it reaches this size.
 CHUNK_BYTES = 1 << 16
 
 
-def pieces(items: Iterable[tuple[str, bytes, int]], applied: int) -> Iterator[bytes]:
-    """The JSON document ``{"items": [...], "applied": N}`` in pieces."""
-    piece = bytearray(b'{"items":[')
+def chunks(items: Iterable[tuple[str, bytes, int]], applied: int) -> Iterator[bytes]:
+    """Yield the JSON object ``{"items": [...], "applied": N}`` in chunks."""
+    chunk = bytearray(b'{"items":[')
     for number, (key, value, version) in enumerate(items):
-        piece += b",\n" if number else b"\n"
-        piece += msgspec.json.encode({"key": key, **bytes_field("value", value), "version": version})
-        if len(piece) >= CHUNK_BYTES:
-            yield bytes(piece)
-            piece.clear()
-    piece += b'\n],"applied":%d}\n' % applied
-    yield bytes(piece)
+        chunk += b",\n" if number else b"\n"
+        chunk += msgspec.json.encode({"key": key, **bytes_field("value", value), "version": version})
+        if len(chunk) >= CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+    chunk += b'\n],"applied":%d}\n' % applied
+    yield bytes(chunk)
 
 
 @implementer(IPullProducer)
 class ListingProducer:
-    """Writes ``pieces`` to ``request`` as fast as the client reads; ``done`` fires at the end."""
+    """A producer that writes ``chunks`` to a response as fast as the client reads.  ``done`` fires at the end."""
 
-    def __init__(self, request: Request, pieces: Iterator[bytes]) -> None:
+    def __init__(self, request: Request, chunks: Iterator[bytes]) -> None:
         self._request = request
-        self._pieces = pieces
+        self._chunks = chunks
         self.done: Deferred[None] = Deferred()
         request.setHeader(b"Content-Type", b"application/json")
         request.registerProducer(self, False)
 
     def resumeProducing(self) -> None:
-        """Write the next piece."""
-        piece = next(self._pieces, None)
-        if piece is not None:
-            self._request.write(piece)
+        """Write the next chunk."""
+        chunk = next(self._chunks, None)
+        if chunk is not None:
+            self._request.write(chunk)
             return
         self._request.unregisterProducer()
         self.done.callback(None)
 
     def stopProducing(self) -> None:
-        """The client is gone."""
-        self._pieces = iter(())
+        """Discard the remaining chunks, because the client has disconnected."""
+        self._chunks = iter(())

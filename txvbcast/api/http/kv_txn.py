@@ -1,4 +1,4 @@
-"""Transactions on several keys as JSON: what is compared, and what is done then or else."""
+"""Parse the JSON form of a multi-key transaction: its conditions and its ``then`` and ``else`` operations."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from txvbcast.api.http.parsing import either, shaped
+from txvbcast.api.http.parsing import convert, either
 from txvbcast.api.http.problems import bad_field
 from txvbcast.wire.key_names import range_of, range_of_prefix
 from txvbcast.wire.kv import KEY_CHARS_MAX
@@ -27,7 +27,7 @@ from txvbcast.wire.kv_operations import (
 
 Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_CHARS_MAX)]
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
-Steps = Annotated[list[dict[str, Any]], msgspec.Meta(max_length=OPERATIONS_MAX)]
+Operations = Annotated[list[dict[str, Any]], msgspec.Meta(max_length=OPERATIONS_MAX)]
 
 
 class _Body(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -35,7 +35,7 @@ class _Body(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Condition(_Body, frozen=True):
-    """What has to be so of a key, or of every key with some prefix: one fact."""
+    """A comparison of one attribute of a key, or of every key with a prefix."""
 
     key: Key | None = None
     prefix: str | None = None
@@ -50,15 +50,15 @@ class Condition(_Body, frozen=True):
 
 
 class TransactionBody(_Body, frozen=True, rename={"conditions": "if", "otherwise": "else"}):
-    """POST /v1/kv."""
+    """The body of ``POST /v1/kv``."""
 
     conditions: Annotated[list[Condition], msgspec.Meta(max_length=OPERATIONS_MAX)] = []
-    then: Steps = []
-    otherwise: Steps = []
+    then: Operations = []
+    otherwise: Operations = []
 
 
-class PutStep(_Body, frozen=True):
-    """Sets a key."""
+class PutBody(_Body, frozen=True):
+    """An operation that sets a key."""
 
     put: Key
     value: str | None = None
@@ -66,46 +66,44 @@ class PutStep(_Body, frozen=True):
     lease: Number = 0
 
 
-class GetStep(_Body, frozen=True):
-    """Reads a key."""
+class GetBody(_Body, frozen=True):
+    """An operation that reads a key."""
 
     get: Key
 
 
-class ListStep(_Body, frozen=True):
-    """Reads all keys with a prefix."""
+class ListBody(_Body, frozen=True):
+    """An operation that reads all keys with a prefix."""
 
     list: str
 
 
-class DeleteStep(_Body, frozen=True):
-    """Removes a key."""
+class DeleteBody(_Body, frozen=True):
+    """An operation that deletes a key."""
 
     delete: Key
 
 
-class DeletePrefixStep(_Body, frozen=True):
-    """Removes all keys with a prefix."""
+class DeletePrefixBody(_Body, frozen=True):
+    """An operation that deletes all keys with a prefix."""
 
     delete_prefix: str
 
 
-_STEPS: Final[Mapping[str, tuple[type[msgspec.Struct], Callable[[Any, str], Step]]]] = {
+_OPERATIONS: Final[Mapping[str, tuple[type[msgspec.Struct], Callable[[Any, str], Step]]]] = {
     "put": (
-        PutStep,
-        lambda step, place: PutOp(
-            step.put.encode(), either("value", step.value, step.value_b64, f"{place}."), step.lease
-        ),
+        PutBody,
+        lambda op, path: PutOp(op.put.encode(), either("value", op.value, op.value_b64, f"{path}."), op.lease),
     ),
-    "get": (GetStep, lambda step, place: RangeOp(*range_of(step.get.encode()))),
-    "list": (ListStep, lambda step, place: RangeOp(*range_of_prefix(step.list.encode()))),
-    "delete": (DeleteStep, lambda step, place: DeleteRangeOp(*range_of(step.delete.encode()))),
+    "get": (GetBody, lambda op, path: RangeOp(*range_of(op.get.encode()))),
+    "list": (ListBody, lambda op, path: RangeOp(*range_of_prefix(op.list.encode()))),
+    "delete": (DeleteBody, lambda op, path: DeleteRangeOp(*range_of(op.delete.encode()))),
     "delete_prefix": (
-        DeletePrefixStep,
-        lambda step, place: DeleteRangeOp(*range_of_prefix(step.delete_prefix.encode())),
+        DeletePrefixBody,
+        lambda op, path: DeleteRangeOp(*range_of_prefix(op.delete_prefix.encode())),
     ),
 }
-_FACTS: Final[Mapping[str, Target]] = {
+_TARGETS: Final[Mapping[str, Target]] = {
     "version": Target.SEQ,
     "revision": Target.MODIFIED,
     "create_revision": Target.CREATED,
@@ -117,37 +115,39 @@ _FACTS: Final[Mapping[str, Target]] = {
 
 
 def transaction(body: TransactionBody) -> TxnCommand:
-    """What the store is to perform.
+    """Convert a request body to a transaction command.
 
-    :raises Problem: a condition or a step makes no sense.
+    :raises Problem: if a condition or an operation is invalid.
     """
-    compares = tuple(_compare(each, f"if[{place}]") for place, each in enumerate(body.conditions))
-    then, otherwise = _steps(body.then, "then"), _steps(body.otherwise, "else")
+    compares = tuple(_compare(each, f"if[{index}]") for index, each in enumerate(body.conditions))
+    then, otherwise = _operations(body.then, "then"), _operations(body.otherwise, "else")
     return TxnCommand((Txn(compares, len(then), len(otherwise)), *then, *otherwise))
 
 
-def _steps(documents: Sequence[dict[str, Any]], name: str) -> list[Step]:
-    return [_step(document, f"{name}[{place}]") for place, document in enumerate(documents)]
+def _operations(documents: Sequence[dict[str, Any]], name: str) -> list[Step]:
+    return [_operation(document, f"{name}[{index}]") for index, document in enumerate(documents)]
 
 
-def _step(document: dict[str, Any], place: str) -> Step:
-    verbs = [verb for verb in _STEPS if verb in document]
+def _operation(document: dict[str, Any], path: str) -> Step:
+    verbs = [verb for verb in _OPERATIONS if verb in document]
     if len(verbs) != 1:
-        raise bad_field(place, f"expected exactly one of {', '.join(_STEPS)}, got {', '.join(document) or 'nothing'}")
-    shape, make = _STEPS[verbs[0]]
-    return make(shaped(document, shape, place), place)
+        raise bad_field(
+            path, f"expected exactly one of {', '.join(_OPERATIONS)}, got {', '.join(document) or 'nothing'}"
+        )
+    shape, make = _OPERATIONS[verbs[0]]
+    return make(convert(document, shape, path), path)
 
 
-def _compare(condition: Condition, place: str) -> Compare:
+def _compare(condition: Condition, path: str) -> Compare:
     if (condition.key is None) == (condition.prefix is None):
-        raise bad_field(place, "expected exactly one of key and prefix")
-    given = [name for name in _FACTS if getattr(condition, name) is not None]
+        raise bad_field(path, "expected exactly one of key and prefix")
+    given = [name for name in _TARGETS if getattr(condition, name) is not None]
     if len(given) != 1:
-        raise bad_field(place, f"expected exactly one of {', '.join(_FACTS)}, got {', '.join(given) or 'none'}")
-    target = _FACTS[given[0]]
+        raise bad_field(path, f"expected exactly one of {', '.join(_TARGETS)}, got {', '.join(given) or 'none'}")
+    target = _TARGETS[given[0]]
     operand: int | bytes = getattr(condition, given[0])
     if target is Target.VALUE:
-        operand = either("value", condition.value, condition.value_b64, f"{place}.")
+        operand = either("value", condition.value, condition.value_b64, f"{path}.")
     if condition.key is not None:
         return Compare(*range_of(condition.key.encode()), target, condition.relation, operand)
     return Compare(*range_of_prefix((condition.prefix or "").encode()), target, condition.relation, operand)

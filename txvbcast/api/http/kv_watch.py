@@ -1,4 +1,4 @@
-"""Server-sent events of the key-value store: the changes of some keys, entry by entry of the log."""
+"""Stream key changes as server-sent events, one event per log entry."""
 
 from __future__ import annotations
 
@@ -11,37 +11,36 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from twisted.internet.task import deferLater
 from twisted.web.server import Request
 
-from txvbcast.api.http.kv_json import changed
+from txvbcast.api.http.kv_json import key_event_json
 from txvbcast.api.http.sse import ServerSentEvents, gap
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import SubmissionError
 from txvbcast.kv.change_feed import CHANGES_AT_ONCE, EntryPart, parts
 from txvbcast.kv.manager import KeyValueManager
 
-#: The pause before a failed read barrier is tried again.
+#: The delay before a failed read barrier is retried.
 RETRY_S: Final = 0.25
 
 
 def frame(part: EntryPart) -> bytes:
-    """What an entry of the log has changed, as its lines on the stream.
+    """Encode the changes of a log entry, or of a part of one, as a server-sent event.
 
-    Only the last part of an entry has an id: whoever comes back before it begins with the entry anew.
+    Only the last part has an event ID, so a client that reconnects earlier receives the whole entry again.
     """
-    document = {"kind": "change", "seq": part.seq, "changes": [changed(change) for change in part.changes]}
+    document = {"kind": "change", "seq": part.seq, "changes": [key_event_json(change) for change in part.changes]}
     if part.is_last:
         return b"id: %d\nevent: change\ndata: %s\n\n" % (part.seq, msgspec.json.encode(document))
     return b"event: change\ndata: %s\n\n" % msgspec.json.encode({**document, "more": True})
 
 
 class KeyWatch(ServerSentEvents):
-    """Writes the changes of the keys that start with ``prefix`` to one request.
+    """A stream of the changes to the keys that start with ``prefix``.
 
-    They come from the history of the store, so a client that reads slowly misses nothing as long as that goes back to
-    where it is.  Else it hears from where on all is known, and goes on there.
-    A client that starts beyond the end of the cluster's log gets the same gap event.
+    Changes are read from the key history, so a slow client misses nothing while the history still covers its position.
+    Otherwise it receives a gap event, and continues from the oldest available entry.  A client that starts beyond the
+    end of the cluster's log receives the same gap event.
 
-    :param first: the first entry of the log that the client wants to hear of; 0: the first that is known, None: the
-        next one.
+    :param first: the seq of the first entry to send, 0 for the oldest available entry, or None for the next new one.
     """
 
     def __init__(
@@ -60,17 +59,17 @@ class KeyWatch(ServerSentEvents):
         self._prefix = prefix.encode()
         self._clock = clock
         self._call: IDelayedCall | None = None
-        self._begun = False  # a part of the next entry was told
+        self._begun = False  # whether a part of the next entry has been sent
         self._check: Deferred[None] | None = None
         self._is_beyond_log = False
         if first is None:
-            self._go_behind(max(kv.store.watched_after, kv.store.history.last_seq))
+            self._seek_after(max(kv.store.watched_after, kv.store.history.last_seq))
         else:
-            self._go_behind(first - 1 if first else kv.store.watched_after)
+            self._seek_after(first - 1 if first else kv.store.watched_after)
 
     def _begin(self) -> None:
-        """The client knows from the beginning where to go on."""
-        self._show_place()
+        """Send the starting position, so that the client can resume even before the first change."""
+        self._send_position()
         if self._seen > self._node.applied:
             self._check = Deferred.fromCoroutine(self._check_start())
             self._check.addErrback(lambda failure: failure.trap(CancelledError))
@@ -92,18 +91,18 @@ class KeyWatch(ServerSentEvents):
         return self._kv.subscribe(self._wake)
 
     def _wake(self) -> None:
-        """Go on in a turn of its own: an entry that is being performed is complete by then."""
+        """Continue in a later reactor turn, when any entry that is being applied is complete."""
         if self._call is None and self._may_write():
-            self._call = self._clock.callLater(0.0, self._go_on)
+            self._call = self._clock.callLater(0.0, self._resume)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._call = None
         self._pump()
 
-    def _go_behind(self, seq: int) -> None:
-        """Tell next what comes behind that entry."""
+    def _seek_after(self, seq: int) -> None:
+        """Move the watch's position to just after the entry ``seq``."""
         self._seen = seq
-        self._place = self._kv.store.history.position_after_entry(seq)
+        self._position = self._kv.store.history.position_after_entry(seq)
 
     def _pump(self) -> None:
         if not self._may_write() or self._call is not None:
@@ -113,22 +112,22 @@ class KeyWatch(ServerSentEvents):
         if self._seen < known or self._is_beyond_log:
             self._request.write(gap(self._seen + 1, known + 1))
             self._begun = self._is_beyond_log = False
-            self._go_behind(known)
-            self._show_place()
-        begin = self._place
+            self._seek_after(known)
+            self._send_position()
+        begin = self._position
         for part in parts(store.history, begin, self._prefix):
-            self._tell(part)
+            self._send_part(part)
             if not self._may_write():
                 return
-            if self._place - begin >= CHANGES_AT_ONCE:
+            if self._position - begin >= CHANGES_AT_ONCE:
                 self._wake()
                 return
         if not self._follow and (self._check is None or self._check.called):
-            self._show_place()
+            self._send_position()
             self.close()
 
-    def _tell(self, part: EntryPart) -> None:
-        self._place = part.place
+    def _send_part(self, part: EntryPart) -> None:
+        self._position = part.place
         if part.seq <= self._seen:
             return  # the client wants only later ones
         if part.changes or self._begun and part.is_last:
@@ -137,12 +136,12 @@ class KeyWatch(ServerSentEvents):
         if part.is_last:
             self._seen = part.seq
 
-    def _show_life(self) -> None:
-        """Say how far all is told: whoever comes back goes on there, however rarely its own keys change."""
+    def _send_keep_alive(self) -> None:
+        """Send the current position, so that the client can resume from there even if its keys rarely change."""
         if self._may_write():
-            self._show_place()
+            self._send_position()
 
-    def _show_place(self) -> None:
+    def _send_position(self) -> None:
         self._request.write(b"id: %d\n\n" % self._seen)
 
     def _stop(self) -> None:

@@ -1,4 +1,4 @@
-"""Leases of the key-value store for HTTP clients."""
+"""The HTTP handlers for leases, under ``/v1/leases``."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from twisted.web.server import Request
 
 from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import KeyRequests
-from txvbcast.api.http.kv_commands import no_such_lease, perform
+from txvbcast.api.http.kv_commands import no_such_lease, submit_command
 from txvbcast.api.http.parsing import bytes_field, read_body, read_query
 from txvbcast.api.http.problems import Problem
-from txvbcast.api.http.site import answer, auth_of, body_of
+from txvbcast.api.http.site import auth_of, body_of, respond
 from txvbcast.api.http.submit import Submitter
 from txvbcast.api.interfaces import LeaseControl
 from txvbcast.config.units import DURATION_S_MAX
@@ -27,123 +27,123 @@ from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
 
-#: Ids that are chosen here are numbers that every reader of JSON can hold.
-CHOSEN_MAX: Final = (1 << 53) - 1
-#: The master is asked for so many in one go.
+#: The largest generated lease ID.  Every JSON parser can represent it exactly.
+GENERATED_ID_MAX: Final = (1 << 53) - 1
+#: Number of leases to look up on the master at a time.
 LEASES_AT_ONCE: Final = 1000
 
 
 class GrantBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/leases."""
+    """The body of ``POST /v1/leases``."""
 
     ttl_s: Annotated[int, msgspec.Meta(ge=1, le=int(DURATION_S_MAX))]
     lease: Annotated[int, msgspec.Meta(ge=1, le=NUMBER_MAX)] | None = None
 
 
 class LeaseRequests:
-    """Answers what clients ask of leases.
+    """The handlers that grant, renew, revoke and list leases.
 
-    :param times: the clock of leases, which a node without a key-value store does not have.
+    :param lessor: tracks the remaining time of leases; None if the node has no key-value store.
     """
 
     def __init__(
-        self, keys: KeyRequests, submitter: Submitter, times: LeaseControl | None, clock: IReactorTime, access: Access
+        self, keys: KeyRequests, submitter: Submitter, lessor: LeaseControl | None, clock: IReactorTime, access: Access
     ) -> None:
         self._keys = keys
         self._submitter = submitter
-        self._times = times
+        self._optional_lessor = lessor
         self._clock = clock
         self._access = access
 
     async def list(self, request: Request) -> bytes:
-        """All leases, the one first that runs out first."""
+        """List all leases, in order of expiry."""
         query = read_query(request.uri, "timeout_ms")
-        kv = self._keys.revised_store("leases")
-        await self._keys.be_current(query)
+        kv = self._keys.store_with_revisions("leases")
+        await self._keys.wait_until_current(query)
         leases = tuple(kv.store.held)
         found: list[dict[str, Any]] = []
         for begin in range(0, len(leases), LEASES_AT_ONCE):
             some = leases[begin : begin + LEASES_AT_ONCE]
-            looked_up = [self._clock_of_leases.look_up(lease) for lease in some]
-            times = await self._told(gatherResults(looked_up, consumeErrors=True).addErrback(_reason), query)
-            found += [_document(lease, time) for lease, time in zip(some, times, strict=True) if time.full_s]
-        return answer(request, {"leases": sorted(found, key=lambda document: document["left_ms"])})
+            looked_up = [self._lessor.look_up(lease) for lease in some]
+            lessor = await self._await_master(gatherResults(looked_up, consumeErrors=True).addErrback(_reason), query)
+            found += [_lease_json(lease, time) for lease, time in zip(some, lessor, strict=True) if time.full_s]
+        return respond(request, {"leases": sorted(found, key=lambda document: document["left_ms"])})
 
     async def grant(self, request: Request) -> bytes:
-        """Begin a lease."""
+        """Grant a lease."""
         query = read_query(request.uri, "timeout_ms")
         body = read_body(body_of(request), GrantBody)
-        kv = self._keys.revised_store("leases")
-        lease = body.lease or secrets.randbelow(CHOSEN_MAX) + 1
-        await perform(self._submitter, kv, GrantLease(lease, body.ttl_s), query, "lease")
-        return answer(request, _document(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
+        kv = self._keys.store_with_revisions("leases")
+        lease = body.lease or secrets.randbelow(GENERATED_ID_MAX) + 1
+        await submit_command(self._submitter, kv, GrantLease(lease, body.ttl_s), query, "lease")
+        return respond(request, _lease_json(lease, LeaseTime(body.ttl_s, body.ttl_s * 1000)))
 
     async def look_up(self, request: Request, lease: int) -> bytes:
-        """How long a lease has still to run, and which keys go with it."""
+        """Return a lease's remaining time and its keys."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        self._keys.revised_store("leases")
-        await self._keys.be_current(query)
-        time = await self._told(self._clock_of_leases.look_up(lease), query)
-        names = self._keys.of_lease(lease)
+        self._keys.store_with_revisions("leases")
+        await self._keys.wait_until_current(query)
+        time = await self._await_master(self._lessor.look_up(lease), query)
+        names = self._keys.lease_keys(lease)
         check_lease(self._access, auth_of(request), names, Action.READ)
         keys = [bytes_field("key", key_of(name)) for name in sorted(names)]
-        return answer(request, {**_existing(lease, time), "keys": keys})
+        return respond(request, {**_existing(lease, time), "keys": keys})
 
     async def keep(self, request: Request, lease: int) -> bytes:
-        """Give a lease its full time anew."""
+        """Renew a lease for its full TTL."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        check_keeping(self._access, auth_of(request), self._keys.of_lease(lease))
-        self._keys.revised_store("leases")
-        time = await self._told(self._clock_of_leases.keep(lease), query)
-        return answer(request, _existing(lease, time))
+        check_keeping(self._access, auth_of(request), self._keys.lease_keys(lease))
+        self._keys.store_with_revisions("leases")
+        time = await self._await_master(self._lessor.keep(lease), query)
+        return respond(request, _existing(lease, time))
 
     async def revoke(self, request: Request, lease: int) -> bytes:
-        """End a lease, and delete its keys."""
+        """Revoke a lease and delete its keys."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        check_lease(self._access, auth_of(request), self._keys.of_lease(lease))
-        kv = self._keys.revised_store("leases")
-        committed, result = await perform(self._submitter, kv, RevokeLease(lease), query, "lease")
-        return answer(request, {"lease": lease, "seq": committed.seq, "revision": result.revision})
+        check_lease(self._access, auth_of(request), self._keys.lease_keys(lease))
+        kv = self._keys.store_with_revisions("leases")
+        committed, result = await submit_command(self._submitter, kv, RevokeLease(lease), query, "lease")
+        return respond(request, {"lease": lease, "seq": committed.seq, "revision": result.revision})
 
     @property
-    def _clock_of_leases(self) -> LeaseControl:
-        assert self._times is not None  # whoever has a store has one
-        return self._times
+    def _lessor(self) -> LeaseControl:
+        assert self._optional_lessor is not None  # a node with a key-value store always has a lessor
+        return self._optional_lessor
 
-    async def _told(self, answered: Deferred[Any], query: Mapping[str, str]) -> Any:
-        """What the master says.
+    async def _await_master(self, response: Deferred[Any], query: Mapping[str, str]) -> Any:
+        """Wait for the master's response.
 
-        :raises Problem: there is none in time.
+        :raises Problem: if none arrives within the request's timeout.
         """
         timeout_s = parsing.timeout_s(query)
         try:
-            return await answered.addTimeout(timeout_s, self._clock)
+            return await response.addTimeout(timeout_s, self._clock)
         except TimeoutError:
-            detail = f"no master has answered within {timeout_s:g} s; no lease runs out without one"
+            detail = f"no master responded within {timeout_s:g} s; leases do not expire while there is no master"
             raise Problem("no-quorum", detail) from None
 
 
 def _reason(failure: Failure) -> Failure:
-    """That of the first that failed of several."""
+    """Unwrap the first failure from a failed ``gatherResults``."""
     error = failure.value
     return error.subFailure if isinstance(error, FirstError) else failure
 
 
-def _document(lease: int, time: LeaseTime) -> dict[str, Any]:
+def _lease_json(lease: int, time: LeaseTime) -> dict[str, Any]:
     return {"lease": lease, "ttl_s": time.full_s, "left_ms": time.left_ms}
 
 
 def _check_id(lease: int) -> None:
-    """:raises Problem: there can be no such lease, and other nodes would not even understand the question."""
+    """Raise not-found for an out-of-range lease ID, which other nodes could not even decode."""
     if lease > NUMBER_MAX:
         raise no_such_lease(lease)
 
 
 def _existing(lease: int, time: LeaseTime) -> dict[str, Any]:
-    """:raises Problem: there is no such lease."""
+    """Return a lease as a JSON object, or raise not-found if it does not exist."""
     if not time.full_s:
         raise no_such_lease(lease)
-    return _document(lease, time)
+    return _lease_json(lease, time)

@@ -9,7 +9,7 @@ from twisted.web.server import Request
 
 from txvbcast.api.http.parsing import MasterBody, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
-from txvbcast.api.http.site import answer, body_of
+from txvbcast.api.http.site import body_of, respond
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config.addresses import is_wildcard, parse_address
 from txvbcast.config.validation import check_name
@@ -47,7 +47,7 @@ class MemberRequests:
     def list_all(self, request: Request) -> bytes:
         """List the members, with the settings that a joining node needs."""
         read_query(request.uri)
-        return answer(request, listed(self._node.status()))
+        return respond(request, listed(self._node.status()))
 
     async def add(self, request: Request) -> bytes:
         """Add a member."""
@@ -81,7 +81,7 @@ class MemberRequests:
         except ValueError as error:
             raise Problem("not-found", str(error), {"member": member}) from error
         status = self._node.status()
-        return answer(
+        return respond(
             request, {"member": member, "master": status["master"], "hindrance": status["quorum"]["hindrance"]}
         )
 
@@ -97,7 +97,7 @@ class MemberRequests:
             raise Problem("aborted", str(error)) from error
         except ValueError as error:
             raise bad_field("to", str(error)) from error
-        return answer(request, {"master": to})
+        return respond(request, {"master": to})
 
     async def _change_member(self, request: Request, change: ChangeMember) -> bytes:
         if not 1 <= change.member <= NODE_ID_MAX:
@@ -106,7 +106,7 @@ class MemberRequests:
             await self._node.change_member(change)
         except Unsafe as error:
             raise Problem("aborted", str(error), {"node_id": change.member}) from error
-        return answer(request, listed(self._node.status()))
+        return respond(request, listed(self._node.status()))
 
 
 def addition(body: MemberBody) -> ChangeMember:
@@ -136,7 +136,7 @@ def _address(text: str) -> str:
     except ValueError as error:
         raise bad_field("peer", str(error)) from error
     if is_wildcard(address.host):
-        raise bad_field("peer", f"the others cannot connect to {text}: name the machine's own address")
+        raise bad_field("peer", f"other members cannot connect to {text}; use the machine's own address")
     return str(address)
 
 

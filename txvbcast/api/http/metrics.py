@@ -1,4 +1,4 @@
-"""``GET /metrics``: the figures of a node for Prometheus, read from it whenever somebody asks."""
+"""``GET /metrics``: a node's Prometheus metrics, collected on each scrape."""
 
 from __future__ import annotations
 
@@ -19,63 +19,65 @@ from txvbcast.core import epochs
 from txvbcast.node.metrics import BOUNDS_S, NodeMetrics
 from txvbcast.wire.messages import Standing
 
-#: So many are written in one go: that takes less than half a millisecond.
+#: Number of samples to encode per reactor turn, which takes less than half a millisecond.
 SAMPLES: Final = 100
-#: The last line of a page in the form of OpenMetrics.
+#: The last line of an OpenMetrics response.
 _END: Final = b"# EOF\n"
 
-#: A node's own states, as ``docs/design/state-machines.md`` has them.
+#: A node's own states; see ``docs/design/state-machines.md``.
 _STATES: Final = ("normal", "leaving", "inactive", "returning", "catching_up")
 _STANDINGS: Final = tuple(standing.value for standing in Standing)
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
 
 
 class MetricsSource(Protocol):
-    """What is asked: the driver has it."""
+    """The part of the driver that metrics are read from."""
 
     @property
     def figures(self) -> NodeMetrics:
-        """What it counts of its work."""
+        """The node's counters and latency histograms."""
 
     def status(self) -> dict[str, Any]:
-        """The document behind ``GET /v1/status``."""
+        """Return the node's status, the body of ``GET /v1/status``."""
 
 
 @attrs.frozen
 class MetricsSample:
-    """A node at one moment."""
+    """A node's status and counters at the time of one scrape."""
 
     status: Mapping[str, Any]
     figures: NodeMetrics
 
 
-#: A value, and those of the labels before it; None: there is none now.
+#: The label values, followed by the sample's value.  A sample whose value is None is omitted.
 Sample = tuple[Any, ...]
 
 
 @attrs.frozen
 class MetricSpec:
-    """A metric.
+    """The definition of a counter or gauge.
 
-    :ivar name: as Prometheus has it, with unit and ``_total``; told: what it says, for people.
-    :ivar read: its samples: for each the values of the labels, then its own.
+    :ivar name: the Prometheus name, including the unit and ``_total``.
+    :ivar help: the help text.
+    :ivar labels: the label names.
+    :ivar read: returns the metric's samples.
     """
 
     name: str
-    told: str
+    help: str
     labels: tuple[str, ...]
     read: Callable[[MetricsSample], Iterable[Sample]]
 
     @property
     def kind(self) -> str:
-        """``counter`` or ``gauge``."""
+        """The metric type: ``counter`` or ``gauge``."""
         return "counter" if self.name.endswith("_total") else "gauge"
 
-    def family(self, reading: MetricsSample) -> Metric:
-        """It and its samples."""
+    def family(self, sample: MetricsSample) -> Metric:
+        """Build the metric family with its current samples."""
         make = CounterMetricFamily if self.kind == "counter" else GaugeMetricFamily
-        family = make(self.name, self.told, labels=self.labels)
-        for *labels, value in self.read(reading):
+        family = make(self.name, self.help, labels=self.labels)
+        for *labels, value in self.read(sample):
             if value is not None:
                 family.add_metric([str(label) for label in labels], value)
         return family
@@ -83,71 +85,71 @@ class MetricSpec:
 
 @attrs.frozen
 class LatencyMetric:
-    """The one histogram: how long flights take, by mode."""
+    """The histogram of flight commit latency, by commit mode."""
 
     name: str
-    told: str
+    help: str
     labels: tuple[str, ...] = ("mode",)
     kind: str = "histogram"
 
-    def family(self, reading: MetricsSample) -> Metric:
-        """It and its samples."""
-        family = HistogramMetricFamily(self.name, self.told, labels=self.labels)
-        for mode, latencies in reading.figures.committed.items():
+    def family(self, sample: MetricsSample) -> Metric:
+        """Build the histogram family with its current samples."""
+        family = HistogramMetricFamily(self.name, self.help, labels=self.labels)
+        for mode, latencies in sample.figures.committed.items():
             buckets = list(zip(_BOUNDS, accumulate(latencies.flights), strict=True))
             family.add_metric([mode.value], buckets, latencies.sum_s)
         return family
 
 
-# --- how they are read ---------------------------------------------------------------------------
+# --- metric definitions ---
 
 
-def _status(name: str, told: str, *path: str, per: float = 1) -> MetricSpec:
-    """A number of the status: where it is, and how many of its units are one of the metric's."""
+def _status(name: str, help: str, *path: str, per: float = 1) -> MetricSpec:
+    """Define a metric for the status field at ``path``, divided by ``per`` to convert it to base units."""
 
-    def read(reading: MetricsSample) -> Iterator[Sample]:
-        value: Any = reading.status
+    def read(sample: MetricsSample) -> Iterator[Sample]:
+        value: Any = sample.status
         for key in path:
             value = None if value is None else value[key]
         yield (None if value is None else value / per,)
 
-    return MetricSpec(name, told, (), read)
+    return MetricSpec(name, help, (), read)
 
 
-def _one(name: str, told: str, read: Callable[[MetricsSample], Any]) -> MetricSpec:
-    return MetricSpec(name, told, (), lambda reading: [(read(reading),)])
+def _one(name: str, help: str, read: Callable[[MetricsSample], Any]) -> MetricSpec:
+    return MetricSpec(name, help, (), lambda sample: [(read(sample),)])
 
 
-def _of_members(name: str, told: str, key: str, per: float = 1) -> MetricSpec:
-    """A number that the status has for each member, where it is known."""
+def _of_members(name: str, help: str, key: str, per: float = 1) -> MetricSpec:
+    """Define a metric with one sample for each member whose status field ``key`` is known."""
 
-    def read(reading: MetricsSample) -> Iterator[Sample]:
-        for member in reading.status["members"]:
+    def read(sample: MetricsSample) -> Iterator[Sample]:
+        for member in sample.status["members"]:
             value = member[key]
             yield member["node_id"], member["name"], None if value is None else value / per
 
-    return MetricSpec(name, told, ("member", "name"), read)
+    return MetricSpec(name, help, ("member", "name"), read)
 
 
-def _of_absences(name: str, told: str, key: str) -> MetricSpec:
-    def read(reading: MetricsSample) -> Iterator[Sample]:
-        return ((each["kind"], each["source"], each[key]) for each in reading.status["absences"])
+def _of_absences(name: str, help: str, key: str) -> MetricSpec:
+    def read(sample: MetricsSample) -> Iterator[Sample]:
+        return ((each["kind"], each["source"], each[key]) for each in sample.status["absences"])
 
-    return MetricSpec(name, told, ("kind", "source"), read)
+    return MetricSpec(name, help, ("kind", "source"), read)
 
 
 def _one_of(known: Collection[str], present: str) -> Iterator[tuple[str, int]]:
     return ((each, int(each == present)) for each in known)
 
 
-def _standings(reading: MetricsSample) -> Iterator[Sample]:
-    for member in reading.status["members"]:
+def _standings(sample: MetricsSample) -> Iterator[Sample]:
+    for member in sample.status["members"]:
         for standing, value in _one_of(_STANDINGS, member["standing"]):
             yield member["node_id"], member["name"], standing, value
 
 
-def _hook_runs(reading: MetricsSample) -> Iterator[Sample]:
-    counters = [hook["counters"] for hook in reading.status["hooks"]]
+def _hook_runs(sample: MetricsSample) -> Iterator[Sample]:
+    counters = [hook["counters"] for hook in sample.status["hooks"]]
     return ((outcome, sum(each[outcome] for each in counters)) for outcome in ("done", "failed", "dropped"))
 
 
@@ -157,153 +159,152 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
     # the node
     MetricSpec(
         "txvbcast_node_info",
-        "Always 1; the labels say which node this is",
+        "Always 1; the labels identify this node",
         _INFO,
-        lambda reading: [(*(reading.status[key] for key in _INFO), 1)],
+        lambda sample: [(*(sample.status[key] for key in _INFO), 1)],
     ),
     MetricSpec(
         "txvbcast_node_state",
-        "1 for the state in which this node is, else 0",
+        "1 for this node's current state, 0 for the other states",
         ("state",),
-        lambda reading: _one_of(_STATES, reading.status["state"]),
+        lambda sample: _one_of(_STATES, sample.status["state"]),
     ),
-    _one("txvbcast_has_quorum", "1 if this node knows of a majority of the voters that has a master, else 0",
-         lambda reading: int(reading.status["quorum"]["ok"])),
-    _one("txvbcast_has_master", "1 if this node knows a master, else 0",
-         lambda reading: int(reading.status["master"] is not None)),
-    _one("txvbcast_is_master", "1 if this node is master, else 0",
-         lambda reading: int(reading.status["master"] == reading.status["node_id"])),
-    _one("txvbcast_voters", "Members that have a vote now", lambda reading: len(reading.status["quorum"]["voters"])),
-    _one("txvbcast_epoch", "The number of the epoch whose log this node has; each new master has a higher one",
-         lambda reading: epochs.number_of(reading.status["epoch"])),
-    _one("txvbcast_master_changes_total", "How often this node has heard of another master",
-         lambda reading: reading.figures.events["master_changed"]),
-    _one("txvbcast_elections_total", "Elections in which this node wanted to be master",
-         lambda reading: reading.figures.elections),
+    _one("txvbcast_has_quorum", "1 if this node knows of a quorum with a master, otherwise 0",
+         lambda sample: int(sample.status["quorum"]["ok"])),
+    _one("txvbcast_has_master", "1 if this node knows of a master, otherwise 0",
+         lambda sample: int(sample.status["master"] is not None)),
+    _one("txvbcast_is_master", "1 if this node is the master, otherwise 0",
+         lambda sample: int(sample.status["master"] == sample.status["node_id"])),
+    _one("txvbcast_voters", "Current number of voting members", lambda sample: len(sample.status["quorum"]["voters"])),
+    _one("txvbcast_epoch", "Epoch of this node's log; increases with each new master",
+         lambda sample: epochs.number_of(sample.status["epoch"])),
+    _one("txvbcast_master_changes_total", "Master changes observed by this node",
+         lambda sample: sample.figures.events["master_changed"]),
+    _one("txvbcast_elections_total", "Elections in which this node was a candidate",
+         lambda sample: sample.figures.elections),
     MetricSpec(
         "txvbcast_events_total",
-        "Events of this node, by kind",
+        "Events raised by this node, by kind",
         ("kind",),
-        lambda reading: ((kind, reading.figures.events[kind]) for kind in EVENT_KINDS),
+        lambda sample: ((kind, sample.figures.events[kind]) for kind in EVENT_KINDS),
     ),
     # transactions
     LatencyMetric(
         "txvbcast_commit_seconds",
-        "How long flights took that this node has submitted, from their first transaction's coming to its answer",
+        "Commit latency of this node's flights, from the arrival of a flight's first transaction to its response",
     ),
     MetricSpec(
         "txvbcast_transactions_committed_total",
-        "Transactions that this node has submitted, and that are committed",
+        "Transactions submitted through this node that were committed",
         ("mode",),
-        lambda reading: ((mode.value, each.transactions) for mode, each in reading.figures.committed.items()),
+        lambda sample: ((mode.value, each.transactions) for mode, each in sample.figures.committed.items()),
     ),
     MetricSpec(
         "txvbcast_transactions_failed_total",
-        "Transactions of this node's clients that were not committed, or of which nobody knows",
+        "Transactions submitted through this node that failed or have an unknown outcome",
         ("kind",),
-        lambda reading: reading.figures.failed.items(),
+        lambda sample: sample.figures.failed.items(),
     ),
-    _one("txvbcast_transactions_performed_total", "Transactions that this node has performed, whoever submitted them",
-         lambda reading: reading.figures.performed),
-    _status("txvbcast_transactions_pending", "Transactions that wait on this node", "pending"),
+    _one("txvbcast_transactions_performed_total", "Transactions applied by this node, wherever they were submitted",
+         lambda sample: sample.figures.performed),
+    _status("txvbcast_transactions_pending", "Transactions pending on this node", "pending"),
     # the log
-    _status("txvbcast_log_committed_entries_total", "Entries of the log that are committed, as this node knows",
+    _status("txvbcast_log_committed_entries_total", "Log entries that this node knows to be committed",
             "committed"),
-    _status("txvbcast_log_applied_entries_total", "Entries of the log that this node has performed", "applied"),
-    _status("txvbcast_log_everywhere_entries_total", "Entries of the log that every member has", "everywhere"),
-    _one("txvbcast_log_entries", "Entries of the log that this node keeps",
-         lambda reading: reading.status["committed"] - reading.status["log_begin"]),
-    _status("txvbcast_log_bytes", "Payload of the entries that this node keeps", "log_bytes"),
-    _status("txvbcast_state_cuts_total", "States that this node has put on disk in place of a part of its log",
+    _status("txvbcast_log_applied_entries_total", "Log entries applied by this node", "applied"),
+    _status("txvbcast_log_everywhere_entries_total", "Log entries fully replicated to all members", "everywhere"),
+    _one("txvbcast_log_entries", "Log entries retained by this node",
+         lambda sample: sample.status["committed"] - sample.status["log_begin"]),
+    _status("txvbcast_log_bytes", "Payload size of the log entries retained by this node", "log_bytes"),
+    _status("txvbcast_state_cuts_total", "Snapshots taken by this node",
             "state_on_disk", "made"),
-    _status("txvbcast_state_bytes", "Size of the state on disk", "state_on_disk", "size_bytes"),
+    _status("txvbcast_state_bytes", "Size of the snapshot on disk", "state_on_disk", "size_bytes"),
     _status("txvbcast_state_longest_step_seconds",
-            "Processor time for which work on states has kept this node from everything else at most",
+            "Longest CPU time for which one step of snapshot work has blocked this node",
             "state_on_disk", "longest_step_ms", per=1000),
     _one("txvbcast_corruption_check_seq", "Log entry of the latest corruption check; 0 if there was none",
-         lambda reading: (reading.status["corruption_check"] or {}).get("seq", 0)),
-    _one("txvbcast_corruption_detected", "1 if the latest corruption check found different data on some node, else 0",
-         lambda reading: int(bool((reading.status["corruption_check"] or {}).get("reason")))),
+         lambda sample: (sample.status["corruption_check"] or {}).get("seq", 0)),
+    _one("txvbcast_corruption_detected", "1 if the latest corruption check found diverged data, otherwise 0",
+         lambda sample: int(bool((sample.status["corruption_check"] or {}).get("reason")))),
     # members
     MetricSpec(
         "txvbcast_member_standing",
-        "1 for the standing that a member has in this node's eyes, else 0",
+        "1 for the member's current standing as seen by this node, 0 for the other standings",
         ("member", "name", "standing"),
         _standings,
     ),
-    _of_members("txvbcast_member_voter", "1 if the member has a vote, else 0", "voter"),
-    _of_members("txvbcast_member_linked", "1 if this node has a link to the member, or is it, else 0", "linked"),
-    _of_members("txvbcast_member_expected_seconds", "How long a member that is away has announced to be", "expected_ms",
+    _of_members("txvbcast_member_voter", "1 if the member is a voter, otherwise 0", "voter"),
+    _of_members("txvbcast_member_linked", "1 if the member is connected or is this node, otherwise 0", "linked"),
+    _of_members("txvbcast_member_expected_seconds", "Announced duration of the member's current absence", "expected_ms",
                 per=1000),
     _of_members("txvbcast_member_remaining_seconds",
-                "How much is left of the announced time of a member that is away; 0: it is late", "remaining_ms",
+                "Remaining time of the member's announced absence; 0 if it is overdue", "remaining_ms",
                 per=1000),
-    _of_members("txvbcast_member_queue_entries", "Entries that the member lacks; only the master knows that",
+    _of_members("txvbcast_member_queue_entries", "Log entries that the member is missing; known only to the master",
                 "queue_entries"),
-    _of_members("txvbcast_member_queue_bytes", "Payload of the entries that the member lacks", "queue_bytes"),
+    _of_members("txvbcast_member_queue_bytes", "Payload size of the member's missing entries", "queue_bytes"),
     # absences
-    _of_absences("txvbcast_absences_total", "Announced absences that are over", "ended"),
-    _of_absences("txvbcast_absences_confirmed_total", "Announced absences that the cluster took note of", "confirmed"),
-    _of_absences("txvbcast_absences_unsafe_total", "Announced absences that the cluster could not afford", "unsafe"),
-    _of_absences("txvbcast_absences_overdue_total", "Announced absences whose end nobody has told in time", "overdue"),
-    _of_absences("txvbcast_absences_announced_seconds_total", "How long absences were announced to take, in sum",
+    _of_absences("txvbcast_absences_total", "Announced absences that have ended", "ended"),
+    _of_absences("txvbcast_absences_confirmed_total", "Announced absences that the cluster confirmed", "confirmed"),
+    _of_absences("txvbcast_absences_unsafe_total", "Announced absences that were considered unsafe", "unsafe"),
+    _of_absences("txvbcast_absences_overdue_total", "Announced absences that were not ended in time", "overdue"),
+    _of_absences("txvbcast_absences_announced_seconds_total", "Total announced duration of absences",
                  "announced_s_total"),
-    _of_absences("txvbcast_absences_actual_seconds_total", "How long announced absences took, in sum",
+    _of_absences("txvbcast_absences_actual_seconds_total", "Total actual duration of announced absences",
                  "actual_s_total"),
     # clients
     MetricSpec(
         "txvbcast_clients",
-        "Connections to this node's ports for programs",
+        "Open connections on this node's client-facing ports",
         ("port",),
-        lambda reading: reading.status["clients"].items(),
+        lambda sample: sample.status["clients"].items(),
     ),
-    _status("txvbcast_leases", "Leases that there are", "leases", "count"),
-    _one("txvbcast_leases_held", "Leases that stand still because a member is away; only the master knows that",
-         lambda reading: sum(each["leases"] for each in (reading.status["leases"] or {"held": ()})["held"])),
+    _status("txvbcast_leases", "Number of leases", "leases", "count"),
+    _one("txvbcast_leases_held", "Leases suspended during a member's absence; known only to the master",
+         lambda sample: sum(each["leases"] for each in (sample.status["leases"] or {"held": ()})["held"])),
     MetricSpec(
         "txvbcast_programs_connected",
-        "Programs that serve a resource manager and are connected to this node",
+        "Applications connected to this node as an external resource manager",
         ("rm",),
-        lambda reading: ((each["name"], each["connected"]) for each in reading.status["programs"]),
+        lambda sample: ((each["name"], each["connected"]) for each in sample.status["programs"]),
     ),
-    # what is around
-    _status("txvbcast_disk_free_bytes", "Free on the disk of the data directory", "disk", "free_bytes"),
-    _status("txvbcast_disk_size_bytes", "Size of the disk of the data directory", "disk", "size_bytes"),
+    # disk, adapters, hooks and certificate
+    _status("txvbcast_disk_free_bytes", "Free space on the data directory's disk", "disk", "free_bytes"),
+    _status("txvbcast_disk_size_bytes", "Size of the data directory's disk", "disk", "size_bytes"),
     _status("txvbcast_disk_full_in_seconds",
-            "When the disk of the data directory is full, if it goes on filling as it does", "disk", "full_in_ms",
+            "Estimated time until the data directory's disk is full, at the current rate", "disk", "full_in_ms",
             per=1000),
-    _status("txvbcast_disk_standing_seconds", "For how long the disk of the data directory has not answered", "disk",
+    _status("txvbcast_disk_standing_seconds", "How long the data directory's disk has been stalled", "disk",
             "standing_ms", per=1000),
     MetricSpec(
         "txvbcast_adapter_connected",
-        "1 if the adapter is connected to its platform, else 0",
+        "1 if the adapter is connected to its platform, otherwise 0",
         ("adapter",),
-        lambda reading: ((each["adapter"], int(each["state"] == "connected")) for each in reading.status["adapters"]),
+        lambda sample: ((each["adapter"], int(each["state"] == "connected")) for each in sample.status["adapters"]),
     ),
-    MetricSpec("txvbcast_hook_runs_total", "Runs of hooks, and events that were dropped", ("outcome",), _hook_runs),
-    _status("txvbcast_certificate_valid_seconds", "How long this node's certificate is valid yet", "security",
+    MetricSpec("txvbcast_hook_runs_total", "Hook runs and dropped hook events, by outcome", ("outcome",), _hook_runs),
+    _status("txvbcast_certificate_valid_seconds", "Time until this node's certificate expires", "security",
             "valid_ms", per=1000),
 )  # fmt: skip
 
 
-# --- the page ------------------------------------------------------------------------------------
+# --- encoding ---
 
 
 @attrs.frozen
-class _Piece(Collector):
-    """Those that are written in one go."""
+class _Chunk(Collector):
+    """A group of metric families that is encoded in one reactor turn."""
 
     families: Sequence[Metric]
 
     def collect(self) -> Sequence[Metric]:
-        """Prometheus' client's."""
         return self.families
 
 
 class Metrics:
-    """Those of one node.
+    """The Prometheus exporter of one node.
 
-    :param clock: has everybody else take a turn while a page is written.
+    :param clock: used to yield to the reactor between chunks of a response.
     """
 
     def __init__(self, node: MetricsSource, clock: IReactorTime) -> None:
@@ -313,23 +314,23 @@ class Metrics:
         ProcessCollector(registry=self._process)
         GCCollector(registry=self._process)
 
-    async def page(self, accepted: str) -> tuple[bytes, str]:
-        """What a request with that field ``Accept`` is answered, and its content type."""
+    async def render(self, accepted: str) -> tuple[bytes, str]:
+        """Return the encoded metrics and their content type, given the request's ``Accept`` header."""
         encode, kind = choose_encoder(accepted)
-        reading = MetricsSample(self._node.status(), self._node.figures)
+        sample = MetricsSample(self._node.status(), self._node.figures)
         text = bytearray()
-        for piece in _pieces(chain((figure.family(reading) for figure in METRICS), self._process.collect())):
+        for chunk in _chunks(chain((metric.family(sample) for metric in METRICS), self._process.collect())):
             await deferLater(self._clock, 0.0)
-            text = text.removesuffix(_END) + encode(piece)
+            text = text.removesuffix(_END) + encode(chunk)
         return bytes(text), kind
 
 
-def _pieces(families: Iterable[Metric]) -> Iterator[_Piece]:
-    """Each of at least :data:`SAMPLES` samples, but for the last one."""
+def _chunks(families: Iterable[Metric]) -> Iterator[_Chunk]:
+    """Group metric families into chunks of at least :data:`SAMPLES` samples.  The last chunk may be smaller."""
     waiting: list[Metric] = []
     for family in families:
         waiting.append(family)
         if sum(len(each.samples) for each in waiting) >= SAMPLES:
-            yield _Piece(waiting)
+            yield _Chunk(waiting)
             waiting = []
-    yield _Piece(waiting)
+    yield _Chunk(waiting)

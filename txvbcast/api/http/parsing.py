@@ -1,4 +1,4 @@
-"""Reads request bodies and queries strictly: what is not understood is refused, by name."""
+"""Parse request bodies and queries strictly.  Unknown or invalid fields are rejected, and the error names them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.wire.limits import REQUEST_ID_CHARS_MAX, TIMEOUT_MS_MAX
 from txvbcast.wire.messages import Mode
 
-#: Characters of a name for whoever tells of an absence.
+#: Maximum length of an absence's ``source``.
 SOURCE_CHARS_MAX = 64
 #: The timeout of a request that does not specify one.
 TIMEOUT_MS_DEFAULT = 5_000
-#: The longest absence that is not taken for a mistake in units.
+#: Maximum expected duration of an absence.  A larger value is probably in the wrong unit.
 EXPECTED_MS_MAX = round(DURATION_S_MAX * 1000)
 _QUERY_FIELDS_MAX = 32
 
@@ -32,7 +32,7 @@ RequestId = Annotated[str, msgspec.Meta(min_length=1, max_length=REQUEST_ID_CHAR
 
 
 class SubmitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/tx."""
+    """The body of ``POST /v1/tx``."""
 
     rm: str
     payload: str | None = None
@@ -43,7 +43,7 @@ class SubmitBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/inactive."""
+    """The body of ``POST /v1/inactive``."""
 
     kind: str
     expected_ms: ExpectedMs | None = None
@@ -55,43 +55,42 @@ class InactiveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class EstimateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """PATCH /v1/inactive/ID."""
+    """The body of ``PATCH /v1/inactive/ID``."""
 
     expected_ms: ExpectedMs
 
 
 class MasterBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """POST /v1/master."""
+    """The body of ``POST /v1/master``."""
 
     to: int
 
 
 def read_body(body: bytes, shape: type[Shape]) -> Shape:
-    """The JSON object in ``body`` as a ``shape``.
+    """Parse a JSON request body into the struct type ``shape``.
 
-    :raises Problem: it is not JSON, names a key twice, holds a number or text that JSON cannot
-        say, has an unknown field, lacks one, or one has another type.
+    :raises Problem: if the body is not valid JSON, repeats a key, or has an unknown, missing or mistyped field.
     """
-    return shaped(_parse(body), shape)
+    return convert(_parse(body), shape)
 
 
-def shaped(document: object, shape: type[Shape], place: str = "") -> Shape:
-    """What was read from JSON as a ``shape``.
+def convert(document: object, shape: type[Shape], path: str = "") -> Shape:
+    """Convert parsed JSON to the struct type ``shape``.
 
-    :param place: where in the body it stands; empty: it is all of it.
-    :raises Problem: it has an unknown field, lacks one, or one has another type.
+    :param path: the location of ``document`` in the body, or an empty string for the whole body.
+    :raises Problem: if a field is unknown, missing or of the wrong type.
     """
     try:
         return msgspec.convert(document, shape)
     except msgspec.ValidationError as error:
         text = str(error)
         named = re.search(r"at `\$\.([^`]+)`|field `([^`]+)`", text)
-        fields = [place] if place else []
+        fields = [path] if path else []
         fields += [named[1] or named[2]] if named else []
         known = ", ".join(shape.__struct_encode_fields__) or "none"
         hint = f" (known fields: {known})" if "field `" in text or not named else ""
-        facts = {"field": ".".join(fields)} if fields else {}
-        raise Problem("bad-request", f"{place or 'the body'}: {text}{hint}", facts) from None
+        extensions = {"field": ".".join(fields)} if fields else {}
+        raise Problem("bad-request", f"{path or 'invalid body'}: {text}{hint}", extensions) from None
 
 
 def _parse(body: bytes) -> object:
@@ -99,7 +98,7 @@ def _parse(body: bytes) -> object:
         text = body.decode()
         document = json.loads(text, object_pairs_hook=_once, parse_constant=_no_number, parse_float=_finite)
         if "\\u" in text:
-            json.dumps(document, ensure_ascii=False).encode()  # half a surrogate pair is not text
+            json.dumps(document, ensure_ascii=False).encode()  # reject lone surrogates
     except UnicodeError as error:
         raise Problem("bad-request", f"the body is not UTF-8: {error}") from None
     except json.JSONDecodeError as error:
@@ -107,7 +106,7 @@ def _parse(body: bytes) -> object:
     except RecursionError:
         raise Problem("bad-request", "the body is nested too deeply") from None
     except ValueError as error:
-        raise Problem("bad-request", f"the body: {error}") from None
+        raise Problem("bad-request", f"invalid body: {error}") from None
     return document
 
 
@@ -116,30 +115,30 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(found) < len(pairs):
         keys = [key for key, _ in pairs]
         twice = next(key for key in keys if keys.count(key) > 1)
-        raise Problem("bad-request", f"the body: {twice!r} is given twice", {"field": twice})
+        raise Problem("bad-request", f"invalid body: duplicate key {twice!r}", {"field": twice})
     return found
 
 
 def _no_number(text: str) -> NoReturn:
-    raise Problem("bad-request", f"the body: {text} is not a number in JSON")
+    raise Problem("bad-request", f"invalid body: {text} is not a number in JSON")
 
 
 def _finite(text: str) -> float:
     number = float(text)
     if number in (float("inf"), float("-inf")):
-        raise Problem("bad-request", f"the body: {text[:40]} is too large a number")
+        raise Problem("bad-request", f"invalid body: the number {text[:40]} is too large")
     return number
 
 
 def read_query(uri: bytes, *allowed: str) -> dict[str, str]:
-    """The query of ``uri``: each name at most once, and only ``allowed`` ones.
+    """Parse the query string of ``uri``.
 
-    :raises Problem: anything else.
+    :raises Problem: if it is malformed, repeats a parameter, or has a parameter that is not in ``allowed``.
     """
     raw = uri.partition(b"?")[2]
     if not raw:
         return {}
-    expected = f"expected {', '.join(allowed)}" if allowed else "expected none here"
+    expected = f"expected {', '.join(allowed)}" if allowed else "this route takes none"
     try:
         pairs = parse_qsl(
             raw.decode(),
@@ -153,17 +152,17 @@ def read_query(uri: bytes, *allowed: str) -> dict[str, str]:
     found: dict[str, str] = {}
     for name, value in pairs:
         if name not in allowed:
-            raise bad_field(name, f"this query parameter is not known; {expected}")
+            raise bad_field(name, f"unknown query parameter; {expected}")
         if name in found:
-            raise bad_field(name, "this query parameter is given twice")
+            raise bad_field(name, "duplicate query parameter")
         found[name] = value
     return found
 
 
 def number(query: Mapping[str, str], name: str, low: int, high: int) -> int | None:
-    """The whole number that ``query`` gives for ``name``, or None.
+    """Return the query parameter ``name`` as an integer, or None if it is absent.
 
-    :raises Problem: it is not a number from ``low`` to ``high``.
+    :raises Problem: if it is not an integer from ``low`` to ``high``.
     """
     text = query.get(name)
     if text is None:
@@ -174,14 +173,14 @@ def number(query: Mapping[str, str], name: str, low: int, high: int) -> int | No
 
 
 def timeout_s(query: Mapping[str, str]) -> float:
-    """How long the request may wait, from its ``timeout_ms``."""
+    """Return the request's ``timeout_ms`` parameter, or the default timeout, in seconds."""
     return (number(query, "timeout_ms", 1, TIMEOUT_MS_MAX) or TIMEOUT_MS_DEFAULT) / 1000
 
 
 def request_id(query: Mapping[str, str]) -> str | None:
-    """The client's name for its transaction, or None.
+    """Return the ``request_id`` parameter, or None if it is absent.
 
-    :raises Problem: it is empty or too long.
+    :raises Problem: if it is empty or too long.
     """
     text = query.get("request_id")
     if text is not None and not 1 <= len(text) <= REQUEST_ID_CHARS_MAX:
@@ -190,9 +189,9 @@ def request_id(query: Mapping[str, str]) -> str | None:
 
 
 def choice(field: str, text: str, allowed: tuple[str, ...]) -> str:
-    """``text``, which must be one of ``allowed``.
+    """Check that ``text`` is one of ``allowed``, and return it.
 
-    :raises Problem: it is not.
+    :raises Problem: if it is not; the error names ``field``.
     """
     if text not in allowed:
         raise bad_field(field, f"expected one of {', '.join(allowed)}, got {text[:40]!r}")
@@ -200,39 +199,39 @@ def choice(field: str, text: str, allowed: tuple[str, ...]) -> str:
 
 
 def mode(text: str) -> Mode:
-    """The mode of that name.
+    """Parse the name of a commit mode.
 
-    :raises Problem: there is none.
+    :raises Problem: if the mode is unknown.
     """
     return Mode(choice("mode", text, tuple(each.value for each in Mode)))
 
 
 def payload(body: SubmitBody) -> bytes:
-    """The bytes that a submission carries: text, or base64.
+    """Return a submission's payload, which is given either as text or as base64.
 
-    :raises Problem: it carries both or neither, or what is not base64.
+    :raises Problem: if both or neither are given, or the base64 is invalid.
     """
     return either("payload", body.payload, body.payload_b64)
 
 
-def either(name: str, text: str | None, encoded: str | None, place: str = "") -> bytes:
-    """The bytes that stand as text in the field ``name``, or as base64 in ``name_b64``.
+def either(name: str, text: str | None, encoded: str | None, path: str = "") -> bytes:
+    """Return the bytes given either as text in the field ``name``, or as base64 in ``name_b64``.
 
-    :param place: where in the body these fields are, with a dot at the end.
-    :raises Problem: both are given or neither, or what is not base64.
+    :param path: the location of these fields in the body, with a trailing dot.
+    :raises Problem: if both or neither are given, or the base64 is invalid.
     """
     if (text is None) == (encoded is None):
-        raise bad_field(f"{place}{name}", f"expected exactly one of {name} (text) and {name}_b64 (base64)")
+        raise bad_field(f"{path}{name}", f"expected exactly one of {name} (text) and {name}_b64 (base64)")
     if text is not None:
         return text.encode()
     try:
         return base64.b64decode(encoded or "", validate=True)
     except ValueError as error:
-        raise bad_field(f"{place}{name}_b64", f"this is not base64: {error}") from None
+        raise bad_field(f"{path}{name}_b64", f"the value is not base64: {error}") from None
 
 
 def bytes_field(name: str, value: bytes) -> dict[str, str]:
-    """``value`` as a member of a JSON object: ``name`` when it is UTF-8, else ``name_b64``."""
+    """Return ``value`` as a JSON field: ``name`` if it is valid UTF-8, otherwise ``name_b64`` in base64."""
     try:
         return {name: value.decode()}
     except UnicodeDecodeError:

@@ -1,4 +1,4 @@
-"""Errors as problem documents (RFC 9457): one kind, one status, one ``type`` that ends in the kind."""
+"""HTTP errors as problem documents (RFC 9457).  Each error kind has a fixed status, title and ``type``."""
 
 from __future__ import annotations
 
@@ -9,39 +9,39 @@ from txvbcast import errors
 
 TYPE_PREFIX = "urn:txvbcast:error:"
 
-#: kind: HTTP status and title.  504 for an unknown outcome because that is what a gateway says
-#: that has passed a request on and has not heard the end of it.
+#: The HTTP status and title of each error kind.  An unknown outcome is 504, as from a gateway that forwarded a request
+#: and received no response.
 KINDS: dict[str, tuple[int, str]] = {
-    "bad-request": (400, "The request cannot be understood"),
-    "unauthenticated": (401, "It is not known who asks"),
-    "forbidden": (403, "This is not allowed"),
-    "not-found": (404, "There is no such thing"),
-    "method-not-allowed": (405, "This cannot be done here"),
-    "aborted": (409, "It did not happen and will not happen"),
-    "too-large": (413, "The request is too large"),
-    "overloaded": (429, "A bound is reached; nothing happened, try again later"),
-    "internal-error": (500, "The node failed to answer; the reason is in its log"),
-    "no-quorum": (503, "No majority of the voters can be reached; nothing happened"),
-    "outcome-unknown": (504, "It may have happened, or may yet happen"),
+    "bad-request": (400, "Invalid request"),
+    "unauthenticated": (401, "Authentication required"),
+    "forbidden": (403, "Permission denied"),
+    "not-found": (404, "Not found"),
+    "method-not-allowed": (405, "Method not allowed"),
+    "aborted": (409, "Aborted; the request did not and will not take effect"),
+    "too-large": (413, "Request too large"),
+    "overloaded": (429, "Overloaded; the request had no effect, retry later"),
+    "internal-error": (500, "Internal error; see the node's log"),
+    "no-quorum": (503, "No quorum; the request had no effect"),
+    "outcome-unknown": (504, "Outcome unknown; the request may have taken effect, or still may"),
 }
 
-#: Kinds that are worth another try, and after how many seconds.
+#: The ``Retry-After`` value, in seconds, for the error kinds that are worth retrying.
 RETRY_AFTER_S = {"overloaded": 1, "no-quorum": 1}
 
 
 class Problem(Exception):
-    """An answer that is an error.
+    """An error that is sent to the client as a problem document.
 
     :ivar kind: a key of :data:`KINDS`.
-    :ivar detail: what was wrong with this request, for people.
-    :ivar facts: members of the document besides the standard ones, such as ``who`` and ``seq``.
+    :ivar detail: a human-readable explanation of what was wrong with this request.
+    :ivar extensions: additional fields of the document, such as ``who`` and ``seq``.
     """
 
-    def __init__(self, kind: str, detail: str, facts: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, kind: str, detail: str, extensions: Mapping[str, Any] | None = None) -> None:
         super().__init__(detail)
         self.kind = kind
         self.detail = detail
-        self.facts = dict(facts or {})
+        self.extensions = dict(extensions or {})
 
     @property
     def status(self) -> int:
@@ -49,24 +49,24 @@ class Problem(Exception):
         return KINDS[self.kind][0]
 
     def to_json(self) -> dict[str, Any]:
-        """The JSON object to send."""
+        """Return the problem document."""
         status, title = KINDS[self.kind]
         return {
             "type": TYPE_PREFIX + self.kind,
             "title": title,
             "status": status,
             "detail": self.detail,
-            **self.facts,
+            **self.extensions,
         }
 
 
 def bad_field(field: str, detail: str) -> Problem:
-    """A bad request in which ``field`` (of the body, the query or the path) is to blame."""
+    """Return a bad-request problem for an invalid ``field`` of the body, query or path."""
     return Problem("bad-request", f"{field}: {detail}", {"field": field})
 
 
-def of_submission(error: errors.SubmissionError) -> Problem:
-    """What a client hears of a submission that did not end in committed."""
+def problem_from(error: errors.SubmissionError) -> Problem:
+    """Convert the error of a failed submission to a problem."""
     kind = {
         errors.Aborted: "aborted",
         errors.Forbidden: "forbidden",

@@ -1,4 +1,4 @@
-"""Takes out of texts what is nobody's business but the user's: passwords, tokens, keys, and what his programs print."""
+"""Redact passwords, tokens, private keys and subprocess output from diagnostic bundles."""
 
 from __future__ import annotations
 
@@ -6,21 +6,22 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-#: What stands in its place.
-LEFT_OUT: Final = "(left out)"
+#: The placeholder for redacted text.
+REDACTED: Final = "(redacted)"
 
-#: Shorter words of a configuration are parts of many others.
+#: Shorter configuration values are not redacted, because they occur inside too many other words.
 _WORD_CHARS_MIN: Final = 5
 
 _PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.DOTALL)
     for pattern in (
-        # What programs of the user's have printed.
-        r"(it has printed ).+",
+        # Output of the user's hooks and commands.
+        r"(it has printed |printed an invalid line |; output: ).+",
         r"(it ended with exit code \d+: |it was ended by signal \d+: ).+",
-        # What a configuration says that cannot be used.
+        r"(exited with code \d+: |terminated by signal \d+: ).+",
+        # Invalid configuration values quoted in error messages.
         r"(, got )[^;\n]+",
-        # Names and passwords in an address, fields of HTTP, assignments, files of PEM.
+        # Credentials in URLs, HTTP headers, assignments and PEM files.
         r"(://)[^/@\s]+(?=@)",
         r"(\b(?:bearer|basic) )[\w.~+/=-]+",
         r"((?:password|passwd|passphrase|secret|token|credential|api[_-]?key)s?['\"]?\s*[=:]\s*)[^\s,;]+",
@@ -30,9 +31,9 @@ _PATTERNS: Final = tuple(
 
 
 class Redactor:
-    """Does it for one configuration.
+    """A filter that replaces secrets in text with a placeholder.
 
-    :param words: to be left out wherever they stand.
+    :param words: secret configuration values, which are redacted wherever they occur.
     """
 
     def __init__(self, words: Iterable[str] = ()) -> None:
@@ -40,15 +41,15 @@ class Redactor:
         self._words = re.compile("|".join(map(re.escape, known))) if known else None
 
     def text(self, text: str) -> str:
-        """``text`` without it."""
+        """Return ``text`` with its secrets redacted."""
         if self._words is not None:
-            text = self._words.sub(LEFT_OUT, text)
+            text = self._words.sub(REDACTED, text)
         for pattern in _PATTERNS:
-            text = pattern.sub(rf"\1{LEFT_OUT}", text)
+            text = pattern.sub(rf"\1{REDACTED}", text)
         return text
 
     def redact_json(self, value: Any) -> Any:
-        """The same for all texts of a JSON document but the names of its fields."""
+        """Redact every string in a JSON value, except for object keys."""
         if isinstance(value, str):
             return self.text(value)
         if isinstance(value, dict):

@@ -1,4 +1,4 @@
-"""Declares the paths of the HTTP interface, each with the right that it needs, which is looked at first."""
+"""Declare HTTP routes together with the permission that is checked before each handler runs."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 
 class Routes:
-    """Those of one interface, whose objects have their :class:`~txvbcast.security.access.Access` as ``access``.
+    """A route decorator for one API class, whose instances must have an ``access`` attribute.
 
-    :ivar needs: by method and path.
+    :ivar needs: the required permission of each route, by method and path.
     """
 
     def __init__(self) -> None:
@@ -26,7 +26,7 @@ class Routes:
         self.needs: dict[tuple[str, str], Requirement] = {}
 
     def __call__(self, method: str, path: str, need: Requirement) -> Callable[[Handler], Handler]:
-        """Have a function answer requests of ``method`` to ``path`` from whoever is allowed ``need``."""
+        """Return a decorator that routes ``method`` and ``path`` to a handler, for callers that satisfy ``need``."""
 
         def declare(handler: Handler) -> Handler:
             @functools.wraps(handler)

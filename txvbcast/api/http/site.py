@@ -1,4 +1,4 @@
-"""The HTTP server below the routes: bounded bodies, no cross-site writes, answers as JSON."""
+"""The HTTP server beneath the routes: body size limits, authentication, cross-site protection and responses."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext, Open, Unaut
 
 _log = Logger()
 
-#: How much of a client's own words goes into a text.
+#: Maximum length of a client's string that is quoted in a message.
 _QUOTED_CHARS_MAX: Final = 80
 
-#: What programs ask for; the other paths are the operators', who always find a place.
-_OF_PROGRAMS = (b"/v1/tx", b"/v1/kv", b"/v1/leases", b"/v1/events")
+#: The paths that count as client traffic.  All others are for operators, and are served even under overload.
+_CLIENT_PATHS = (b"/v1/tx", b"/v1/kv", b"/v1/leases", b"/v1/events")
 
 _PROBLEM_KIND = b"application/problem+json"
 _SAFE_METHODS = frozenset({b"GET", b"HEAD", b"OPTIONS"})
@@ -44,30 +44,30 @@ Authenticate = Callable[[str, str], Awaitable[AuthContext]]
 
 
 def encode(document: object) -> bytes:
-    """``document`` as JSON with a line end."""
+    """Encode ``document`` as JSON with a trailing newline."""
     return msgspec.json.encode(document) + b"\n"
 
 
 class ApiRequest(BoundedRequest):
-    """A request that cannot come from a page of another site.
+    """An HTTP request that is validated and authenticated before it is routed.  Cross-site writes are rejected.
 
-    :ivar auth: who asks.
+    :ivar auth: the authenticated caller.
     """
 
     auth: AuthContext = OPEN
     _client_has_left = False
 
     def too_large(self) -> tuple[bytes, bytes]:
-        """What a client is told whose body is too large: content type and body."""
+        """Return the content type and body of the response to an oversized request."""
         return _PROBLEM_KIND, encode(self._too_large().to_json())
 
     def _too_large(self) -> Problem:
         return Problem("too-large", f"the body is larger than {self.bytes_max} bytes")
 
-    # --- the request, once it is there ---
+    # --- processing a complete request ---
 
     def process(self) -> None:
-        """Refuse what no route should see, find out who asks, then route."""
+        """Validate the request, authenticate the caller, and route it."""
         if self.is_cut_off:
             return
         channel: Any = self.channel
@@ -77,59 +77,59 @@ class ApiRequest(BoundedRequest):
             self.finish()  # type: ignore[no-untyped-call]
             return
         try:
-            self._screen()
+            self._validate()
         except Problem as problem:
-            self._refuse(problem)
+            self._reject(problem)
             return
-        said = None if self.auth.may_everything else self.field("authorization")
-        if said is None:
+        header = None if self.auth.may_everything else self.field("authorization")
+        if header is None:
             super().process()  # type: ignore[no-untyped-call]
         else:
             self.notifyFinish().addErrback(self._on_client_left)
-            Deferred.fromCoroutine(self._identify(said, channel.site)).addErrback(self._failed)
+            Deferred.fromCoroutine(self._identify(header, channel.site)).addErrback(self._failed)
 
     def _on_client_left(self, failure: Failure) -> None:
         self._client_has_left = True
 
     def _is_browser(self) -> bool:
-        """Whether somebody has typed the node's address, and is to see the page."""
+        """Return whether this is a browser's request for the dashboard."""
         return self.path == b"/" and self.method in _SAFE_METHODS and "text/html" in (self.field("accept") or "")
 
-    async def _identify(self, said: str, site: ApiSite) -> None:
-        """Route the request of whom ``Authorization`` names."""
+    async def _identify(self, header: str, site: ApiSite) -> None:
+        """Authenticate the caller by the ``Authorization`` header, then route the request."""
         client: Any = self.getClientAddress()  # type: ignore[no-untyped-call]
         try:
-            self.auth = await site.by_authorization(said, str(client.host))
+            self.auth = await site.by_authorization(header, str(client.host))
         except (Unauthenticated, Overloaded) as error:
             if not self._client_has_left:
-                self._refuse(_unknown(error))
+                self._reject(_authentication_problem(error))
             return
         if not self._client_has_left:
             super().process()  # type: ignore[no-untyped-call]
 
     def _failed(self, failure: Failure) -> None:
-        _log.failure("finding out who asks failed", failure)
+        _log.failure("unexpected error while authenticating an HTTP request", failure)
         if not self._client_has_left:
-            self._refuse(Problem("internal-error", "it could not be found out who asks"))
+            self._reject(Problem("internal-error", "unexpected error during authentication; see this node's log"))
 
-    def _refuse(self, problem: Problem) -> None:
-        answer_problem(self, problem)
+    def _reject(self, problem: Problem) -> None:
+        respond_problem(self, problem)
         self.finish()  # type: ignore[no-untyped-call]
 
-    def _screen(self) -> None:
+    def _validate(self) -> None:
         channel: Any = self.channel
         host = self.field("host") or ""
         if self.auth == WITHOUT_TLS:
-            place = host[:_QUOTED_CHARS_MAX] or "HOST:PORT"
-            raise Problem("bad-request", f"this port speaks HTTP with TLS alone: use https://{place}")
+            address = host[:_QUOTED_CHARS_MAX] or "HOST:PORT"
+            raise Problem("bad-request", f"this port requires TLS; use https://{address}")
         if host and not channel.site.is_own_name(host):
             raise Problem(
                 "forbidden",
-                f"the request is for {host[:_QUOTED_CHARS_MAX]!r}, and this node's certificate has no such name: use "
-                "one that it has, or an address, or have the name put into it (vbcast cert renew --host)",
+                f"host {host[:_QUOTED_CHARS_MAX]!r} is not in this node's certificate; use a name from the certificate "
+                "or an IP address, or add the name with vbcast cert renew --host",
             )
-        if self.path.startswith(_OF_PROGRAMS) and channel.site.places.are_taken:
-            raise Problem("overloaded", "as many requests as this node takes wait for their answers: ask another node")
+        if self.path.startswith(_CLIENT_PATHS) and channel.site.places.is_overloaded:
+            raise Problem("overloaded", "too many outstanding requests; use another node")
         if self.is_too_large:
             raise self._too_large()
         try:
@@ -138,14 +138,14 @@ class ApiRequest(BoundedRequest):
             raise Problem("bad-request", "the path is not UTF-8", {"field": "path"}) from None
         site = other_site(self.field("origin"), host)
         if site is not None and self.method not in _SAFE_METHODS:
-            raise Problem("forbidden", f"the request comes from a page of {site}, not of this node")
+            raise Problem("forbidden", f"cross-site request rejected: origin {site} is not this node")
 
     def getRequestHostname(self) -> bytes:
-        """The same for every request: no route depends on the name by which the client knows this node."""
+        """Return a fixed host name, because no route depends on the name that the client used."""
         return b"node"
 
     def write(self, data: bytes) -> None:
-        """Write a piece of the answer; the first takes the headers along."""
+        """Write part of the response, adding the standard headers before the first part."""
         if not self.startedWriting:
             for name, value in _HEADERS.items():
                 self.setHeader(name, value)  # type: ignore[no-untyped-call]
@@ -153,17 +153,18 @@ class ApiRequest(BoundedRequest):
 
 
 class ApiSite(Site):
-    """Serves ``resource``; keeps no access log, the log of the node has reasons.
+    """The site that serves the HTTP API.  It writes no access log.
 
-    :param body_bytes_max: of one request.
-    :param requests_max: that programs may wait for at once.
-    :ivar by_authorization: finds out whom the field ``Authorization`` names, given its value and the address from which
-        it came; raises :class:`~txvbcast.security.access.Unauthenticated`.
-    :ivar is_own_name: whether a client may know this node by that name and port.
+    :param body_bytes_max: the maximum size of a request body.
+    :param requests_max: the maximum number of outstanding client requests.
+    :ivar by_authorization: identifies a caller from the ``Authorization`` header and the client's address, or raises
+        :class:`~txvbcast.security.access.Unauthenticated`.
+    :ivar is_own_name: returns whether a ``Host`` header is valid for this node.
     """
 
-    protocol = ApiChannel  # type: ignore[assignment]  # Twisted's own chooses between this and HTTP/2
+    protocol = ApiChannel  # type: ignore[assignment]  # Twisted's default would also negotiate HTTP/2
     requestFactory = ApiRequest
+    noisy = False
 
     def __init__(
         self,
@@ -185,64 +186,64 @@ class ApiSite(Site):
         self.is_own_name = is_own_name
 
     def stopFactory(self) -> None:
-        """Twisted's: no port is left. The process may go on, and clients must not ask the node that was."""
+        """Close all connections.  The process may keep running, and clients must not reach the stopped node."""
         super().stopFactory()
         self.places.close()
 
     def log(self, request: object) -> None:
-        """Nothing: hundreds of transactions a second would bury what operators look for."""
+        """Skip the access log, because hundreds of transactions per second would bury the important messages."""
 
 
 def auth_of(request: Any) -> AuthContext:
-    """Who has sent a request."""
+    """Return the authenticated caller of a request."""
     auth: AuthContext = request.auth
     return auth
 
 
-def shows_password(request: Any, name: str) -> bool:
-    """Whether whoever has sent a request is that user, and has just shown his password."""
-    said = request.field("authorization") or ""
-    return auth_of(request).user == name and said.strip().lower().startswith("basic ")
+def presents_password(request: Any, name: str) -> bool:
+    """Return whether the caller is user ``name`` and authenticated this request with a password."""
+    header = request.field("authorization") or ""
+    return auth_of(request).user == name and header.strip().lower().startswith("basic ")
 
 
 def body_of(request: Request) -> bytes:
-    """The whole body of a request."""
+    """Read the whole body of a request."""
     content: Any = request.content
     return bytes(content.read())
 
 
-def cut_off(request: Request) -> None:
-    """End the connection of ``request`` without sending what waits."""
+def abort_connection(request: Request) -> None:
+    """Abort the connection of ``request``, discarding unsent data."""
     channel: Any = request.channel
     channel.transport.abortConnection()
 
 
-def answer(request: Request, document: object, status: int = 200, headers: Mapping[str, int] | None = None) -> bytes:
+def respond(request: Request, document: object, status: int = 200, headers: Mapping[str, int] | None = None) -> bytes:
     """Set status and headers for the JSON ``document``.
 
     :returns: the body, for the route to return.
     """
-    return _answer(request, encode(document), b"application/json", status, headers or {})
+    return _respond(request, encode(document), b"application/json", status, headers or {})
 
 
-def answer_bytes(request: Request, body: bytes, headers: Mapping[str, int]) -> bytes:
-    """Set status and headers for ``body``, which is a client's own and may be anything.
-
-    :returns: the body, for the route to return.
-    """
-    return _answer(request, body, b"application/octet-stream", 200, headers)
-
-
-def answer_text(request: Request, body: bytes, kind: str) -> bytes:
-    """Set status and headers for ``body``, which is text of that content type.
+def respond_bytes(request: Request, body: bytes, headers: Mapping[str, int]) -> bytes:
+    """Set status and headers for ``body``, which is arbitrary binary data stored by a client.
 
     :returns: the body, for the route to return.
     """
-    return _answer(request, body, kind.encode(), 200, {})
+    return _respond(request, body, b"application/octet-stream", 200, headers)
 
 
-def _answer(request: Request, body: bytes, kind: bytes, status: int, headers: Mapping[str, Any]) -> bytes:
-    request.setResponseCode(status, HTTPStatus(status).phrase.encode())  # Twisted lacks some
+def respond_text(request: Request, body: bytes, kind: str) -> bytes:
+    """Set status and headers for a text ``body`` of content type ``kind``.
+
+    :returns: the body, for the route to return.
+    """
+    return _respond(request, body, kind.encode(), 200, {})
+
+
+def _respond(request: Request, body: bytes, kind: bytes, status: int, headers: Mapping[str, Any]) -> bytes:
+    request.setResponseCode(status, HTTPStatus(status).phrase.encode())  # Twisted lacks some reason phrases
     request.setHeader(b"Content-Type", kind)
     request.setHeader(b"Content-Length", b"%d" % len(body))
     for name, value in headers.items():
@@ -255,15 +256,15 @@ def problem_body(request: Request, problem: Problem) -> bytes:
 
     :returns: the body, for the route to return.
     """
-    retry_s = problem.facts.get("retry_after_s", RETRY_AFTER_S.get(problem.kind))
+    retry_s = problem.extensions.get("retry_after_s", RETRY_AFTER_S.get(problem.kind))
     headers = {} if retry_s is None else {"Retry-After": retry_s}
     if problem.status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = 'Basic realm="txvbcast", charset="UTF-8"'
-    return _answer(request, encode(problem.to_json()), _PROBLEM_KIND, problem.status, headers)
+    return _respond(request, encode(problem.to_json()), _PROBLEM_KIND, problem.status, headers)
 
 
-def _unknown(error: Unauthenticated | Overloaded) -> Problem:
-    """What somebody hears who has not said who he is."""
+def _authentication_problem(error: Unauthenticated | Overloaded) -> Problem:
+    """Convert an authentication failure to a problem."""
     if isinstance(error, Overloaded):
         return Problem("overloaded", str(error))
     if isinstance(error, Paused):
@@ -271,6 +272,6 @@ def _unknown(error: Unauthenticated | Overloaded) -> Problem:
     return Problem("unauthenticated", str(error))
 
 
-def answer_problem(request: Request, problem: Problem) -> None:
-    """Write a problem document without the help of a route; the caller finishes the request."""
+def respond_problem(request: Request, problem: Problem) -> None:
+    """Write a problem document outside a route.  The caller finishes the request."""
     request.write(problem_body(request, problem))

@@ -1,4 +1,4 @@
-"""What all streams of server-sent events share: they write as fast as the client reads, and show that they live."""
+"""The base of all server-sent event streams, with back-pressure and keep-alive messages."""
 
 from __future__ import annotations
 
@@ -15,38 +15,38 @@ from zope.interface import implementer
 
 from txvbcast.api.http.problems import bad_field
 
-KIND = b"text/event-stream"
+CONTENT_TYPE = b"text/event-stream"
 
 
 def gap(asked: int, oldest: int) -> bytes:
-    """The lines that say: what has the numbers from ``asked`` to before ``oldest`` is not known any more.
+    """Encode a gap event, which reports that the IDs from ``asked`` to ``oldest - 1`` are no longer available.
 
-    If ``asked`` is greater than ``oldest``, the client asked for a number beyond the newest one.
+    If ``asked`` is greater than ``oldest``, the client asked for an ID beyond the newest one.
     """
     data = msgspec.json.encode({"kind": "gap", "asked": asked, "oldest": oldest})
     return b"event: gap\ndata: %s\n\n" % data
 
 
 def last_event_id(request: Request) -> int | None:
-    """The number after which a client goes on that was here before; None if it does not say.
+    """Return the ``Last-Event-ID`` header of a reconnecting client, or None if it is absent.
 
-    :raises Problem: it is no number.
+    :raises Problem: if it is not a number.
     """
     header = request.getHeader("last-event-id")
     if header is None:
         return None
     if not re.fullmatch("[0-9]{1,19}", header):
-        raise bad_field("Last-Event-ID", f"expected the number of an event, got {header[:40]!r}")
+        raise bad_field("Last-Event-ID", f"expected a numeric event ID, got {header[:40]!r}")
     return int(header)
 
 
 @implementer(IPushProducer)
 class ServerSentEvents(ABC):
-    """Writes to one request, until the client goes or :meth:`close` ends it.
+    """A server-sent event stream that runs until the client disconnects or :meth:`close` is called.
 
-    Nothing is queued here: a client that reads slowly is given the rest when it is ready for more.
+    The stream buffers nothing.  A slow client receives the remaining events when it reads again.
 
-    :ivar done: fires when the stream was ended from this side.
+    :ivar done: fires when the server has closed the stream.
     """
 
     def __init__(self, request: Request, keep_alive_s: float, clock: IReactorTime) -> None:
@@ -55,14 +55,14 @@ class ServerSentEvents(ABC):
         self._follow = True
         self._paused = False
         self._unsubscribe: Callable[[], None] = lambda: None
-        self._keep_alive = LoopingCall(self._show_life)
+        self._keep_alive = LoopingCall(self._send_keep_alive)
         self._keep_alive.clock = clock
         self.done: Deferred[None] = Deferred(lambda done: self._stop())
 
     def start(self, follow: bool) -> None:
-        """Write what there is; with ``follow`` go on with what comes, else end there."""
+        """Write the available events.  Then keep streaming new ones if ``follow`` is true, or close the stream."""
         self._follow = follow
-        self._request.setHeader(b"Content-Type", KIND)
+        self._request.setHeader(b"Content-Type", CONTENT_TYPE)
         self._request.registerProducer(self, True)
         self._begin()
         self._pump()
@@ -71,7 +71,7 @@ class ServerSentEvents(ABC):
             self._keep_alive.start(self._keep_alive_s, now=False)
 
     def close(self) -> None:
-        """End the stream from this side."""
+        """Close the stream from the server's side."""
         if not self.done.called:
             self._stop()
             self._request.unregisterProducer()
@@ -80,39 +80,39 @@ class ServerSentEvents(ABC):
     # --- IPushProducer ---
 
     def pauseProducing(self) -> None:
-        """The client does not read fast enough."""
+        """Stop writing, because the client reads too slowly."""
         self._paused = True
 
     def resumeProducing(self) -> None:
-        """The client has read what was under way."""
+        """Continue writing, because the transport's buffer has drained."""
         self._paused = False
         self._pump()
 
     def stopProducing(self) -> None:
-        """The client is gone."""
+        """Release the stream's resources, because the client has disconnected."""
         self._stop()
 
-    # --- for each kind of stream ---
+    # --- implemented by subclasses ---
 
     @abstractmethod
     def _begin(self) -> None:
-        """Write what comes first."""
+        """Write the start of the stream."""
 
     @abstractmethod
     def _pump(self) -> None:
-        """Write until the client has enough or there is no more; close the stream then, unless it follows."""
+        """Write events until paused or none are left.  In the latter case, close a stream that does not follow."""
 
     @abstractmethod
     def _subscribe(self) -> Callable[[], None]:
-        """Hear when there is more, until the answer is called."""
+        """Subscribe to new events.  Return a function that unsubscribes."""
 
-    # --- inside ---
+    # --- internals ---
 
     def _may_write(self) -> bool:
-        """Every write may turn this into no."""
+        """Return whether the stream is unpaused.  Any write can pause it."""
         return not self._paused
 
-    def _show_life(self) -> None:
+    def _send_keep_alive(self) -> None:
         if self._may_write():
             self._request.write(b": still here\n\n")
 

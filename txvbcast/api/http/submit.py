@@ -1,10 +1,10 @@
-"""Hands transactions of HTTP clients to the node; what comes of them is told as a problem if it is none."""
+"""Submit HTTP clients' transactions to the node, and convert failures to problems."""
 
 from __future__ import annotations
 
 import attrs
 
-from txvbcast.api.http.problems import Problem, of_submission
+from txvbcast.api.http.problems import Problem, problem_from
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.errors import Committed, SubmissionError
 from txvbcast.wire.messages import Mode
@@ -12,7 +12,7 @@ from txvbcast.wire.messages import Mode
 
 @attrs.frozen
 class Submitter:
-    """Submits to ``node`` what has no more than ``payload_bytes_max``."""
+    """A wrapper around a node's ``submit`` that limits the payload size and raises HTTP problems."""
 
     node: ApiHost
     payload_bytes_max: int
@@ -20,19 +20,20 @@ class Submitter:
     async def submit(
         self, rm: str, payload: bytes, mode: Mode, timeout_s: float, request_id: str | None, field: str
     ) -> Committed:
-        """Submit; ``field`` is what the client would have to make smaller.
+        """Submit a transaction and wait for it to commit.
 
-        :raises Problem: it is too large, cannot be understood, or has not been committed.
+        :param field: the request field to name in the error if the payload is too large.
+        :raises Problem: if the transaction is too large or invalid, failed, or has an unknown outcome.
         """
         if len(payload) > self.payload_bytes_max:
             limit = self.payload_bytes_max
-            raise Problem("too-large", f"{field}: the payload has {len(payload)} bytes, the limit is {limit}")
+            raise Problem("too-large", f"{field}: the payload is {len(payload)} bytes, the limit is {limit}")
         try:
             return await self.node.submit(rm, payload, mode, timeout_s, request_id)
         except SubmissionError as error:
-            problem = of_submission(error)
+            problem = problem_from(error)
             if request_id is not None:
-                problem.facts["request_id"] = request_id
+                problem.extensions["request_id"] = request_id
             raise problem from error
         except ValueError as error:
             raise Problem("bad-request", str(error)) from error

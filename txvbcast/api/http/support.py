@@ -1,4 +1,4 @@
-"""``GET /v1/support``: what somebody else needs to know of a node to find a fault, without its users' data."""
+"""``GET /v1/support``: a node's part of a diagnostic bundle, without user data or secrets."""
 
 from __future__ import annotations
 
@@ -11,23 +11,23 @@ from typing import Any, Final
 import attrs
 from twisted.internet.threads import deferToThread
 
-from txvbcast.api.http.redaction import LEFT_OUT, Redactor
+from txvbcast.api.http.redaction import REDACTED, Redactor
 from txvbcast.api.interfaces import ApiHost
 from txvbcast.config import Config
 
-#: The latest events of those that a node remembers.
+#: Maximum number of recent events to include.
 EVENTS_MAX: Final = 2000
 _PACKAGES: Final = ("txvbcast", "apsw", "cryptography", "msgspec", "pyOpenSSL", "Twisted")
-#: Options of built-in adapters that are a program and its arguments.
+#: Options of built-in adapters that hold a command line.
 _COMMANDS: Final = ("argv", "command")
 
 
 class Support:
-    """Gathers it.
+    """The collector of a node's diagnostic data.
 
-    :param config: as it is now.
-    :param recent_log: the last lines of the log of the process.
-    :param built_in: names of the plugins whose options are known to hold no secret but in commands.
+    :param config: returns the current configuration.
+    :param recent_log: returns the last lines of the process log.
+    :param built_in: the names of the plugins whose options are known to hold no secrets, except in command lines.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Support:
         self._built_in = built_in
 
     async def to_json(self) -> Any:
-        """All of it, ready for JSON."""
+        """Collect the diagnostic data, and return it as a redacted JSON object."""
         settings, words = settings_of(self._config(), self._built_in)
         events = self._node.events
         found = {
@@ -55,7 +55,7 @@ class Support:
             "history": self._node.history(),
             "log": self._recent_log().splitlines(),
         }
-        return await deferToThread(Redactor(words).redact_json, found)  # which takes its time
+        return await deferToThread(Redactor(words).redact_json, found)  # redaction is slow
 
 
 def _versions() -> dict[str, str]:
@@ -64,7 +64,7 @@ def _versions() -> dict[str, str]:
 
 
 def settings_of(config: Config, built_in: Collection[str]) -> tuple[dict[str, Any], list[str]]:
-    """A configuration for others to read, and the words that are left out of it."""
+    """Return the redacted configuration as a JSON object, and the strings that were removed from it."""
     words: list[str] = []
     document = attrs.asdict(config, value_serializer=_plain)
     for hook in document["hooks"]:
@@ -87,17 +87,17 @@ def _plain(instance: object, attribute: object, value: object) -> object:
 
 
 def _without_arguments(command: Any, words: list[str]) -> Any:
-    """A program, and for each of its arguments that there is one."""
+    """Keep a command's executable, and replace each argument with a placeholder."""
     return (
         [*command[:1], *_hidden(command[1:], words)] if isinstance(command, list | tuple) else _hidden(command, words)
     )
 
 
 def _hidden(value: Any, words: list[str]) -> Any:
-    """``value`` without its texts, which are added to ``words``."""
+    """Replace every string in ``value`` with a placeholder, and append the originals to ``words``."""
     if isinstance(value, str):
         words.append(value)
-        return LEFT_OUT
+        return REDACTED
     if isinstance(value, Mapping):
         return {name: _hidden(inner, words) for name, inner in value.items()}
     if isinstance(value, list | tuple):

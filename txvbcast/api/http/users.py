@@ -1,4 +1,4 @@
-"""Users and roles for HTTP clients."""
+"""The HTTP handlers for users, tokens and roles."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from txvbcast.api.http import parsing
 from txvbcast.api.http.kv import KeyRequests
 from txvbcast.api.http.parsing import bytes_field, either, read_body, read_query
 from txvbcast.api.http.problems import Problem, bad_field
-from txvbcast.api.http.site import answer, auth_of, body_of, shows_password
+from txvbcast.api.http.site import auth_of, body_of, presents_password, respond
 from txvbcast.config.validation import check_name
 from txvbcast.node.user_admin import NotChanged, UserAdmin
 from txvbcast.security.access import Action
@@ -46,7 +46,7 @@ class _Body(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
 
 class UserBody(_Body, frozen=True):
-    """POST /v1/users."""
+    """The body of ``POST /v1/users``."""
 
     name: str
     roles: tuple[str, ...] = ()
@@ -54,7 +54,7 @@ class UserBody(_Body, frozen=True):
 
 
 class UserChangeBody(_Body, frozen=True):
-    """PUT /v1/users/NAME."""
+    """The body of ``PUT /v1/users/NAME``."""
 
     grant: tuple[str, ...] = ()
     revoke: tuple[str, ...] = ()
@@ -62,14 +62,14 @@ class UserChangeBody(_Body, frozen=True):
 
 
 class TokenBody(_Body, frozen=True):
-    """POST /v1/tokens."""
+    """The body of ``POST /v1/tokens``."""
 
     user: str
     note: Note = ""
 
 
 class KeyRangeBody(_Body, frozen=True):
-    """Some keys: one, all with a prefix, or all from ``key`` to before ``end``, which is empty if all follow."""
+    """A key range: one key, a prefix, or ``key`` up to but excluding ``end``.  An empty ``end`` is unbounded."""
 
     key: str | None = None
     key_b64: str | None = None
@@ -78,187 +78,191 @@ class KeyRangeBody(_Body, frozen=True):
     prefix: str | None = None
     prefix_b64: str | None = None
 
-    def span(self, place: str) -> tuple[bytes, bytes | None]:
-        """The first key, and the one behind the last.
+    def key_range(self, path: str) -> tuple[bytes, bytes | None]:
+        """Return the first key and the exclusive end of the range, which is None if it is unbounded.
 
-        :param place: where in the body it stands.
-        :raises Problem: it says too much or too little.
+        :param path: the location of this object in the request body.
+        :raises Problem: if fields are missing or conflict.
         """
         if self.key is None and self.key_b64 is None:
-            return range_of_prefix(either("prefix", self.prefix, self.prefix_b64, place))
+            return range_of_prefix(either("prefix", self.prefix, self.prefix_b64, path))
         if self.prefix is not None or self.prefix_b64 is not None:
-            raise bad_field(f"{place}prefix", "expected either key or prefix")
-        key = either("key", self.key, self.key_b64, place)
+            raise bad_field(f"{path}prefix", "expected either key or prefix")
+        key = either("key", self.key, self.key_b64, path)
         if self.end is None and self.end_b64 is None:
             return range_of(key)
-        return key, either("end", self.end, self.end_b64, place) or None
+        return key, either("end", self.end, self.end_b64, path) or None
 
 
 class PermissionBody(KeyRangeBody, frozen=True, kw_only=True):
-    """What a role allows for some keys."""
+    """A role's permission on a key range."""
 
     right: Allowed
 
-    def permission(self, place: str) -> Permission:
-        """The same, as the cluster keeps it; errors are as for :meth:`span`."""
-        return Permission(self.right, *self.span(place))
+    def permission(self, path: str) -> Permission:
+        """Convert the permission to its stored form.  Raises the same errors as :meth:`key_range`."""
+        return Permission(self.right, *self.key_range(path))
 
 
 class RoleBody(_Body, frozen=True):
-    """POST /v1/roles."""
+    """The body of ``POST /v1/roles``."""
 
     name: str
     allow: tuple[PermissionBody, ...] = ()
 
 
 class RoleChangeBody(_Body, frozen=True):
-    """PUT /v1/roles/NAME."""
+    """The body of ``PUT /v1/roles/NAME``."""
 
     allow: tuple[PermissionBody, ...] = ()
     forbid: tuple[KeyRangeBody, ...] = ()
 
 
 class UserRequests:
-    """Answers what administrators ask of users and roles.
+    """The handlers that manage users, tokens and roles.
 
-    :param changes: None: this node has none.
+    :param admin: submits the changes; None if this node stores no users.
     """
 
-    def __init__(self, keys: KeyRequests, changes: UserAdmin | None) -> None:
+    def __init__(self, keys: KeyRequests, admin: UserAdmin | None) -> None:
         self._keys = keys
-        self._given = changes
+        self._optional_admin = admin
 
     @property
-    def _changes(self) -> UserAdmin:
-        """:raises Problem: this node has none."""
-        if self._given is None:
-            raise Problem("not-found", "this node has no users and roles: ask another one")
-        return self._given
+    def _admin(self) -> UserAdmin:
+        """The node's user administration.  Raises a not-found problem if the node stores no users."""
+        if self._optional_admin is None:
+            raise Problem("not-found", "this node stores no users or roles; use another node")
+        return self._optional_admin
 
-    async def _be_current(self, request: Request) -> UserAdmin:
+    async def _wait_until_current(self, request: Request) -> UserAdmin:
         query = read_query(request.uri, "consistency", "timeout_ms")
-        changes = self._changes
-        await self._keys.be_current(query)
-        return changes
+        admin = self._admin
+        await self._keys.wait_until_current(query)
+        return admin
 
-    async def _perform(self, request: Request, command: Command) -> None:
-        """:raises Problem: it was refused."""
+    async def _submit(self, request: Request, command: Command) -> None:
+        """Submit a change to users or roles, and raise a problem if it is rejected."""
         timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
         try:
-            await self._changes.perform(command, timeout_s)
-        except NotChanged as refusal:
-            raise _problem(refusal) from refusal
+            await self._admin.perform(command, timeout_s)
+        except NotChanged as error:
+            raise _problem(error) from error
 
     # --- users ---
 
     async def list_users(self, request: Request) -> bytes:
-        """All of them, by name."""
-        found = sorted((await self._be_current(request)).users.users.items())
-        return answer(request, {"users": [_user(name, user) for name, user in found]})
+        """List all users, sorted by name."""
+        found = sorted((await self._wait_until_current(request)).users.users.items())
+        return respond(request, {"users": [_user(name, user) for name, user in found]})
 
     async def look_up_user(self, request: Request, name: str) -> bytes:
-        """One."""
-        await self._be_current(request)
-        return self._told_user(request, name)
+        """Return one user."""
+        await self._wait_until_current(request)
+        return self._respond_user(request, name)
 
-    def _told_user(self, request: Request, name: str) -> bytes:
-        user = self._changes.users.users.get(name)
+    def _respond_user(self, request: Request, name: str) -> bytes:
+        user = self._admin.users.users.get(name)
         if user is None:
-            raise Problem("not-found", f"there is no user {name}", {"user": name})
-        return answer(request, _user(name, user))
+            raise Problem("not-found", f"user {name} not found", {"user": name})
+        return respond(request, _user(name, user))
 
     async def add_user(self, request: Request) -> bytes:
-        """Add one."""
+        """Add a user."""
         body = read_body(body_of(request), UserBody)
         try:
             check_user(body.name)
         except ValueError as error:
             raise bad_field("name", str(error)) from error
-        password = await self._changes.hash(body.password)
-        await self._perform(request, AddUser(body.name, password, body.roles))
-        return self._told_user(request, body.name)
+        password = await self._admin.hash(body.password)
+        await self._submit(request, AddUser(body.name, password, body.roles))
+        return self._respond_user(request, body.name)
 
     async def change_user(self, request: Request, name: str) -> bytes:
-        """Give one roles, take some from him, or set his password: that he may do who shows the present one."""
+        """Grant or revoke a user's roles, or set the password.
+
+        Users who authenticate with their current password may change it.  Everything else requires the admin
+        permission.
+        """
         body = read_body(body_of(request), UserChangeBody)
-        if body.grant or body.revoke or not shows_password(request, name):
-            self._changes.users.check(auth_of(request), Action.ADMIN)
-        password = None if body.password is None else await self._changes.hash(body.password)
-        await self._perform(request, ChangeUser(name, body.grant, body.revoke, password))
-        return self._told_user(request, name)
+        if body.grant or body.revoke or not presents_password(request, name):
+            self._admin.users.check(auth_of(request), Action.ADMIN)
+        password = None if body.password is None else await self._admin.hash(body.password)
+        await self._submit(request, ChangeUser(name, body.grant, body.revoke, password))
+        return self._respond_user(request, name)
 
     async def remove_user(self, request: Request, name: str) -> bytes:
-        """Remove one."""
-        await self._perform(request, RemoveUser(name))
-        return answer(request, {"name": name})
+        """Remove a user."""
+        await self._submit(request, RemoveUser(name))
+        return respond(request, {"name": name})
 
     async def add_token(self, request: Request) -> bytes:
-        """Make a token, which is told this once."""
+        """Create a token.  Its secret is returned only in this response."""
         body = read_body(body_of(request), TokenBody)
         timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
         try:
-            secret, token = await self._changes.add_token(body.user, body.note, timeout_s)
-        except NotChanged as refusal:
-            raise _problem(refusal) from refusal
-        return answer(request, {"user": body.user, "token": secret, **_token(token)})
+            secret, token = await self._admin.add_token(body.user, body.note, timeout_s)
+        except NotChanged as error:
+            raise _problem(error) from error
+        return respond(request, {"user": body.user, "token": secret, **_token(token)})
 
     async def remove_token(self, request: Request, token_id: str) -> bytes:
-        """Nobody has it any more."""
-        await self._perform(request, RemoveToken(token_id))
-        return answer(request, {"id": token_id})
+        """Revoke a token."""
+        await self._submit(request, RemoveToken(token_id))
+        return respond(request, {"id": token_id})
 
     # --- roles ---
 
     async def list_roles(self, request: Request) -> bytes:
-        """Those that are always there, and those that were added."""
-        roles = (await self._be_current(request)).users.roles
-        return answer(request, {"roles": [_role(name, roles.get(name, ())) for name in (*BUILT_IN, *sorted(roles))]})
+        """List the built-in roles, followed by the custom ones."""
+        roles = (await self._wait_until_current(request)).users.roles
+        return respond(request, {"roles": [_role(name, roles.get(name, ())) for name in (*BUILT_IN, *sorted(roles))]})
 
     async def look_up_role(self, request: Request, name: str) -> bytes:
-        """One."""
-        await self._be_current(request)
-        return self._told_role(request, name)
+        """Return one role with its permissions."""
+        await self._wait_until_current(request)
+        return self._respond_role(request, name)
 
-    def _told_role(self, request: Request, name: str) -> bytes:
-        roles = self._changes.users.roles
+    def _respond_role(self, request: Request, name: str) -> bytes:
+        roles = self._admin.users.roles
         if name not in BUILT_IN and name not in roles:
-            raise Problem("not-found", f"there is no role {name}", {"role": name})
-        return answer(request, _role(name, roles.get(name, ())))
+            raise Problem("not-found", f"role {name} not found", {"role": name})
+        return respond(request, _role(name, roles.get(name, ())))
 
     async def add_role(self, request: Request) -> bytes:
-        """Add one."""
+        """Add a role."""
         body = read_body(body_of(request), RoleBody)
         try:
             check_name(body.name)
         except ValueError as error:
             raise bad_field("name", str(error)) from error
-        await self._perform(request, AddRole(body.name, _allowed(body.allow)))
-        return self._told_role(request, body.name)
+        await self._submit(request, AddRole(body.name, _allowed(body.allow)))
+        return self._respond_role(request, body.name)
 
     async def change_role(self, request: Request, name: str) -> bytes:
-        """Have one allow more, or less."""
+        """Grant or revoke a role's permissions."""
         body = read_body(body_of(request), RoleChangeBody)
-        forbid = tuple(each.span(f"forbid[{place}].") for place, each in enumerate(body.forbid))
-        await self._perform(request, ChangeRole(name, _allowed(body.allow), forbid))
-        return self._told_role(request, name)
+        forbid = tuple(each.key_range(f"forbid[{index}].") for index, each in enumerate(body.forbid))
+        await self._submit(request, ChangeRole(name, _allowed(body.allow), forbid))
+        return self._respond_role(request, name)
 
     async def remove_role(self, request: Request, name: str) -> bytes:
-        """Remove one, also from its users."""
-        await self._perform(request, RemoveRole(name))
-        return answer(request, {"name": name})
+        """Remove a role, and revoke it from all users."""
+        await self._submit(request, RemoveRole(name))
+        return respond(request, {"name": name})
 
 
 def _allowed(bodies: tuple[PermissionBody, ...]) -> tuple[Permission, ...]:
-    return tuple(each.permission(f"allow[{place}].") for place, each in enumerate(bodies))
+    return tuple(each.permission(f"allow[{index}].") for index, each in enumerate(bodies))
 
 
-def _problem(refusal: NotChanged) -> Problem:
-    if refusal.failure in _MISSING:
-        return Problem("not-found", str(refusal))
-    return Problem("bad-request" if refusal.failure is UserFailure.MALFORMED else "aborted", str(refusal))
+def _problem(error: NotChanged) -> Problem:
+    if error.failure in _MISSING:
+        return Problem("not-found", str(error))
+    return Problem("bad-request" if error.failure is UserFailure.MALFORMED else "aborted", str(error))
 
 
-# --- documents ---
+# --- JSON objects ---
 
 
 def _user(name: str, user: User) -> dict[str, Any]:
@@ -276,16 +280,16 @@ def _token(token: Token) -> dict[str, str]:
 
 def _role(name: str, permissions: tuple[Permission, ...]) -> dict[str, Any]:
     allows: list[Mapping[str, str]] = [
-        {"right": each.allowed.value, **_span(KeyRange(each.key, each.end))} for each in permissions
+        {"right": each.allowed.value, **_key_range_json(KeyRange(each.key, each.end))} for each in permissions
     ]
     return {"name": name, "built_in": name in BUILT_IN, "allows": allows}
 
 
-def _span(span: KeyRange) -> dict[str, str]:
-    if span == EVERYTHING:
+def _key_range_json(key_range: KeyRange) -> dict[str, str]:
+    if key_range == EVERYTHING:
         return {"prefix": ""}
-    if span.is_single:
-        return bytes_field("key", span.key)
-    if span.is_prefix:
-        return bytes_field("prefix", span.key)
-    return bytes_field("key", span.key) | bytes_field("end", span.end or b"")
+    if key_range.is_single:
+        return bytes_field("key", key_range.key)
+    if key_range.is_prefix:
+        return bytes_field("prefix", key_range.key)
+    return bytes_field("key", key_range.key) | bytes_field("end", key_range.end or b"")

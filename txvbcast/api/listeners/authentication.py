@@ -1,7 +1,7 @@
-"""Finds out who somebody is by what he says: a token, or a name and a password.
+"""Authenticate callers by token or password, and rate-limit failed attempts.
 
-Whoever is wrong too often has to wait.  A token cannot be guessed, so one that is right counts all the same; passwords
-are not looked at meanwhile.
+An address with too many failures is blocked for a few seconds, during which its passwords are not checked.  A valid
+token is still accepted, because tokens cannot be guessed.
 """
 
 from __future__ import annotations
@@ -21,37 +21,37 @@ from txvbcast.security.log_once import LogOnce
 
 log = Logger()
 
-#: So many wrong attempts of one address are heard in one go; one is forgotten each second.
+#: Number of failed attempts allowed per address in a burst.  One failure is forgotten each second.
 FAILURES_MAX: Final = 5
 
-#: How long it has to wait after that.
+#: How long an address is blocked after too many failures.
 PAUSE_S: Final = 5.0
 
-#: Addresses of which that is known.
+#: Maximum number of addresses whose failures are tracked.
 ADDRESSES_MAX: Final = 4096
 
-#: Passwords that are looked at together, each of which takes a while of a processor, and those that may wait for that.
+#: Maximum number of concurrent password checks, which are CPU-intensive, and of checks that wait in the queue.
 CHECKS_MAX: Final = 2
 WAITING_MAX: Final = 256
 
-#: Machines have whole networks of this size in IPv6.
+#: Prefix length by which IPv6 addresses are grouped, because one machine typically has a whole /64.
 _NETWORK_BITS: Final = 64
 
 
 class Paused(Unauthenticated):
-    """Too much that was wrong has come from there, or too much at once.
+    """Authentication is temporarily blocked by too many failed attempts or too many concurrent logins.
 
-    :ivar wait_s: try again after so many seconds.
+    :ivar wait_s: the number of seconds to wait before retrying.
     """
 
-    def __init__(self, why: str, wait_s: float) -> None:
+    def __init__(self, reason: str, wait_s: float) -> None:
         self.wait_s = max(math.ceil(wait_s), 1)
-        super().__init__(f"{why}: try again in {self.wait_s} s")
+        super().__init__(f"{reason}: try again in {self.wait_s} s")
 
 
 @attrs.define
 class _Failures:
-    """Those of one address: how many count at a moment, and until when it has to wait."""
+    """One address's failure count as of ``since_s``, and the time until which it is blocked."""
 
     count: float = 0.0
     since_s: float = 0.0
@@ -59,28 +59,28 @@ class _Failures:
 
 
 class Attempts:
-    """Counts what was wrong, by address."""
+    """A per-address rate limiter for failed authentication attempts."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._failures: dict[str, _Failures] = {}  # the address that has failed last is the last one
+        self._failures: dict[str, _Failures] = {}  # ordered by latest failure
         self._is_new = LogOnce(clock.seconds)
 
     def check(self, address: str) -> None:
-        """Whether it may try.
+        """Check that ``address`` may attempt to authenticate.
 
-        :raises Paused: it has to wait.
+        :raises Paused: if the address is blocked.
         """
         failures = self._failures.get(_network(address))
         wait_s = 0.0 if failures is None else failures.paused_until_s - self._clock.seconds()
         if wait_s > 0:
-            raise Paused(f"too many wrong tokens and passwords have come from {address}", wait_s)
+            raise Paused(f"too many failed authentication attempts from {address}", wait_s)
 
     def fail(self, address: str) -> None:
-        """It was wrong."""
+        """Record a failed attempt, and block the address if it has too many."""
         now_s, network = self._clock.seconds(), _network(address)
         if self._is_new(network):
-            log.warn("a wrong token or password has come from {address}", address=address)
+            log.warn("authentication failed: wrong token or password from {address}", address=address)
         failures = self._failures.pop(network, None) or _Failures(since_s=now_s)
         if len(self._failures) >= ADDRESSES_MAX:
             del self._failures[next(iter(self._failures))]
@@ -92,7 +92,7 @@ class Attempts:
 
 
 def _network(address: str) -> str:
-    """Whoever has one of these addresses may have all."""
+    """Return the key for rate limiting: an IPv4 address itself, or the /64 network of an IPv6 address."""
     if ":" not in address:
         return address
     host = address.partition("%")[0]
@@ -100,9 +100,9 @@ def _network(address: str) -> str:
 
 
 class Authenticator:
-    """That of one node.
+    """A node's rate-limited checker of tokens and passwords.
 
-    :param access: knows the users.
+    :param access: verifies the credentials against the stored users.
     """
 
     def __init__(self, access: Access, clock: Clock) -> None:
@@ -111,10 +111,10 @@ class Authenticator:
         self._checks = DeferredSemaphore(CHECKS_MAX)
 
     def by_token(self, token: str, address: str) -> AuthContext:
-        """Whose token that is.
+        """Authenticate a caller by token.
 
-        :param address: from which it came.
-        :raises Unauthenticated: nobody's.
+        :param address: the client's address.
+        :raises Unauthenticated: if the token is invalid.
         """
         try:
             return self._access.by_token(token)
@@ -124,16 +124,17 @@ class Authenticator:
             raise
 
     async def by_password(self, name: str, password: str, address: str) -> AuthContext:
-        """The user of that name, if that is his password.
+        """Authenticate a caller by user name and password.
 
-        :raises Unauthenticated: he is not there, or it is another one.
+        :raises Unauthenticated: if the user is unknown or the password is wrong.
+        :raises Paused: if the address is blocked, or too many checks are queued.
         """
         self._attempts.check(address)
         if len(self._checks.waiting) >= WAITING_MAX:
-            raise Paused("too many others log in", 1.0)
+            raise Paused("too many concurrent logins", 1.0)
         await self._checks.acquire()
         try:
-            self._attempts.check(address)  # others from there may have been wrong meanwhile
+            self._attempts.check(address)  # the address may have been blocked while we waited
             return await self._access.by_password(name, password)
         except Paused:
             raise
@@ -143,20 +144,20 @@ class Authenticator:
         finally:
             self._checks.release()
 
-    async def by_field(self, said: str, address: str) -> AuthContext:
-        """Whom the field ``Authorization`` of HTTP names.
+    async def by_field(self, header: str, address: str) -> AuthContext:
+        """Authenticate a caller by the value of an HTTP ``Authorization`` header.
 
-        :raises Unauthenticated: nobody.
+        :raises Unauthenticated: if the header is malformed or the credentials are invalid.
         """
-        scheme, _, rest = said.strip().partition(" ")
+        scheme, _, rest = header.strip().partition(" ")
         if scheme.lower() == "bearer":
             return self.by_token(rest.strip(), address)
         if scheme.lower() != "basic":
-            raise Unauthenticated("Authorization must be Bearer and a token, or Basic with a name and a password")
+            raise Unauthenticated("Authorization must be Bearer with a token, or Basic with a name and a password")
         try:
             name, colon, password = base64.b64decode(rest.strip(), validate=True).decode().partition(":")
         except ValueError:
             colon = ""
         if not colon:
-            raise Unauthenticated("Authorization must have NAME:PASSWORD in UTF-8 and base64 behind Basic")
+            raise Unauthenticated("Basic authorization must be NAME:PASSWORD in base64-encoded UTF-8")
         return await self.by_password(name, password, address)

@@ -11,12 +11,12 @@ from txvbcast.security.access import OPEN, AuthContext
 
 @attrs.frozen
 class CallInfo:
-    """Who calls.  Calls with the same header fields may share one.
+    """The caller of an etcd API method.  Calls with identical headers may share an instance.
 
-    :ivar metadata: by lower-case name; of a JSON request the header fields ``Grpc-Metadata-*``, without that prefix,
-        and ``authorization``.
+    :ivar metadata: the gRPC metadata, by lower-case name.  For a JSON request, these are ``authorization`` and the
+        ``Grpc-Metadata-*`` headers without their prefix.
     :ivar peer: the client's address, ``HOST:PORT``.
-    :ivar auth: who it is.
+    :ivar auth: the authenticated caller.
     """
 
     metadata: Mapping[str, str]

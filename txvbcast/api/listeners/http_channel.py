@@ -1,6 +1,6 @@
-"""One HTTP connection, and the places that connections have.
+"""HTTP/1.1 connections and the limit on their number.
 
-A connection without a complete request is the one to go when another comes; whoever waits for an answer stays.
+At the limit, a new connection evicts one that has no complete request.  Connections that wait for a response are kept.
 """
 
 from __future__ import annotations
@@ -15,52 +15,52 @@ from twisted.web.http import HTTPChannel
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 from txvbcast.security.access import OPEN, AuthContext
 
-#: How long a connection may be idle, and a request may take to come from its first byte on.
+#: How long a connection may be idle, and how long a request may take to arrive from its first byte.
 REQUEST_S: Final = 60.0
 
-#: Connections beyond those whose requests programs wait for: operators always find a place.
+#: Extra connections allowed beyond the limit on outstanding client requests, so that operators can always connect.
 BESIDE_MAX: Final = 64
 
 
 class ApiChannel(HTTPChannel):
-    """Twisted's, with a time limit for a whole request instead of one for each piece of it.
+    """An HTTP channel whose timeout covers a whole request, instead of restarting with each chunk.
 
-    :ivar site: set by Twisted: the :class:`~txvbcast.api.http.site.ApiSite`, which has ``places`` and ``room``.
-    :ivar auth: who is at the other end.
+    :ivar site: the :class:`~txvbcast.api.http.site.ApiSite` with the connection limiter and receive budget; set by
+        Twisted.
+    :ivar auth: the caller's identity, as established by the connection.
     """
 
     site: Any
     auth: AuthContext = OPEN
     transport: Any
     _begun = False
-    _log = Logger(observer=LogPublisher())  # tells nobody: idle connections end all the time
+    _log = Logger(observer=LogPublisher())  # discard Twisted's messages: idle timeouts are routine
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands."""
         super().connectionMade()  # type: ignore[no-untyped-call]
         self.site.places.opened(self)
 
     def meet(self, auth: AuthContext) -> None:
-        """The port's word who it is that begins to speak."""
+        """Record the caller's identity, which the listener has determined before the first request."""
         self.auth = auth
 
-    def make_room(self, body_bytes: int) -> None:
-        """A request with a body of that size comes: read on as soon as there is room for it."""
-        room: ReceiveBudget = self.site.room
-        if not room.enter(self, body_bytes):
+    def reserve_budget(self, body_bytes: int) -> None:
+        """Reserve receive budget for a request body, and pause reading until it is available."""
+        budget: ReceiveBudget = self.site.room
+        if not budget.enter(self, body_bytes):
             self.transport.pauseProducing()
 
     def on_budget_available(self) -> None:
-        """The site's word that there is room for the body."""
+        """Resume reading, now that receive budget is reserved for the body."""
         self.transport.resumeProducing()
 
     def on_stalled(self) -> None:
-        """The site's word that others wait for the room of a body that does not come."""
+        """Time the request out, because its body has stalled while others wait for receive budget."""
         self.site.room.leave(self)
         self.timeoutConnection()
 
     def resetTimeout(self) -> None:
-        """Called with each piece that comes: the first one of a request sets the time for all of it."""
+        """Note incoming data.  Only the first chunk of a request restarts the timeout."""
         self.site.room.heard(self)
         if not self._begun:
             self._begun = True
@@ -68,65 +68,64 @@ class ApiChannel(HTTPChannel):
             super().resetTimeout()  # type: ignore[no-untyped-call]
 
     def allContentReceived(self) -> None:
-        """A request is complete."""
+        """Release the receive budget, and mark the connection as waiting for a response."""
         self.site.room.leave(self)
         self.site.places.asked(self)
         super().allContentReceived()  # type: ignore[no-untyped-call]
 
     def requestDone(self, request: Any) -> None:
-        """It is answered."""
+        """Mark the connection as idle after a response, or close it if the site has stopped."""
         self._begun = False
         self.site.places.answered(self)
-        if self.site.places.is_over:
+        if self.site.places.is_closed:
             self.persistent = False
         super().requestDone(request)  # type: ignore[no-untyped-call]
 
     def timeoutConnection(self) -> None:
-        """The connection was idle for too long, or the request did not come to its end."""
+        """Close the connection, with a 408 response if a request was partially received."""
         if self._begun:
             self.transport.write(b"HTTP/1.1 408 Request Timeout\r\nConnection: close\r\nContent-Length: 0\r\n\r\n")
         super().timeoutConnection()  # type: ignore[no-untyped-call]
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
         self.site.room.leave(self)
         self.site.places.gone(self)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
 
 class LimitedConnection(Protocol):
-    """One that has a place."""
+    """A connection that counts towards a :class:`ConnectionLimiter`."""
 
     def timeoutConnection(self) -> None:
-        """It is without a complete request, and has to go: another one needs the place."""
+        """Close the connection, which has no complete request, to free its slot."""
 
 
 class ConnectionLimiter:
-    """Who is connected.
+    """A limit on a port's connections, enforced by evicting the least recently active idle one.
 
-    :param requests_max: that programs may wait for at once.
+    :param requests_max: the maximum number of outstanding client requests.
     """
 
     def __init__(self, requests_max: int) -> None:
         self._requests_max = requests_max
-        self._idle: dict[LimitedConnection, None] = {}  # without a complete request; the one heard least recently first
+        self._idle: dict[LimitedConnection, None] = {}  # no complete request; least recently active first
         self._waiting: set[LimitedConnection] = set()
-        self.is_over = False  #: whether connections are to end: nobody is served any more
+        self.is_closed = False  #: whether the port has stopped, so that all connections must close
 
     @property
     def connected(self) -> int:
-        """How many connections there are."""
+        """The number of open connections."""
         return len(self._idle) + len(self._waiting)
 
     @property
-    def are_taken(self) -> bool:
-        """Whether more requests wait for answers than programs may have."""
+    def is_overloaded(self) -> bool:
+        """Whether the outstanding requests exceed the limit for clients."""
         return len(self._waiting) > self._requests_max
 
     def opened(self, channel: LimitedConnection) -> None:
-        """A connection stands; if there are too many now, the one that was idle for longest ends."""
+        """Register a new connection.  If there are now too many, close the one that has been idle longest."""
         self._idle[channel] = None
-        if self.is_over:
+        if self.is_closed:
             channel.timeoutConnection()
         elif self.connected > self._requests_max + BESIDE_MAX:
             longest = next(iter(self._idle))
@@ -134,28 +133,28 @@ class ConnectionLimiter:
             longest.timeoutConnection()
 
     def heard(self, channel: LimitedConnection) -> None:
-        """A request begins to come in."""
+        """Mark a connection as recently active, because a request has begun to arrive."""
         if channel in self._idle:
             del self._idle[channel]
             self._idle[channel] = None
 
     def asked(self, channel: LimitedConnection) -> None:
-        """A request waits for its answer."""
+        """Mark a connection as waiting for a response, which protects it from eviction."""
         self._idle.pop(channel, None)
         self._waiting.add(channel)
 
     def answered(self, channel: LimitedConnection) -> None:
-        """It has it."""
+        """Mark a connection as idle, because its response has been sent."""
         self._waiting.discard(channel)
         self._idle[channel] = None
 
     def gone(self, channel: LimitedConnection) -> None:
-        """The connection is no more."""
+        """Remove a closed connection."""
         self._idle.pop(channel, None)
         self._waiting.discard(channel)
 
     def close(self) -> None:
-        """End who is idle, and who comes; :attr:`is_over` tells it to who waits for an answer."""
-        self.is_over = True
+        """Close idle and future connections.  Busy ones close themselves after their response."""
+        self.is_closed = True
         for channel in tuple(self._idle):
             channel.timeoutConnection()

@@ -1,4 +1,4 @@
-"""Requests of HTTP/1.1 whose bodies are bounded; and from whose page they come."""
+"""HTTP/1.1 requests with a body size limit, and checks of the ``Origin`` and ``Host`` headers."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from typing import Any, Final
 
 from twisted.web.server import Request
 
-#: A body that is too large is still read to its end, so that the client reads the answer, up to this
-#: many bytes more; past that it is answered at once and cut off.
+#: An oversized body is read and discarded up to this many extra bytes, so that the client receives the error response.
+#: Beyond that, the response is sent immediately and the connection is closed.
 EXCESS_BYTES_MAX: Final = 4 << 20
 
 _HOST: Final = re.compile(r"(\[(?P<address>[0-9a-f:.]+)\]|(?P<name>[^\[\]:]+))(:[0-9]*)?", re.ASCII)
 
 
 def other_site(origin: str | None, host: str) -> str | None:
-    """The site whose page has sent a request, if it is not of this node.
+    """Return the origin of a cross-site request, or None if the request is not cross-site.
 
-    :param origin: the header field of that name, with which browsers name the site of the page that writes.
-    :param host: the name by which the client knows this node, and the port.
+    :param origin: the ``Origin`` header, in which a browser names the site that made the request.
+    :param host: the ``Host`` header, including the port.
     """
     if origin is None:
         return None
@@ -30,9 +30,9 @@ def other_site(origin: str | None, host: str) -> str | None:
 
 
 def is_own_name(host: str, names: Iterable[str]) -> bool:
-    """Whether a client may know this node by ``host``, the field ``Host``: by an address, or by one of ``names``.
+    """Return whether the ``Host`` header ``host`` is an IP address, localhost, or one of ``names``.
 
-    A page of another site can have its own name lead here, and the browser then takes this node for that site.
+    This prevents DNS rebinding, in which another site points its own name at this node.
     """
     called = _HOST.fullmatch(host.lower())
     if called is None:
@@ -52,46 +52,46 @@ def _is_address(name: str) -> bool:
 
 
 class BoundedRequest(Request):
-    """A request whose body is bounded by its site's ``body_bytes_max``.
+    """A request whose body is limited to its site's ``body_bytes_max``.
 
-    :ivar received_bytes: of the body.
-    :ivar is_cut_off: its client is answered and the connection ends: there is nothing to process.
+    :ivar received_bytes: the number of body bytes received so far.
+    :ivar is_cut_off: whether the request was already rejected as far too large, and must not be processed.
     """
 
     is_cut_off = False
     received_bytes = 0
 
     def too_large(self) -> tuple[bytes, bytes]:
-        """What a client is told whose body is too large: content type and body."""
+        """Return the content type and body of the response to an oversized request."""
         raise NotImplementedError
 
     @property
     def is_too_large(self) -> bool:
-        """Whether the body had more bytes than are kept."""
+        """Whether the body exceeded the size limit."""
         return self.received_bytes > self.bytes_max
 
     @property
     def bytes_max(self) -> int:
-        """What a body may have."""
+        """The maximum size of the body."""
         channel: Any = self.channel
         return int(channel.site.body_bytes_max)
 
     def field(self, name: str) -> str | None:
-        """A field of the header; what bytes it has does not matter."""
+        """Return a request header, or None if it is absent.  It is decoded as Latin-1, so any bytes are accepted."""
         value = self.getHeader(name.encode())
         return None if value is None else value.decode("latin-1")
 
     def gotLength(self, length: int | None) -> None:
-        """Called when the headers are read; ``length`` is None for a chunked body."""
+        """Reserve receive budget for the body, or reject one that is far too large.  ``length`` is None if chunked."""
         self.content = BytesIO()
         if length is not None and length > self.bytes_max + EXCESS_BYTES_MAX:
             self._cut_off_client()
         elif length != 0:
             channel: Any = self.channel
-            channel.make_room(self.bytes_max if length is None else min(length, self.bytes_max))
+            channel.reserve_budget(self.bytes_max if length is None else min(length, self.bytes_max))
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Keep what fits, count the rest."""
+        """Store body data up to the size limit, and only count the rest."""
         self.received_bytes += len(data)
         if self.received_bytes <= self.bytes_max:
             super().handleContentChunk(data)  # type: ignore[no-untyped-call]

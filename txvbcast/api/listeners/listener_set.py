@@ -1,4 +1,4 @@
-"""How a node's ports for programs are entered: with TLS, without, or both, and by the socket for its own machine."""
+"""The listeners in front of a node's client-facing ports: TLS, plaintext or both, and the local socket."""
 
 from __future__ import annotations
 
@@ -19,36 +19,36 @@ from txvbcast.security.contexts import HTTP_PROTOCOLS, PortTLS
 from txvbcast.security.credentials import Credentials
 from txvbcast.security.log_once import LogOnce
 
-#: Addresses that are remembered from which programs come without TLS.
+#: Maximum number of plaintext client addresses to remember.
 PLAIN_MAX: Final = 32
 
-#: What lets a program in, by the port that it uses.
+#: The remedy for a rejected plaintext client, by port.
 _ADVICE: Final = {
-    "client": "give it Credentials(...) as tls",
-    "http": "have it use https, and a certificate, a token or a password",
-    "etcd": "have it use https, and a certificate or a password",
+    "client": "pass tls=Credentials(...) to the client",
+    "http": "use https with a certificate, a token or a password",
+    "etcd": "use https with a certificate or a password",
 }
 
 _HTTP_1: Final = b"http/1.1"
 
-_NO_TLS_WORDS: Final = b"This port speaks HTTP without TLS: use http:// in place of https://.\n"
+_NO_TLS_BODY: Final = b"TLS is not enabled on this port; use http:// instead of https://.\n"
 
-#: What a program is told that begins TLS where there is none; it takes this for anything but TLS, and says so.
+#: The response to a TLS handshake on a plaintext port.  It makes the client report that the server does not use TLS.
 _NO_TLS: Final = (
     b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n"
-    b"Content-Length: %d\r\n\r\n%b" % (len(_NO_TLS_WORDS), _NO_TLS_WORDS)
+    b"Content-Length: %d\r\n\r\n%b" % (len(_NO_TLS_BODY), _NO_TLS_BODY)
 )
 
 
 class ListenerSet:
-    """Those of one node.
+    """The TLS and plaintext policy of a node's client-facing ports, and the factory of their listeners.
 
     :param reactor: provides IReactorTime.
-    :param credentials: what the node shows of itself; None: it knows no TLS.
-    :param is_open: whoever comes without TLS is let in, and may do everything.
-    :param http_host: where the node listens for HTTP.
-    :param is_member: whether the node of that id is a member now.
-    :param tell: raises an event of the node: its kind, the reason, and facts.
+    :param credentials: the node's TLS credentials, or None if TLS is not configured.
+    :param is_open: whether plaintext clients are accepted, with all permissions.
+    :param http_host: the host of the node's HTTP address.
+    :param is_member: returns whether a node ID belongs to a current member.
+    :param tell: raises a node event, given its kind, reason and details.
     """
 
     def __init__(
@@ -66,95 +66,95 @@ class ListenerSet:
         self._http_host = http_host
         self._names = self._own_names()
         self._is_member = is_member
-        self._tell = tell
+        self._emit = tell
         self._is_new = LogOnce(reactor.seconds)
         self._contexts: list[PortTLS] = []
-        self._came_plain: dict[tuple[str, str], float] = {}  # by address and port, the latest last
-        self._from: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # connections without TLS
+        self._plaintext_seen: dict[tuple[str, str], float] = {}  # by address and port, the latest last
+        self._from: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # the origin of each plaintext connection
 
     def use(self, credentials: Credentials) -> None:
-        """Show and believe these from now on; for a node that knows TLS."""
+        """Use new credentials for future connections.  TLS must already be configured."""
         self._credentials = credentials
         self._names = self._own_names()
         for tls in self._contexts:
             tls.use(credentials)
 
     def of_clients(self, port: Any) -> TlsSniffer:
-        """In front of the port for clients, which itself tells who begins TLS where there is none."""
-        return self._entrance("client", port, (), tls12=False)
+        """Return the listener for the native port, whose protocol itself reports unexpected TLS handshakes."""
+        return self._listener("client", port, (), tls12=False)
 
     def of_http(self, site: Any) -> TlsSniffer:
-        """In front of the HTTP interface."""
-        return self._entrance("http", site, (_HTTP_1,), tls12=True, no_tls=_NO_TLS)
+        """Return the listener for the HTTP API."""
+        return self._listener("http", site, (_HTTP_1,), tls12=True, no_tls=_NO_TLS)
 
     def of_etcd(self, port: Any) -> TlsSniffer:
-        """In front of the port for programs that speak etcd's protocol."""
-        return self._entrance("etcd", port, HTTP_PROTOCOLS, tls12=True, no_tls=_NO_TLS)
+        """Return the listener for the etcd API."""
+        return self._listener("etcd", port, HTTP_PROTOCOLS, tls12=True, no_tls=_NO_TLS)
 
     def of_machine(self, site: Any) -> TlsSniffer:
-        """In front of the HTTP interface on the socket for this machine, where root and the node's user may do all."""
+        """Return the HTTP listener for the local socket, where root and the node's own user have all permissions."""
 
         def auth(transport: Any) -> AuthContext:
             if local_socket.is_own(local_socket.uid_of(transport.socket)):
                 return LOCAL
-            self._from[transport] = "another user of this machine"
+            self._from[transport] = "another local user"
             return self._plain
 
         return TlsSniffer(site, self._reactor, auth, no_tls=_NO_TLS)
 
-    def _entrance(
-        self, name: str, inside: Any, protocols: Sequence[bytes], tls12: bool, no_tls: bytes = b""
+    def _listener(
+        self, name: str, inner: Any, protocols: Sequence[bytes], tls12: bool, no_tls: bytes = b""
     ) -> TlsSniffer:
         if self._credentials is None:
-            return TlsSniffer(inside, self._reactor, no_tls=no_tls)
+            return TlsSniffer(inner, self._reactor, no_tls=no_tls)
 
         def plain(transport: Any) -> AuthContext:
             host = str(transport.getPeer().host)
             self._from[transport] = f"{host} ({name})"
             self._note_plain(host, name)
             if not self._is_open:
-                self._tell_refused(host, name)
+                self._report_rejected(host, name)
             return self._plain
 
         tls = PortTLS(self._credentials, protocols, tls12)
         self._contexts.append(tls)
-        return TlsSniffer(inside, self._reactor, plain, tls, is_member=self._is_member)
+        return TlsSniffer(inner, self._reactor, plain, tls, is_member=self._is_member)
 
     @property
     def _plain(self) -> AuthContext:
-        """Who it is that comes without TLS."""
+        """The identity of a plaintext client under the current policy."""
         return OPEN if self._is_open else WITHOUT_TLS
 
     def _note_plain(self, address: str, port: str) -> None:
-        self._came_plain.pop((address, port), None)
-        self._came_plain[address, port] = self._reactor.seconds()
-        if len(self._came_plain) > PLAIN_MAX:
-            del self._came_plain[next(iter(self._came_plain))]
+        self._plaintext_seen.pop((address, port), None)
+        self._plaintext_seen[address, port] = self._reactor.seconds()
+        if len(self._plaintext_seen) > PLAIN_MAX:
+            del self._plaintext_seen[next(iter(self._plaintext_seen))]
 
-    def _tell_refused(self, address: str, port: str) -> None:
-        """Somebody was turned away who may have been welcome before this node was closed."""
+    def _report_rejected(self, address: str, port: str) -> None:
+        """Raise a rate-limited event for a rejected plaintext client, which may predate the switch to TLS-only."""
         if self._is_new((address, port)):
-            reason = f"a program at {address} came without TLS to listen.{port}, which needs it: {_ADVICE[port]}"
-            self._tell("program_refused", reason, {"address": address, "port": port})
+            reason = f"rejected a plaintext client at {address}, because listen.{port} requires TLS; {_ADVICE[port]}"
+            self._emit("program_refused", reason, {"address": address, "port": port})
 
     def plain_programs(self) -> list[dict[str, object]]:
-        """From where programs have come without TLS to a node that knows it, the latest first."""
+        """Return the addresses that recently connected in plaintext although TLS is configured, newest first."""
         now_s = self._reactor.seconds()
         return [
             {"address": address, "port": port, "since_ms": round((now_s - came_s) * 1000)}
-            for (address, port), came_s in reversed(self._came_plain.items())
+            for (address, port), came_s in reversed(self._plaintext_seen.items())
         ]
 
     def connected_plain(self) -> list[str]:
-        """From where programs are connected now that have come without TLS to a node that knows it."""
-        return sorted({place for transport, place in self._from.items() if transport.connected})
+        """Return the origins of the plaintext connections that are open although TLS is configured."""
+        return sorted({origin for transport, origin in self._from.items() if transport.connected})
 
     def let_in_plain(self, is_open: bool) -> None:
-        """Whether who comes without TLS may do everything from now on; who is connected stays who he is."""
+        """Set whether new plaintext clients are accepted with all permissions.  Open connections are unaffected."""
         self._is_open = is_open
 
     def is_own_name(self, host: str) -> bool:
-        """Whether HTTP is answered under that name: any, unless the node is closed."""
+        """Return whether a ``Host`` header is valid for this node.  Any host is, unless the node is TLS-only."""
         return self._is_open or is_own_name(host, self._names)
 
     def _own_names(self) -> tuple[str, ...]:
@@ -162,16 +162,16 @@ class ListenerSet:
         return (self._http_host, *certified)
 
 
-def listen_on_machine(reactor: Any, listen: Address, entrance: TlsSniffer, backlog: int) -> Any:
-    """Open the socket for this machine.
+def listen_on_machine(reactor: Any, listen: Address, listener: TlsSniffer, backlog: int) -> Any:
+    """Listen on the local socket, and return the listening port.
 
-    :param listen: where the node listens for HTTP.
-    :raises OSError: there is no such socket here, or its name is taken.
+    :param listen: the node's HTTP address, from which the socket's name is derived.
+    :raises OSError: if the platform has no abstract sockets, or the name is in use.
     """
     if not local_socket.IS_THERE:
-        raise OSError(errno.ENOSYS, "only Linux has such sockets")
+        raise OSError(errno.ENOSYS, "abstract Unix sockets require Linux")
     try:
-        return reactor.listenUNIX(local_socket.name_of(listen), entrance, backlog)
+        return reactor.listenUNIX(local_socket.name_of(listen), listener, backlog)
     except CannotListenError as error:
-        entrance.doStop()  # type: ignore[no-untyped-call]  # Twisted has started it
+        listener.doStop()  # type: ignore[no-untyped-call]  # Twisted has started it
         raise error.socketError from error

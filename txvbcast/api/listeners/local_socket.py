@@ -1,9 +1,9 @@
-"""The socket by which commands on a node's own machine reach its HTTP interface: the kernel says who is at each end.
+"""The Unix socket through which local commands reach a node's HTTP API, authenticated by peer credentials.
 
-Its name follows from ``listen.http``.  It is an abstract one (unix(7)): there is no file, it is gone with the process
-that has it, and each network namespace has its own.  Only Linux has such names.
+The socket's name is derived from ``listen.http``.  It is an abstract socket (see unix(7)), which only Linux has: there
+is no file, it disappears with its process, and each network namespace has its own.
 
-Anybody may take a name before the node does, so a command also looks who is there.
+Any process can bind the name before the node does, so commands also check the server's user ID.
 """
 
 from __future__ import annotations
@@ -17,46 +17,48 @@ from typing import Final
 
 from txvbcast.config import Address
 
-#: Whether there are such sockets here.
+#: Whether the platform supports abstract sockets.
 IS_THERE: Final = sys.platform == "linux"
 
 _PREFIX: Final = "\0vbcast-http-"
 
-#: Process, user and group.
+#: ``struct ucred``: process, user and group ID.
 _CREDENTIALS: Final = struct.Struct("iII")
 
-#: As whom the kernel shows users that a namespace does not know.
+#: The overflow UID, which the kernel reports for users that are not mapped in this namespace.
 _UNKNOWN_UID: Final = 65534
 
-#: Accounts of the system's own programs: the fixed ones, and those that systemd makes while a program runs.
+#: The UID ranges of system accounts: the static ones, and systemd's dynamic users.
 _SYSTEM_UIDS: Final = (range(1, 1000), range(61184, 65520))
 
 
 def name_of(listen: Address) -> str:
-    """What the socket of a node is called whose ``listen.http`` that is.
+    """Return the socket name of a node whose ``listen.http`` is ``listen``.
 
-    Several nodes of a machine may have one port, at different addresses of its loopback.  Of others it has one.
+    The name includes the host only for loopback addresses, because several nodes on one machine may use the same port
+    on different ones.
     """
     host = _loopback(listen.host)
     return f"{_PREFIX}{Address(host, listen.port) if host else listen.port}"
 
 
 def uid_of(connection: socket.socket) -> int:
-    """The user at the other end: who has connected, or who listens."""
-    shown = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    _, uid, _ = _CREDENTIALS.unpack(shown)
+    """Return the user ID of the process at the other end of a Unix socket."""
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    _, uid, _ = _CREDENTIALS.unpack(credentials)
     return int(uid)
 
 
 def is_own(uid: int) -> bool:
-    """Whether that is root, or this process's own user."""
+    """Return whether ``uid`` is root or this process's own user."""
     return uid == 0 or uid == os.geteuid() != _UNKNOWN_UID
 
 
 def _may_serve(uid: int) -> bool:
-    """Whether a command believes a node that this user runs.
+    """Return whether a command trusts a node that runs as ``uid``.
 
-    For root these are also the accounts of the system, as which nodes run as services, and whoever has called sudo.
+    Besides root and the caller's own user, root also trusts system accounts, which run nodes as services, and the user
+    who invoked sudo.
     """
     if is_own(uid):
         return True
@@ -64,14 +66,14 @@ def _may_serve(uid: int) -> bool:
 
 
 def dial(host: str, port: int, timeout_s: float) -> socket.socket | None:
-    """A connection to the node of this machine that is reached at ``host`` and ``port``.
+    """Connect to the local socket of the node that serves HTTP at ``host`` and ``port``.
 
-    :return: None: there is none that is to be believed, or ``host`` is not this machine's loopback.
+    :return: the connected socket, or None if ``host`` is not a loopback address or no trusted node is listening.
     """
-    place = _loopback(host)
-    if not place or not IS_THERE:
+    loopback = _loopback(host)
+    if not loopback or not IS_THERE:
         return None
-    for name in (f"{_PREFIX}{Address(place, port)}", f"{_PREFIX}{port}"):
+    for name in (f"{_PREFIX}{Address(loopback, port)}", f"{_PREFIX}{port}"):
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(timeout_s)
         try:
@@ -79,13 +81,13 @@ def dial(host: str, port: int, timeout_s: float) -> socket.socket | None:
             if _may_serve(uid_of(connection)):
                 return connection
         except OSError:
-            pass  # nobody listens there
+            pass  # nothing is listening under this name
         connection.close()
     return None
 
 
 def _loopback(host: str) -> str:
-    """An address of the loopback in its one form; empty: ``host`` is something else."""
+    """Return the canonical form of a loopback address, or an empty string for any other host."""
     try:
         address = ipaddress.ip_address("127.0.0.1" if host == "localhost" else host)
     except ValueError:

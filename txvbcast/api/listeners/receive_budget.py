@@ -1,8 +1,8 @@
-"""Room for requests of which only a part has come: what a port holds of them, all together, has a bound.
+"""Limit the total memory that a port spends on partially received requests.
 
-A large request needs room before it is read on.  If there is none its connection is not read from, and TCP holds its
-client back, until another request is complete or given up.  Whoever has room and sends nothing gives it up while others
-wait for it.
+A large request must reserve budget before more of it is read.  If none is available, its connection is paused, and TCP
+holds the client back until another request completes or is abandoned.  A request that stalls loses its reservation if
+others are waiting.
 """
 
 from __future__ import annotations
@@ -11,63 +11,64 @@ from typing import Any, Final, Protocol
 
 from txvbcast.runtime.sockets import READ_BYTES
 
-#: What there is room for.  By default, a request that is no larger than one look at its connection brings needs none.
+#: The budget of one port.  By default, a request that fits in a single socket read needs no reservation.
 BUDGET_BYTES: Final = 64 * 1024 * 1024
 
-#: For how long a request that has room may stand still while others wait.
+#: How long a request with a reservation may stall while others are waiting.
 STILL_S: Final = 2.0
 
 
 class BudgetWaiter(Protocol):
-    """A connection with a request of which only a part has come."""
+    """A connection with a partially received request."""
 
     def on_budget_available(self) -> None:
-        """There is room now: read on."""
+        """Resume reading, because the budget has been reserved."""
 
     def on_stalled(self) -> None:
-        """Others wait for the room, and nothing has come for a while: leave."""
+        """Abandon the request and release its budget, because it has stalled while others are waiting."""
 
 
 class ReceiveBudget:
-    """Shared by all connections of a port.
+    """The memory budget for partial requests, shared by all connections of a port.
 
     :param reactor: provides IReactorTime.
-    :param small_bytes: a request that is no larger needs no room.
+    :param bytes_max: the size of the budget.
+    :param small_bytes: requests up to this size need no reservation.
     """
 
     def __init__(self, reactor: Any, bytes_max: int = BUDGET_BYTES, small_bytes: int = READ_BYTES) -> None:
         self._reactor = reactor
         self._small_bytes = small_bytes
         self._free_bytes = bytes_max
-        self._inside: dict[BudgetWaiter, int] = {}
-        self._waiting: dict[BudgetWaiter, int] = {}  # in the order in which they came
-        self._still: set[BudgetWaiter] = set()  # those of whom nothing has come since the last look
-        self._next_look: Any = None  # an IDelayedCall while others wait
+        self._reserved: dict[BudgetWaiter, int] = {}
+        self._waiting: dict[BudgetWaiter, int] = {}  # in order of arrival
+        self._stalled: set[BudgetWaiter] = set()  # holders that have received nothing since the last check
+        self._next_check: Any = None  # an IDelayedCall while others wait
 
-    def enter(self, who: BudgetWaiter, size_bytes: int) -> bool:
-        """Make room for a request, unless there is some for it already.
+    def enter(self, waiter: BudgetWaiter, size_bytes: int) -> bool:
+        """Reserve budget for a request, unless it already has a reservation.
 
-        :param size_bytes: of all of it; no more than a port has room for.
-        :return: False: there is none now; ``who`` is told when there is.
+        :param size_bytes: the request's full size, which must not exceed the whole budget.
+        :return: False if the request has to wait; ``waiter.on_budget_available`` is called later.
         """
-        if size_bytes <= self._small_bytes or who in self._inside:
+        if size_bytes <= self._small_bytes or waiter in self._reserved:
             return True
         if self._waiting or size_bytes > self._free_bytes:
-            self._waiting[who] = size_bytes
+            self._waiting[waiter] = size_bytes
             self._watch()
             return False
-        self._take(who, size_bytes)
+        self._take(waiter, size_bytes)
         return True
 
-    def heard(self, who: BudgetWaiter) -> None:
-        """More of its request has come."""
-        self._still.discard(who)
+    def heard(self, waiter: BudgetWaiter) -> None:
+        """Record that more of a request has arrived, so that it does not count as stalled."""
+        self._stalled.discard(waiter)
 
-    def leave(self, who: BudgetWaiter) -> None:
-        """The request is complete, or given up."""
-        self._waiting.pop(who, None)
-        self._still.discard(who)
-        self._free_bytes += self._inside.pop(who, 0)
+    def leave(self, waiter: BudgetWaiter) -> None:
+        """Release the budget of a completed or abandoned request, and pass it on to waiting requests."""
+        self._waiting.pop(waiter, None)
+        self._stalled.discard(waiter)
+        self._free_bytes += self._reserved.pop(waiter, 0)
         while self._waiting:
             first, size_bytes = next(iter(self._waiting.items()))
             if size_bytes > self._free_bytes:
@@ -75,21 +76,21 @@ class ReceiveBudget:
             del self._waiting[first]
             self._take(first, size_bytes)
             first.on_budget_available()
-        if self._next_look is not None:
-            self._next_look.cancel()
-            self._next_look = None
+        if self._next_check is not None:
+            self._next_check.cancel()
+            self._next_check = None
 
     def _watch(self) -> None:
-        if self._waiting and self._next_look is None:
-            self._still = set(self._inside)
-            self._next_look = self._reactor.callLater(STILL_S, self._look)
+        if self._waiting and self._next_check is None:
+            self._stalled = set(self._reserved)
+            self._next_check = self._reactor.callLater(STILL_S, self._check_stalled)
 
-    def _look(self) -> None:
-        self._next_look = None
-        for who in tuple(self._still):
-            who.on_stalled()
+    def _check_stalled(self) -> None:
+        self._next_check = None
+        for waiter in tuple(self._stalled):
+            waiter.on_stalled()
         self._watch()
 
-    def _take(self, who: BudgetWaiter, size_bytes: int) -> None:
-        self._inside[who] = size_bytes
+    def _take(self, waiter: BudgetWaiter, size_bytes: int) -> None:
+        self._reserved[waiter] = size_bytes
         self._free_bytes -= size_bytes

@@ -1,11 +1,9 @@
-"""The beginning of a connection to a port for programs: does it speak TLS, and who is at the other end?
+"""Serve TLS and plaintext on the same client-facing port, and identify clients by their certificates.
 
-The client speaks first there.  A handshake begins with a byte with which nothing else begins that a port of ours
-understands, so one port takes both.  Behind its first bytes a connection without TLS is the port's own alone, as if
-nothing had been in front.
+The client sends first, and no supported plaintext protocol starts with the first byte of a TLS handshake.  After the
+first bytes, a plaintext connection is handed to the port's own protocol, with no wrapper left in between.
 
-The port's own protocol is there from the start: its bounds and timeouts hold for whoever says nothing, and for
-handshakes.
+That protocol is connected from the start, so its limits and timeouts also cover silent clients and handshakes.
 """
 
 from __future__ import annotations
@@ -32,37 +30,37 @@ from txvbcast.security.transport import start_tls
 
 log = Logger()
 
-#: The type of a record of TLS that belongs to a handshake: its first byte.
+#: The first byte of a TLS handshake record.
 HANDSHAKE: Final = 0x16
 
 #: How long a handshake may take.
 HANDSHAKE_S: Final = 10.0
 
-#: How long whoever began one that has failed may take to read why, and to leave.
-LAST_WORDS_S: Final = 1.0
+#: How long a client has to read the TLS alert and disconnect after a failed handshake.
+ALERT_TIMEOUT_S: Final = 1.0
 
-#: Handshakes that one address may have under way at a port.
+#: Maximum number of concurrent handshakes per address and port.
 HANDSHAKES_MAX: Final = 512
 
 
 class TlsSniffer(Factory):
-    """Listen with this in front of a port's own factory.
+    """A factory that wraps a port's own factory and detects whether each connection uses TLS.
 
-    :param inside: makes the port's own protocols.  Each has a method ``meet``, which is told the :class:`AuthContext`
-        before anything that he says.  Where TLS begins, ``makeConnection`` is called again, with the transport that
-        counts from then on.
+    :param inner: the port's own factory.  Each of its protocols has a method ``meet``, which receives the
+        :class:`AuthContext` before any data.  When TLS starts, ``makeConnection`` is called again with the TLS
+        transport.
     :param reactor: provides IReactorTime.
-    :param plain: who it is that comes without TLS, by the transport.
-    :param tls: None: there is none here.
-    :param no_tls: what whoever begins a handshake is told then, in plain; empty: ``inside`` tells him.
-    :param is_member: whether the node of that id is a member now.
+    :param plain: returns the identity of a plaintext client, given its transport.
+    :param tls: the port's TLS configuration, or None if TLS is disabled.
+    :param no_tls: the plaintext response to a handshake if TLS is disabled.  If empty, the inner protocol responds.
+    :param is_member: returns whether a node ID belongs to a current member.
     """
 
     noisy = False
 
     def __init__(
         self,
-        inside: Any,
+        inner: Any,
         reactor: Any,
         plain: Callable[[Any], AuthContext] = lambda transport: OPEN,
         tls: PortTLS | None = None,
@@ -72,62 +70,59 @@ class TlsSniffer(Factory):
         self.plain = plain
         self.tls = tls
         self.no_tls = no_tls
-        self._inside = inside
+        self._inner = inner
         self._reactor = reactor
         self._is_member = is_member
         self._handshakes: Counter[str] = Counter()  # by address
         self._is_new = LogOnce(reactor.seconds)
 
     def logPrefix(self) -> str:
-        """Twisted's: what the log calls the port."""
-        name: str = self._inside.logPrefix()
+        """Return the wrapped factory's log prefix."""
+        name: str = self._inner.logPrefix()
         return name
 
     def startFactory(self) -> None:
-        """Twisted's: a port begins to listen."""
-        self._inside.doStart()
+        self._inner.doStart()
 
     def stopFactory(self) -> None:
-        """Twisted's: no port listens any more."""
-        self._inside.doStop()
+        self._inner.doStop()
 
     def buildProtocol(self, addr: IAddress | None) -> Protocol | None:
-        """Twisted's: someone has connected."""
-        own = self._inside.buildProtocol(addr)
+        own = self._inner.buildProtocol(addr)
         return None if own is None else _SniffingProtocol(self, own)
 
-    # --- what the connections tell ---
+    # --- called by the connections ---
 
-    def begin_handshake(self, host: str, late: Callable[[], None]) -> IDelayedCall | None:
-        """Somebody begins one; the call that ends it when it takes too long.  None: he has too many under way."""
+    def begin_handshake(self, host: str, timeout: Callable[[], None]) -> IDelayedCall | None:
+        """Count a new handshake and return its timeout call, or None if ``host`` has too many in progress."""
         if self._handshakes[host] >= HANDSHAKES_MAX:
             return None
         self._handshakes[host] += 1
-        call: IDelayedCall = self._reactor.callLater(HANDSHAKE_S, late)
+        call: IDelayedCall = self._reactor.callLater(HANDSHAKE_S, timeout)
         return call
 
     def end_handshake(self, host: str) -> None:
-        """It is done, or has failed."""
+        """Stop counting a handshake that has completed or failed."""
         self._handshakes[host] -= 1
         if not self._handshakes[host]:
             del self._handshakes[host]
 
-    def tell(self, host: str, reason: str) -> None:
-        """A handshake has failed: an operator may look for the reason."""
+    def log_failure(self, host: str, reason: str) -> None:
+        """Log a failed handshake, without repeating the same host and reason."""
         if self._is_new((host, reason)):
-            log.warn("a program at {host} could not begin TLS: {reason}", host=host, reason=reason)
+            log.warn("TLS handshake with the client at {host} failed: {reason}", host=host, reason=reason)
 
-    def look_at_end(self, certificate: crypto.X509 | None, peer: Principal | None) -> None:
-        """Whoever issues certificates hears of one that a user should have renewed soon."""
+    def check_expiry(self, certificate: crypto.X509 | None, peer: Principal | None) -> None:
+        """Log a warning if a user's certificate expires soon, so that the operator can renew it."""
         if certificate is None or not isinstance(peer, UserIdentity):
             return
         end = certificate.to_cryptography().not_valid_after_utc
         if end <= now() + WARNED and self._is_new((peer, end)):
-            words = "the certificate of user {name} expires on {end}: renew it with vbcast cert renew"
-            log.warn(words, name=peer.name, end=told(end))
+            message = "the certificate of user {name} expires on {end}; renew it with vbcast cert renew"
+            log.warn(message, name=peer.name, end=told(end))
 
-    def known(self, peer: Principal | None, host: str) -> AuthContext:
-        """Who has shown that certificate, from there."""
+    def identify(self, peer: Principal | None, host: str) -> AuthContext:
+        """Return the identity of a client at ``host`` whose certificate names ``peer``."""
         if isinstance(peer, UserIdentity):
             return AuthContext(Trust.NAMED, peer.name)
         if peer is None:
@@ -135,114 +130,114 @@ class TlsSniffer(Factory):
         if self._is_member(peer.node_id):
             return LOCAL
         if self._is_new((host, peer)):
-            words = "a program at {host} has the certificate of node {node_id}, which is not a member: it opens nothing"
-            log.warn(words, host=host, node_id=peer.node_id)
+            message = (
+                "ignoring the certificate of the client at {host}: it belongs to node {node_id}, which is not a member"
+            )
+            log.warn(message, host=host, node_id=peer.node_id)
         return NOBODY
 
 
 @implementer(IHandshakeListener)
 class _SniffingProtocol(Protocol):
-    """A connection of which nothing has come yet, or whose handshake is under way.
+    """A connection that has not yet sent any data, or whose TLS handshake is in progress.
 
     :param own: the port's own protocol.
     """
 
     transport: Any
 
-    def __init__(self, entrance: TlsSniffer, own: Any) -> None:
-        self._entrance = entrance
+    def __init__(self, sniffer: TlsSniffer, own: Any) -> None:
+        self._sniffer = sniffer
         self._own = own
         self._host = ""
-        self._late: IDelayedCall | None = None  # while a handshake is under way
-        self._below: Any = None  # the connection that TLS uses
+        self._timeout: IDelayedCall | None = None  # set during the handshake
+        self._below: Any = None  # the transport beneath TLS
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands."""
         self._own.makeConnection(self.transport)
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: the first bytes of the connection."""
-        entrance = self._entrance
-        if data[0] != HANDSHAKE or not (entrance.tls or entrance.no_tls):
+        """Inspect the first byte, and either start TLS or hand the connection to the port's own protocol."""
+        sniffer = self._sniffer
+        if data[0] != HANDSHAKE or not (sniffer.tls or sniffer.no_tls):
             self.transport.protocol = self._own
-            self._own.meet(entrance.plain(self.transport))
+            self._own.meet(sniffer.plain(self.transport))
             self._own.dataReceived(data)
-        elif entrance.tls is None:
-            self.transport.write(entrance.no_tls)
+        elif sniffer.tls is None:
+            self.transport.write(sniffer.no_tls)
             self.transport.loseConnection()
         else:
-            self._begin_handshake(entrance.tls, data)
+            self._begin_handshake(sniffer.tls, data)
 
     def _begin_handshake(self, tls: PortTLS, data: bytes) -> None:
         tcp, host = self.transport, str(self.transport.getPeer().host)
-        self._late = self._entrance.begin_handshake(host, tcp.abortConnection)
-        if self._late is None:
+        self._timeout = self._sniffer.begin_handshake(host, tcp.abortConnection)
+        if self._timeout is None:
             tcp.abortConnection()
             return
         self._host = host
         tcp.unregisterProducer()
         start_tls(self, tls, is_client=False)
         self._below = self.transport.transport
-        self.transport.transport = _RejectProtocol(tcp, self._below, self.transport, self._late)
+        self.transport.transport = _RejectProtocol(tcp, self._below, self.transport, self._timeout)
         self._own.makeConnection(self.transport)
         self.transport.dataReceived(data)
 
     def handshakeCompleted(self) -> None:
-        """Twisted's: from here on the connection is the port's own."""
+        """Identify the client, and hand the connection to the port's own protocol."""
         self._end_handshake()
         self.transport.transport = self._below
         self.transport.wrappedProtocol = self._own
         peer = peer_of(self.transport)
-        self._entrance.look_at_end(self.transport.getPeerCertificate(), peer)
-        self._own.meet(self._entrance.known(peer, self._host))
+        self._sniffer.check_expiry(self.transport.getPeerCertificate(), peer)
+        self._own.meet(self._sniffer.identify(peer, self._host))
 
     def _end_handshake(self) -> bool:
-        """Whether there was one under way."""
-        late, self._late = self._late, None
-        if late is None:
+        """Cancel the handshake timeout.  Return whether a handshake was in progress."""
+        timeout, self._timeout = self._timeout, None
+        if timeout is None:
             return False
-        if late.active():
-            late.cancel()
-        self._entrance.end_handshake(self._host)
+        if timeout.active():
+            timeout.cancel()
+        self._sniffer.end_handshake(self._host)
         return True
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
         if self._end_handshake() and isinstance(reason.value, TLS_ERRORS):
-            self._entrance.tell(self._host, explain(reason.value))
+            self._sniffer.log_failure(self._host, explain(reason.value))
         self._own.connectionLost(reason)
 
 
 class _RejectProtocol:
-    """A connection with a handshake under way, as TLS sees it: when that has failed, the other end may hear why.
+    """A transport wrapper that half-closes after a failed TLS handshake, so that the client can read the alert.
 
-    A program thinks that the handshake is done before its certificate has been looked at, and speaks on.  An outright
-    close would meet that with a reset, and the reason might be lost.
+    A client considers the handshake complete before its certificate is verified, and starts sending data.  A full close
+    would answer that data with a reset, and the alert could be lost.
 
-    :param connection: what TLS uses otherwise.
-    :param tls: hears of the end.
-    :param late: ends the connection.
+    :param connection: the transport that TLS normally uses.
+    :param tls: the TLS protocol, which is notified when the connection is lost.
+    :param timeout: the delayed call that aborts the connection.
     """
 
-    def __init__(self, tcp: Any, connection: Any, tls: Any, late: IDelayedCall) -> None:
+    def __init__(self, tcp: Any, connection: Any, tls: Any, timeout: IDelayedCall) -> None:
         self._tcp = tcp
         self._connection = connection
         self._tls = tls
-        self._late = late
+        self._timeout = timeout
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._connection, name)
 
     def loseConnection(self) -> None:
-        """Twisted's: TLS has said its last word."""
-        if self._tcp.connected:  # else the other end has left first
+        """Half-close the connection after TLS has sent its alert."""
+        if self._tcp.connected:  # otherwise the client has already disconnected
             self._tcp.protocol = self
             self._tcp.loseWriteConnection()
-            self._late.reset(LAST_WORDS_S)
+            self._timeout.reset(ALERT_TIMEOUT_S)
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: nobody hears it any more."""
+        """Discard data that arrives after the failed handshake."""
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the other end has left, or its time is over."""
+        """Notify the TLS protocol that the client has disconnected or timed out."""
         self._tls.connectionLost(reason)

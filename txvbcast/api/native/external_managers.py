@@ -1,4 +1,4 @@
-"""Programs that serve resource managers, over the client port."""
+"""Deliver work to external resource managers over the native port."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from txvbcast.wire import client_messages as m
 
 
 class ExternalManagerHost:
-    """A resource manager that programs serve, and those of them that wait for something to do.
+    """An external resource manager, with the queries that are waiting for its work.
 
-    :param later: calls a function at the end of the present turn, when every entry is performed as a whole.
+    :param later: calls a function at the end of the current reactor turn, when no entry is partially applied.
     """
 
     def __init__(self, manager: ExternalManagerView, later: Callable[[Callable[[], None]], None]) -> None:
@@ -21,17 +21,17 @@ class ExternalManagerHost:
         self._later = later
         self._waiting: dict[Callable[[], None], None] = {}
         self._is_due = False
-        manager.subscribe(self._on_news)
+        manager.subscribe(self._on_work)
 
     def wait(self, wake: Callable[[], None]) -> None:
-        """Call ``wake`` once, when there may be something new."""
+        """Call ``wake`` once, when there may be new work."""
         self._waiting[wake] = None
 
     def forget(self, wake: Callable[[], None]) -> None:
-        """Nobody waits for that any more."""
+        """Cancel a call that :meth:`wait` registered."""
         self._waiting.pop(wake, None)
 
-    def _on_news(self) -> None:
+    def _on_work(self) -> None:
         if self._waiting and not self._is_due:
             self._is_due = True
             self._later(self._wake)
@@ -46,35 +46,39 @@ class ExternalManagerHost:
 def served(
     managers: Iterable[ExternalManagerView], later: Callable[[Callable[[], None]], None]
 ) -> Mapping[str, ExternalManagerHost]:
-    """Those of a node by name."""
+    """Wrap a node's external resource managers, and index them by name."""
     return {manager.name: ExternalManagerHost(manager, later) for manager in managers}
 
 
 class ExternalManagerQueries:
-    """What programs ask over one connection.
+    """The external resource managers' work queries on one connection.
 
-    :param ready: takes a query that may be answered now; it comes back through :meth:`ask_work` when the client reads.
+    :param ready: called with a query that can now be answered.  The query returns through :meth:`ask_work` once the
+        client is reading.
     """
 
     def __init__(self, ready: Callable[[m.AskWork], None]) -> None:
         self._ready = ready
-        self._engaged: dict[Any, ExternalManagerHost] = {}
-        self._asked: dict[int, Any] = {}  # the engagement of each query that is not answered yet
+        self._registered: dict[Any, ExternalManagerHost] = {}
+        self._outstanding: dict[int, Any] = {}  # the registration of each unanswered query
         self._waiting: dict[int, Callable[[], None]] = {}
 
     def ask_work(self, served: ExternalManagerHost, query: m.AskWork, applied: int) -> m.Work | None:
-        """What there is to do; None: it will be told, if the program does not go on over another connection."""
-        engagement = self._asked.get(query.query)
-        if engagement is None:
-            engagement = served.manager.engage(query.life, self)
-            self._engaged[engagement] = served
-        work = served.manager.work(engagement, query, applied) if engagement.holder is self else None
+        """Return the next work, or None if the query has to wait.
+
+        A waiting query is answered later, unless the application moves to another connection.
+        """
+        registration = self._outstanding.get(query.query)
+        if registration is None:
+            registration = served.manager.engage(query.life, self)
+            self._registered[registration] = served
+        work = served.manager.work(registration, query, applied) if registration.holder is self else None
         if work is None:
-            self._asked[query.query] = engagement
+            self._outstanding[query.query] = registration
             self._waiting[query.query] = wake = partial(self._wake, query)
             served.wait(wake)
         else:
-            self._asked.pop(query.query, None)
+            self._outstanding.pop(query.query, None)
         return work
 
     def _wake(self, query: m.AskWork) -> None:
@@ -82,22 +86,22 @@ class ExternalManagerQueries:
         self._ready(query)
 
     def forget(self, query: int) -> None:
-        """The program that has asked this serves no more, or at another node."""
-        engagement = self._asked.pop(query, None)
-        if engagement is not None:
+        """Cancel a work query and end its registration, because the application stopped or moved to another node."""
+        registration = self._outstanding.pop(query, None)
+        if registration is not None:
             wake = self._waiting.pop(query, None)
             if wake is not None:
-                self._engaged[engagement].forget(wake)
-            self._leave(engagement)
+                self._registered[registration].forget(wake)
+            self._leave(registration)
 
     def leave(self) -> None:
-        """No program serves over this connection any more."""
-        for query in tuple(self._asked):
+        """Cancel all work queries and end all registrations on this connection."""
+        for query in tuple(self._outstanding):
             self.forget(query)
-        for engagement in tuple(self._engaged):
-            self._leave(engagement)
+        for registration in tuple(self._registered):
+            self._leave(registration)
 
-    def _leave(self, engagement: Any) -> None:
-        served = self._engaged.pop(engagement, None)
+    def _leave(self, registration: Any) -> None:
+        served = self._registered.pop(registration, None)
         if served is not None:
-            served.manager.leave(engagement, self)
+            served.manager.leave(registration, self)

@@ -1,4 +1,4 @@
-"""What a client asks of keys besides their values: what becomes of them, what they were, and leases."""
+"""Native queries for key watches, key ranges at past revisions, and leases."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from txvbcast.wire.kv_operations import OPERATIONS_MAX, TxnCommand, encode_outco
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LeaseTime
 
-#: The spans in one answer have about so many bytes; others have to be asked for again.
+#: Approximate limit on the values in one response.  The client must request the remaining key ranges again.
 SPANS_BYTES_MAX: Final = 8 * 1024 * 1024
-#: Queries for changes that may wait on one connection.
+#: Maximum number of waiting watches per connection.
 WATCHES_MAX: Final = 1024
 
 
 class WatchedKv:
-    """A key-value store that clients may read, and who waits for changes of it.
+    """A key-value store that clients can read, with the watches that are waiting for its changes.
 
-    :ivar leases: the clock of its leases; None: nobody counts their time.
+    :ivar leases: the store's lessor, or None if its leases are not timed.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class WatchedKv:
         self.waiters = KeyWaiters(kv, later)
 
     def keys_of(self, lease: int) -> Collection[str]:
-        """The names of the keys that go with a lease."""
+        """Return the names of the keys attached to a lease."""
         found: Collection[str] = self.kv.store.held.get(lease, ())
         return found
 
@@ -50,37 +50,37 @@ class WatchedKv:
 def stores(
     key_values: Iterable[KeyValueManager], leases: LeaseControl | None, later: Callable[[Callable[[], None]], None]
 ) -> Mapping[str, WatchedKv]:
-    """Those of a node by name: the clock is that of the first one."""
-    return {kv.name: WatchedKv(kv, None if place else leases, later) for place, kv in enumerate(key_values)}
+    """Wrap a node's key-value stores, and index them by name.  Only the first store gets the lessor."""
+    return {kv.name: WatchedKv(kv, None if index else leases, later) for index, kv in enumerate(key_values)}
 
 
 @attrs.define(eq=False)
 class _Watch:
-    """A query for changes that waits for one."""
+    """A watch query that is waiting for a change."""
 
     store: WatchedKv
     waiter: Waiter
 
 
 class KeyQueries:
-    """Those of one connection.
+    """The watch queries on one connection.
 
-    :param ready: takes a query that may be answered now; it comes back through :meth:`ask_changes` when the client
-        reads.
+    :param ready: called with a query that can now be answered.  The query returns through :meth:`ask_changes` once the
+        client is reading.
     """
 
     def __init__(self, ready: Callable[[m.AskChanges], None]) -> None:
         self._ready = ready
         self._watches: dict[int, _Watch] = {}
-        self._seen: dict[int, int] = {}  # of queries that were woken, and are not answered yet
+        self._seen: dict[int, int] = {}  # last seq seen by each woken but unanswered query
 
     def close(self) -> None:
-        """Nobody waits any more."""
+        """Cancel all waiting watches."""
         for query in tuple(self._watches):
             self.forget(query)
 
     def forget(self, query: int) -> None:
-        """Nobody waits for the answer to that one."""
+        """Cancel one watch query."""
         self._seen.pop(query, None)
         watch = self._watches.pop(query, None)
         if watch is not None:
@@ -103,11 +103,11 @@ class KeyQueries:
         seen = max(query.first - 1 if query.first else known, woken or 0)
         if seen < known or query.first > applied + 1:
             return m.Changes(query.query, known + 1, lost=True)
-        answer = _changes(query, state.history, seen)
-        if answer.entries or woken is not None or answer.next <= state.history.last_seq:
-            return answer
+        response = _changes(query, state.history, seen)
+        if response.entries or woken is not None or response.next <= state.history.last_seq:
+            return response
         if len(self._watches) >= WATCHES_MAX:
-            reason = f"{WATCHES_MAX} queries for changes wait on this connection, more may not"
+            reason = f"too many watches on this connection; the limit is {WATCHES_MAX}"
             return m.QueryFailed(query.query, FailureKind.OVERLOADED, reason)
         self._wait(store, query, seen)
         return None
@@ -124,17 +124,17 @@ class KeyQueries:
 
 
 def _changes(query: m.AskChanges, history: Any, seen: int) -> m.Changes:
-    """What comes behind the entry ``seen``, as much as one answer holds."""
+    """Return as many of the changes after the entry ``seen`` as fit in one response."""
     begin = entry_begin = history.position_after_entry(seen)
     found: list[m.Changed] = []
     size_bytes = 0
-    told = query.told
-    for part in parts(history, begin + told, query.prefix.encode()):
-        if part.changes or told and part.is_last:
+    sent = query.told
+    for part in parts(history, begin + sent, query.prefix.encode()):
+        if part.changes or sent and part.is_last:
             found.append(m.Changed(part.seq, tuple(state_of(change.name, change.after) for change in part.changes)))
         if not part.is_last:
             return m.Changes(query.query, part.seq, tuple(found), told=part.place - entry_begin)
-        seen, told, entry_begin = part.seq, 0, part.place
+        seen, sent, entry_begin = part.seq, 0, part.place
         size_bytes += sum(len(change.after.value) for change in part.changes)
         if part.place - begin >= CHANGES_AT_ONCE or size_bytes >= BYTES_AT_ONCE:
             break
@@ -142,51 +142,51 @@ def _changes(query: m.AskChanges, history: Any, seen: int) -> m.Changes:
 
 
 def state_of(name: str, value: StoredValue) -> m.KeyState:
-    """What a client is told of a key."""
+    """Convert a stored key to its wire form."""
     if not value.count:
         return m.KeyState(key_of(name), b"", 0, value.modified)
     revision, created = value.modified or value.version, value.created or value.version
     return m.KeyState(key_of(name), value.value, value.version, revision, created, value.count, value.lease)
 
 
-# --- what was there, and leases ----------------------------------------------------------------------
+# --- key ranges and leases ---
 
 
 def read_spans(store: WatchedKv, query: m.ReadSpans, applied: int) -> ToClient:
-    """The first keys of each span, as far as one answer holds them, and what comes of a transaction that only looks."""
+    """Read as many of the query's key ranges as fit in one response, and evaluate its read-only transaction, if any."""
     if not store.kv.store.revision:
         return m.QueryFailed(query.query, FailureKind.ABORTED, not_yet("transactions on several keys"))
     if len(query.spans) > OPERATIONS_MAX:
-        reason = f"the query names {len(query.spans)} spans of keys, it must be at most {OPERATIONS_MAX}"
+        reason = f"the query has {len(query.spans)} key ranges; the limit is {OPERATIONS_MAX}"
         return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)
     result = None
     if query.transaction is not None:
         transaction = decode_operation(query.transaction)
         if not isinstance(transaction, TxnCommand) or not transaction.changes_nothing:
-            reason = "only a transaction that changes nothing can be asked for: submit the others"
+            reason = "a query can only run a read-only transaction; submit transactions that write"
             return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)
         result = encode_outcome(store.kv.look(transaction))
     found: list[m.SpanRead] = []
-    room_bytes = SPANS_BYTES_MAX
-    for span in query.spans:
-        if room_bytes <= 0:
+    remaining_bytes = SPANS_BYTES_MAX
+    for key_range in query.spans:
+        if remaining_bytes <= 0:
             break
-        found.append(_read(store, span))
-        room_bytes -= sum(len(key.value) for key in found[-1].keys)
+        found.append(_read(store, key_range))
+        remaining_bytes -= sum(len(key.value) for key in found[-1].keys)
     return m.Spans(query.query, applied, tuple(found), result)
 
 
-def _read(store: WatchedKv, span: m.KeySpan) -> m.SpanRead:
-    found, more = read(store.kv.store, span.key, span.end, span.place)
+def _read(store: WatchedKv, key_range: m.KeySpan) -> m.SpanRead:
+    found, more = read(store.kv.store, key_range.key, key_range.end, key_range.place)
     if found is None:
         return m.SpanRead(forgotten=True)
     return m.SpanRead(tuple(state_of(name, value) for name, value in found), more)
 
 
 def ask_lease(store: WatchedKv, query: m.AskLease) -> Deferred[LeaseTime] | m.QueryFailed:
-    """Fires when the master has said it."""
+    """Renew or look up a lease.  Return a Deferred for the master's response, or the failure to send."""
     if store.leases is None:
-        reason = f"nobody counts the time of leases of the store {store.kv.name}: use the first one of the node"
+        reason = f"store {store.kv.name} does not support leases; use the node's first key-value store"
         return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)
     if not store.kv.store.revision:
         return m.QueryFailed(query.query, FailureKind.ABORTED, not_yet("leases"))

@@ -1,4 +1,4 @@
-"""What a client has to be allowed for each kind of query."""
+"""The permissions that each kind of native query requires."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ NEEDS: Final[Mapping[type, Requirement]] = {
 
 
 def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[str, WatchedKv]) -> None:
-    """Whether a client may ask that.
+    """Check that the caller has the permissions for a query.
 
-    :raises Forbidden: it may not.
+    :raises Forbidden: if a permission is missing.
     """
     NEEDS[type(query)].check(access, auth)
     match query:
@@ -58,8 +58,8 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
             check_keeping(access, auth, stores[query.rm].keys_of(query.lease))
 
 
-def lasting(query: Any) -> tuple[Action | None, KeyRange] | None:
-    """What a client has to be allowed for as long as it waits for the answers; None: for a moment only."""
+def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:
+    """Return the permission that must be held while a query waits, or None if it is checked only once."""
     match query:
         case m.AskChanges():
             return Action.READ, with_prefix(query.prefix.encode())

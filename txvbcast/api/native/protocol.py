@@ -1,10 +1,10 @@
-"""The TCP port of a node's clients: bytes to messages and back, and who may stay.
+"""The native client port: framing, timeouts and connection limits.
 
-**Back-pressure.**  While a client does not read its answers, nothing more is read of its
-requests; so what waits for it is bounded by what it may have asked.  One that lets too much
-gather, or reads nothing for too long, is disconnected.
+**Back-pressure.**  While a client does not read its responses, the port stops reading its requests, which limits the
+number of buffered responses.  A client is disconnected if too many bytes accumulate, or if it reads nothing for too
+long.
 
-What is said in one turn of the reactor is written at its end, at once.
+The messages produced in one reactor turn are written together at the end of that turn.
 """
 
 from __future__ import annotations
@@ -34,27 +34,27 @@ from txvbcast.wire.limits import FRAME_BYTES_MAX
 
 log = Logger()
 
-#: How long a new connection may take to say ClientHello.
+#: How long a new connection may take to send ClientHello.
 HELLO_TIMEOUT_S: Final = 5.0
 
-#: The longest ClientHello that is read: nobody has said yet who he is.
+#: Maximum size of a ClientHello.  It is small because the client is not yet authenticated.
 HELLO_BYTES_MAX: Final = 4096
 
-#: A frame may hold so much besides one payload of ``limits.payload``: many small transactions, or keys of one query.
+#: How far a frame may exceed ``limits.payload``, to hold many small transactions or the keys of one query.
 FRAME_SPARE_BYTES: Final = 4 * 1024 * 1024
 
-#: How long a frame may take to come, from its first byte on.
+#: How long a frame may take to arrive, measured from its first byte.
 FRAME_S: Final = 30.0
 
-#: Connections that may be there beyond ``limits.clients``: of those who have still to say ClientHello, or to hear
-#: that there is no place.
+#: Extra connections allowed beyond ``limits.clients``, for clients that have not yet sent ClientHello or are being
+#: rejected.
 BESIDE_MAX: Final = 64
 
-#: What may wait for a client that does not read, and for how long.
+#: How many bytes of responses a client may leave unread, and for how long.
 UNREAD_BYTES_MAX: Final = 64 * 1024 * 1024
 UNREAD_S: Final = 30.0
 
-#: Answers of one turn are written together up to about so many bytes.
+#: Approximate limit on the responses of one reactor turn that are combined into one write.
 GATHERED_BYTES_MAX: Final = 1 << 16
 
 #: How long a client may take to close its side after we closed ours.
@@ -66,23 +66,23 @@ _START_BYTES: Final = 4
 
 
 class _State(enum.Enum):
-    GREETING = "greeting"  # ClientHello is still due
+    GREETING = "greeting"  # waiting for ClientHello
     OPEN = "open"
-    CLOSING = "closing"  # nothing is sent or believed any more
+    CLOSING = "closing"  # nothing more is sent, and input is ignored
 
 
 @implementer(IPushProducer)
 class ClientProtocol(TwistedProtocol):
-    """One client's.  As the producer of its transport it is told when that is full."""
+    """One native client connection.  It registers as its transport's producer to detect back-pressure."""
 
     def __init__(self, port: ClientPort) -> None:
         self._port = port
         self._state = _State.GREETING
         self._decoder: FrameDecoder[ClientMessage] = FrameDecoder(HELLO_BYTES_MAX, family=CLIENTS)
-        self._start = b""  # the first bytes that came, to tell who speaks another protocol
+        self._start = b""  # the first bytes received, to recognize HTTP and TLS
         self._full = False
-        self._half = False  # only a part of a frame is there; it has room, and a deadline
-        self._waits = False  # nothing more is read of it before there is room
+        self._partial = False  # a partial frame holds receive budget and has a deadline
+        self._awaits_budget = False  # reading is paused until receive budget is available
         self._frames: list[bytes] = []
         self._frames_bytes = 0
         self._unread_bytes = 0
@@ -90,24 +90,23 @@ class ClientProtocol(TwistedProtocol):
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
         self._connection: ClientConnection
 
-    # --- the connection ------------------------------------------------------------------
+    # --- connection lifecycle ---
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands, or goes on with TLS."""
+        """Create the session and start the handshake timer.  Called again when the connection switches to TLS."""
         self._tcp = self.transport
         prepare(self._tcp)
         self._tcp.registerProducer(self, True)
         host, peer = str(self._tcp.getHost().host), str(self._tcp.getPeer().host)
-        self._connection = self._port.connections.open(host, self._say, self._hang_up, peer)
-        self._set_deadline(self._port.hello_timeout_s, self._hello_is_late)
+        self._connection = self._port.connections.open(host, self._send_message, self._close_connection, peer)
+        self._set_deadline(self._port.hello_timeout_s, self._on_hello_timeout)
         self._port.opened(self)
 
     def meet(self, auth: AuthContext) -> None:
-        """The port's word who it is that begins to speak."""
+        """Record the caller's identity, which the listener has determined before the first message."""
         self._connection.auth = auth
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
         self._leave("")
         self._port.gone(self)
 
@@ -115,68 +114,66 @@ class ClientProtocol(TwistedProtocol):
         return self._state is _State.CLOSING
 
     def close(self, reason: str) -> None:
-        """Send what waits, then end our side, and give the client a moment to end its own.
+        """Flush pending messages, half-close the connection, and give the client a moment to close its side.
 
-        An outright close with unread input would reset the connection, and the client might never
-        read the last words.
+        A full close with unread input would reset the connection, and the client might lose the final message.
         """
         if self._closing():
             return
-        self._send()
+        self._flush()
         self._leave(reason)
         self._port.closing(self)
         self._tcp.unregisterProducer()
-        self._tcp.resumeProducing()  # of input, which is thrown away
+        self._tcp.resumeProducing()  # further input is discarded
         self._tcp.loseWriteConnection()
         self._set_deadline(CLOSE_TIMEOUT_S, self._tcp.abortConnection)
 
     def abort(self, reason: str = "") -> None:
-        """Drop the connection with all that waits in it, also one that is being closed."""
+        """Drop the connection and its unsent data, even if it is already closing."""
         self._leave(reason)
         self._tcp.abortConnection()
 
     def reject(self, reason: str) -> None:
-        """End the connection before its client has said who it is."""
+        """Reject a connection that has not yet sent ClientHello."""
         self._connection.reject(reason)
 
     def _leave(self, reason: str) -> None:
-        """The one place where a connection begins to end; ``reason`` is empty when nothing was wrong."""
+        """Enter the closing state, which every disconnect goes through.  Log ``reason`` unless it is empty."""
         self._clear_deadline()
         if self._closing():
             return
         self._state = _State.CLOSING
-        self._half = False
-        self._decoder = FrameDecoder(family=CLIENTS)  # what was read makes room
-        self._port.room.leave(self)
+        self._partial = False
+        self._decoder = FrameDecoder(family=CLIENTS)  # free the buffered input
+        self._port.budget.leave(self)
         self._connection.gone()
         if reason:
             log.warn(
-                "ending the connection of client {program!r} at {host}: {reason}",
+                "closing the connection of client {program!r} at {host}: {reason}",
                 program=self._connection.program, host=self._tcp.getPeer().host, reason=reason,
             )  # fmt: skip
 
-    def _set_deadline(self, delay_s: float, late: Callable[[], None]) -> None:
+    def _set_deadline(self, delay_s: float, on_timeout: Callable[[], None]) -> None:
         self._clear_deadline()
-        self._deadline = self._port.reactor.callLater(delay_s, late)
+        self._deadline = self._port.reactor.callLater(delay_s, on_timeout)
 
     def _clear_deadline(self) -> None:
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
         self._deadline = None
 
-    def _hello_is_late(self) -> None:
+    def _on_hello_timeout(self) -> None:
         self._connection.refuse(
-            f"no ClientHello came within {self._port.hello_timeout_s:g} s: {CLIENTS.port} was dialled, "
-            "where the client speaks first"
+            f"no ClientHello received within {self._port.hello_timeout_s:g} s; this is {CLIENTS.port}, "
+            "where the client must send the first message"
         )
 
-    # --- what comes in -------------------------------------------------------------------
+    # --- receiving ---
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: bytes, cut anyhow."""
         if self._state is _State.GREETING and len(self._start) < _START_BYTES:
             self._start += data[: _START_BYTES - len(self._start)]
-        self._port.room.heard(self)
+        self._port.budget.heard(self)
         self._read(data)
 
     def _read(self, data: bytes) -> None:
@@ -184,50 +181,51 @@ class ClientProtocol(TwistedProtocol):
             if isinstance(message, RemoteProtocolError):
                 self._on_malformed(message)
                 return
-            if self._half:
-                self._on_whole()
+            if self._partial:
+                self._on_complete_frame()
             self._connection.received(message)
             if self._state is _State.GREETING and self._connection.session:
-                self._on_known()
+                self._on_handshake()
         if self._state is _State.OPEN and not self._full and self._decoder.buffered_bytes:
-            self._on_half()
+            self._on_partial_frame()
 
-    def _on_half(self) -> None:
-        """Only a part of a frame has come: the rest needs room, and has its time."""
-        if not self._port.room.enter(self, self._decoder.begun_bytes):
-            self._waits, self._half = True, False
+    def _on_partial_frame(self) -> None:
+        """Reserve receive budget for a partially received frame, and start its deadline."""
+        if not self._port.budget.enter(self, self._decoder.begun_bytes):
+            self._awaits_budget, self._partial = True, False
             self._clear_deadline()
             self._tcp.pauseProducing()
-        elif not self._half:
-            self._half = True
-            self._set_deadline(FRAME_S, self._frame_is_late)
+        elif not self._partial:
+            self._partial = True
+            self._set_deadline(FRAME_S, self._on_frame_timeout)
 
     def on_budget_available(self) -> None:
-        """The port's word that there is room for the rest of a frame."""
-        self._waits = False
+        """Resume reading a partial frame, now that receive budget is reserved for it."""
+        self._awaits_budget = False
         if not self._full:
-            self._on_half()
+            self._on_partial_frame()
             self._tcp.resumeProducing()
 
     def on_stalled(self) -> None:
-        """The port's word that others wait for the room of a frame that does not come."""
-        if not self._full:  # else it is this side that does not read
+        """Reject the client, because its partial frame has stalled while others wait for receive budget."""
+        if not self._full:  # otherwise it is the node that has stopped reading
             self._connection.refuse(
-                "only a part of a message has come, and others wait for its room: send smaller ones"
+                "a partial message stalled while other clients were waiting for memory; send smaller messages"
             )
 
-    def _on_whole(self) -> None:
-        self._half = False
+    def _on_complete_frame(self) -> None:
+        self._partial = False
         self._clear_deadline()
-        self._port.room.leave(self)
+        self._port.budget.leave(self)
 
-    def _frame_is_late(self) -> None:
-        self._connection.refuse(f"only a part of a message has come within {FRAME_S:g} s: send smaller ones")
+    def _on_frame_timeout(self) -> None:
+        self._connection.refuse(f"message still incomplete after {FRAME_S:g} s; send smaller messages")
 
     def _messages(self, data: bytes) -> Iterator[ClientMessage | RemoteProtocolError]:
-        """The decoder's messages, and last its error, which so is told from one that the node raises.
+        """Yield the decoded messages, followed by the decoding error, if any.
 
-        They end when the connection does.  While the client does not read its answers they wait.
+        The error is yielded to distinguish it from errors raised while handling a message.  Decoding stops when the
+        connection closes, and pauses while the client is not reading its responses.
         """
         if self._closing():
             return
@@ -239,86 +237,88 @@ class ClientProtocol(TwistedProtocol):
         except RemoteProtocolError as error:
             yield error
 
-    def _on_known(self) -> None:
-        """The client has said who it is, and may stay."""
+    def _on_handshake(self) -> None:
+        """Enter the open state after a successful handshake."""
         self._state = _State.OPEN
         self._decoder.frame_bytes_max = self._port.frame_bytes_max
         self._clear_deadline()
-        self._port.known(self)
+        self._port.handshake_completed(self)
 
     def _on_malformed(self, error: RemoteProtocolError) -> None:
         start = self._start
         if start in _HTTP_STARTS:
-            send(self._tcp, _http_answer())
-            self.close("it speaks HTTP")
+            send(self._tcp, _http_response())
+            self.close("the client sent HTTP to the native port")
         elif start.startswith(_TLS_START):
-            self._connection.refuse(f"it speaks TLS; {CLIENTS.port} is without: connect in the clear")
+            self._connection.refuse(f"TLS is not enabled on {CLIENTS.port}; connect without TLS")
         else:
             self._connection.refuse(error.reply)
 
-    # --- what goes out -------------------------------------------------------------------
+    # --- sending ---
 
-    def _say(self, message: ToClient) -> None:
+    def _send_message(self, message: ToClient) -> None:
         frame = encode_frame(message)
         if self._full:
-            self._say_later(frame)
+            self._send_while_full(frame)
             return
         if not self._frames:
-            self._port.turn.at_end_first(self._send)
+            self._port.turn.at_end_first(self._flush)
         self._frames.append(frame)
         self._frames_bytes += len(frame)
         if self._frames_bytes > GATHERED_BYTES_MAX:
-            self._send()  # whether the client reads is known only then
+            self._flush()  # only a write reveals whether the client is reading
 
-    def _say_later(self, frame: bytes) -> None:
+    def _send_while_full(self, frame: bytes) -> None:
         self._tcp.write(frame)
         self._unread_bytes += len(frame)
         if self._unread_bytes > self._port.unread_bytes_max:
-            self.abort(f"it leaves more than {self._port.unread_bytes_max} bytes of answers unread")
+            self.abort(f"more than {self._port.unread_bytes_max} bytes of responses are unread")
 
-    def _send(self) -> None:
-        """Write what has gathered in this turn."""
+    def _flush(self) -> None:
+        """Write the frames collected in this reactor turn."""
         frames, self._frames, self._frames_bytes = self._frames, [], 0
         if frames:
             send(self._tcp, b"".join(frames))
 
-    def _hang_up(self) -> None:
-        self.close(self._connection.refusal and f"refused: {self._connection.refusal}")
+    def _close_connection(self) -> None:
+        self.close(self._connection.refusal and f"rejected: {self._connection.refusal}")
 
     def pauseProducing(self) -> None:
-        """The transport's word that it is full: the client is slow to read."""
+        """Stop reading requests, because the client reads its responses too slowly."""
         self._full = True
         self._tcp.pauseProducing()
-        self._connection.hold()
+        self._connection.pause()
         if self._state is _State.OPEN:
-            self._set_deadline(self._port.unread_s, self._is_stuck)
+            self._set_deadline(self._port.unread_s, self._on_unread_timeout)
 
     def resumeProducing(self) -> None:
-        """The transport's word that it has passed on everything."""
+        """Resume sending responses and reading requests, because the transport's buffer has drained."""
         self._full = False
         self._unread_bytes = 0
-        if self._half:
-            self._set_deadline(FRAME_S, self._frame_is_late)
+        if self._partial:
+            self._set_deadline(FRAME_S, self._on_frame_timeout)
         elif self._state is _State.OPEN:
             self._clear_deadline()
-        self._connection.go_on()
+        self._connection.resume()
         if not self._full:
-            self._read(b"")  # what came before we stopped to read
-        if not self._full and not self._waits:
+            self._read(b"")  # process input that was buffered before the pause
+        if not self._full and not self._awaits_budget:
             self._tcp.resumeProducing()
 
     def stopProducing(self) -> None:
-        """The transport's word that the connection is lost; :meth:`connectionLost` says it again."""
+        """Do nothing, because :meth:`connectionLost` handles the disconnect."""
 
-    def _is_stuck(self) -> None:
-        self.abort(f"it has read nothing, or too little, for {self._port.unread_s:g} s")
+    def _on_unread_timeout(self) -> None:
+        self.abort(f"responses have been unread for {self._port.unread_s:g} s")
 
 
 class ClientPort(Factory):
-    """Listen with this.
+    """The protocol factory of the native client port.
 
     :param reactor: provides IReactorTime.
-    :param hello_timeout_s: see :data:`HELLO_TIMEOUT_S`; the others likewise.
+    :param hello_timeout_s: see :data:`HELLO_TIMEOUT_S`.
+    :param unread_bytes_max: see :data:`UNREAD_BYTES_MAX`.
+    :param unread_s: see :data:`UNREAD_S`.
     """
 
     noisy = False
@@ -339,20 +339,20 @@ class ClientPort(Factory):
         self.unread_bytes_max = unread_bytes_max
         self.unread_s = unread_s
         self.frame_bytes_max = min(connections.facts.payload_bytes_max + FRAME_SPARE_BYTES, FRAME_BYTES_MAX)
-        self.room = ReceiveBudget(reactor)
+        self.budget = ReceiveBudget(reactor)
         self._open: dict[ClientProtocol, None] = {}
-        self._strangers: dict[ClientProtocol, None] = {}  # those without ClientHello, oldest first
-        self._closing: dict[ClientProtocol, None] = {}  # those that hear the last words, oldest first
+        self._strangers: dict[ClientProtocol, None] = {}  # waiting for ClientHello, oldest first
+        self._closing: dict[ClientProtocol, None] = {}  # half-closed, oldest first
         self._closed: Deferred[None] | None = None
 
     def buildProtocol(self, addr: IAddress | None) -> ClientProtocol | None:
-        """Twisted's: someone has connected."""
+        """Create the protocol for a new connection, or return None if the port is closed."""
         return None if self._closed is not None else ClientProtocol(self)
 
     def close(self) -> Deferred[None]:
-        """End every connection behind what waits in it; the listening port is the caller's to stop.
+        """Flush and close all connections.  The caller stops the listening port.
 
-        :return: fires when all are gone, after :data:`CLOSE_TIMEOUT_S` at the latest.
+        :return: a Deferred that fires when all connections are closed, within :data:`CLOSE_TIMEOUT_S`.
         """
         self._closed = Deferred()
         for connection in tuple(self._open):
@@ -360,39 +360,36 @@ class ClientPort(Factory):
         self._check_all_gone()
         return self._closed
 
-    # --- what the connections tell -----------------------------------------------------------
+    # --- called by the connections ---
 
     def opened(self, connection: ClientProtocol) -> None:
-        """A connection stands."""
+        """Register a new connection, and evict another one if there are too many."""
         self._open[connection] = None
         self._strangers[connection] = None
         if len(self._open) - len(self._closing) > self.connections.facts.clients_max + BESIDE_MAX:
-            self._make_room()
+            self._evict_one()
         if len(self._closing) > BESIDE_MAX:
             next(iter(self._closing)).abort()
 
-    def _make_room(self) -> None:
-        """More have come than may be here: one goes that is the least loss to its client.
-
-        That is one who uses another node; else the one who has said nothing for longest, and may never say anything.
-        """
-        if not self.connections.give_way():
+    def _evict_one(self) -> None:
+        """Evict the connection whose loss matters least: a standby, or else the oldest one without a handshake."""
+        if not self.connections.evict_standby():
             next(iter(self._strangers)).reject(
-                f"{len(self._strangers)} connections to this node have not said ClientHello yet, and limits.clients "
-                f"allows {self.connections.facts.clients_max} clients: connect to another node, or raise it"
+                f"{len(self._strangers)} connections to this node have not sent ClientHello yet, and limits.clients "
+                f"allows {self.connections.facts.clients_max} clients; connect to another node, or raise the limit"
             )
 
-    def known(self, connection: ClientProtocol) -> None:
-        """Its client has said who it is."""
+    def handshake_completed(self, connection: ClientProtocol) -> None:
+        """Record that a connection has completed its handshake."""
         self._strangers.pop(connection, None)
 
     def closing(self, connection: ClientProtocol) -> None:
-        """Its client hears the last words."""
+        """Record that a connection is half-closed."""
         self._strangers.pop(connection, None)
         self._closing[connection] = None
 
     def gone(self, connection: ClientProtocol) -> None:
-        """The connection is no more."""
+        """Remove a closed connection."""
         del self._open[connection]
         self._strangers.pop(connection, None)
         self._closing.pop(connection, None)
@@ -403,9 +400,9 @@ class ClientPort(Factory):
             self._closed.callback(None)
 
 
-def _http_answer() -> bytes:
+def _http_response() -> bytes:
     text = (
-        f"This is not the HTTP port of this node but {CLIENTS.port}, for programs that use txvbcast.client.\n"
+        f"This is not the HTTP port of this node but {CLIENTS.port}, for applications that use txvbcast.client.\n"
         "HTTP is served at the address under listen.http in the node's configuration, usually one port higher.\n"
     ).encode()
     return (

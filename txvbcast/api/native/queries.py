@@ -1,8 +1,7 @@
-"""What a client asks besides transactions: keys, outcomes, the status, events.
+"""Native queries for keys, transaction outcomes, status and events.
 
-An answer can be much larger than its question.  So while a client does not read, no query is
-answered: the questions wait here, of which there is a bounded number, and are answered from
-what is true when the client goes on reading.
+A response can be much larger than its query, so no query is answered while the client is not reading.  A limited number
+of queries wait here instead, and are answered from the current state when the client reads again.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from txvbcast import errors
 from txvbcast.api import interfaces
 from txvbcast.api.native.external_managers import ExternalManagerHost, ExternalManagerQueries
 from txvbcast.api.native.kv import KeyQueries, WatchedKv, ask_lease, read_spans
-from txvbcast.api.native.permissions import check_query, lasting
+from txvbcast.api.native.permissions import check_query, held_permission
 from txvbcast.kv.cooperative import sort_cooperatively
 from txvbcast.security.access import Access, AuthContext
 from txvbcast.wire import client_messages as m
@@ -29,22 +28,22 @@ from txvbcast.wire.client_messages import FailureKind, ToClient
 from txvbcast.wire.limits import TIMEOUT_MS_MAX
 from txvbcast.wire.messages import LeaseTime
 
-#: Queries that may be unanswered on one connection.
+#: Maximum number of outstanding queries per connection.
 QUERIES_MAX: Final = 1024
 
-#: Queries that may follow the events on one connection.
+#: Maximum number of event subscriptions per connection.
 FOLLOWERS_MAX: Final = 16
 
-#: For so long a node that is behind tries to perform what another one has told of, before it tells events.
+#: How long a lagging node tries to catch up to a position that the client obtained from another node.
 FOLLOW_S: Final = 5.0
 
-#: Keys of one query.
+#: Maximum number of keys per query.
 KEYS_MAX: Final = 10_000
 
-#: The values in one answer have about so many bytes at most.
-ANSWER_BYTES_MAX: Final = 8 * 1024 * 1024
+#: Approximate limit on the size of the values in one response.
+RESPONSE_BYTES_MAX: Final = 8 * 1024 * 1024
 
-#: How much of a client's own words goes into a text.
+#: Maximum length of a client's string that is quoted in a message.
 _QUOTED_CHARS_MAX: Final = 80
 
 _KINDS: Final[dict[type[errors.SubmissionError], FailureKind]] = {
@@ -57,64 +56,65 @@ _KINDS: Final[dict[type[errors.SubmissionError], FailureKind]] = {
 
 
 def kind_of(error: errors.SubmissionError) -> FailureKind:
-    """The word on the wire for the class of ``error``."""
+    """Return the wire protocol's failure kind for ``error``."""
     return _KINDS[type(error)]
 
 
 class QueryNode(Protocol):
-    """The driver, as far as queries use it; see there for duties and errors."""
+    """The part of the driver that queries use.  The driver documents the contracts and errors."""
 
     @property
     def applied(self) -> int:
-        """The last seq that this node has performed."""
+        """The last seq that this node has applied."""
 
     @property
     def events(self) -> interfaces.EventSource:
-        """What happened in the cluster, as this node saw it."""
+        """The cluster's events, as this node observed them."""
 
     @property
     def absences(self) -> interfaces.AbsenceControl:
-        """The absences announced here."""
+        """The absences announced on this node."""
 
     def outcome(self, request_id: str) -> errors.Committed | None:
-        """What became of a transaction with that ``request_id``, if it is known."""
+        """Return the result of the committed transaction with this request ID, or None if it is unknown."""
 
     @property
     def serves_local_reads(self) -> bool:
         """Whether a read may skip the read barrier."""
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
-        """Fires when a read here is linearizable."""
+        """Return a Deferred that fires when a read on this node is linearizable."""
 
     def status(self) -> dict[str, Any]:
-        """What ``GET /v1/status`` shows."""
+        """Return the node's status, the body of ``GET /v1/status``."""
 
 
-#: Queries that say how long they may take.
+#: The queries that have a timeout.
 _TIMED: Final = (m.GetKeys, m.ListKeys, m.ReadSpans, m.AskLease)
 
 
 class _BadRequest(Exception):
-    """The query cannot be answered, whoever is asked; the text says why."""
+    """The query is invalid, so retrying on another node would not help."""
 
 
 @attrs.define
 class _Subscriber:
-    """:ivar told: the last event that it was told of, by this node's count.
+    """An event subscription's position.
 
-    :ivar due: older ones, which are still to be told to it.
+    :ivar last_sent: this node's ID of the last event that was sent.
+    :ivar due: older events that still have to be sent.
     """
 
-    told: int
+    last_sent: int
     due: deque[interfaces.Event] = attrs.field(factory=deque)
 
 
 class QueryHandler:
-    """Those of one connection.
+    """The handler of one connection's queries.
 
-    :param say: sends an answer; :meth:`hold` may be called in the middle of it.
-    :param life: names the life of this node in which it numbers its events.
-    :param who: says who asks.
+    :param send: sends a response.  It may call :meth:`pause` before it returns.
+    :param incarnation: identifies this node's current sequence of event IDs.
+    :param get_auth: returns the authenticated caller.
     """
 
     def __init__(
@@ -122,25 +122,25 @@ class QueryHandler:
         node: QueryNode,
         key_values: Mapping[str, WatchedKv],
         served: Mapping[str, ExternalManagerHost],
-        say: Callable[[ToClient], None],
-        life: str,
+        send: Callable[[ToClient], None],
+        incarnation: str,
         access: Access,
-        who: Callable[[], AuthContext],
+        get_auth: Callable[[], AuthContext],
     ) -> None:
         self._node = node
         self._access = access
-        self._who = who
-        self._allowed: dict[int, Callable[[], None]] = {}  # ends what each query is allowed for as long as it waits
-        self._life = life
+        self._get_auth = get_auth
+        self._allowed: dict[int, Callable[[], None]] = {}  # releases the permission held by each waiting query
+        self._incarnation = incarnation
         self._key_values = key_values
         self._served = served
-        self._say = say
-        self._held = False
+        self._send_message = send
+        self._paused = False
         self._barriers: dict[int, Deferred[Any]] = {}
-        self._due: deque[Any] = deque()  # those that could be answered, if the client read
-        self._followers: dict[int, _Subscriber] = {}
+        self._due: deque[Any] = deque()  # ready to be answered once the client reads
+        self._subscribers: dict[int, _Subscriber] = {}
         self._keys = KeyQueries(self._ready)
-        self._programs = ExternalManagerQueries(self._ready)
+        self._external = ExternalManagerQueries(self._ready)
         self._answers: dict[type, Callable[[Any], ToClient | None]] = {
             m.GetKeys: self._get_keys,
             m.ListKeys: self._list_keys,
@@ -155,20 +155,20 @@ class QueryHandler:
             m.CastVotes: self._cast_votes,
         }
 
-    # --- what the connection tells ---------------------------------------------------------
+    # --- called by the session ---
 
     def ask(self, query: Any) -> None:
         """Answer ``query``, now or later."""
         if len(self._barriers) + len(self._due) >= QUERIES_MAX:
-            reason = f"{QUERIES_MAX} queries are unanswered on this connection, more may not be"
-            self._say(m.QueryFailed(query.query, FailureKind.OVERLOADED, reason))
+            reason = f"too many outstanding queries on this connection; the limit is {QUERIES_MAX}"
+            self._send_message(m.QueryFailed(query.query, FailureKind.OVERLOADED, reason))
         elif isinstance(query, _TIMED) and query.timeout_ms > TIMEOUT_MS_MAX:
             reason = f"the timeout is {query.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}"
-            self._say(m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason))
+            self._send_message(m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason))
         elif isinstance(query, m.ListKeys | m.ReadSpans):
             is_linearizable = isinstance(query, m.ReadSpans) or self._needs_barrier(query)
             barrier = self._node.read_barrier(query.timeout_ms / 1000) if is_linearizable else succeed(0)
-            self._wait(query, barrier.addCallback(self._arrange, query.rm))
+            self._wait(query, barrier.addCallback(self._sort_keys, query.rm))
         elif isinstance(query, m.GetKeys) and self._needs_barrier(query):
             self._wait(query, self._node.read_barrier(query.timeout_ms / 1000))
         elif self._is_behind(query):
@@ -176,48 +176,48 @@ class QueryHandler:
         else:
             self._ready(query)
 
-    def hold(self) -> None:
-        """Answer nothing for now."""
-        self._held = True
+    def pause(self) -> None:
+        """Stop sending responses and events until :meth:`resume` is called."""
+        self._paused = True
 
-    def go_on(self) -> None:
-        """Answer what has become due, and whatever comes, until :meth:`hold`."""
-        self._held = False
-        while self._due and not self._held:
+    def resume(self) -> None:
+        """Send the responses and events that were held back, and continue until the next :meth:`pause`."""
+        self._paused = False
+        while self._due and not self._paused:
             self._answer(self._due.popleft())
-        for query in tuple(self._followers):
-            self._tell_events(query)
+        for query in tuple(self._subscribers):
+            self._send_events(query)
 
     def on_standby(self) -> None:
-        """The client uses another node."""
-        self._programs.leave()
+        """End the external resource managers' registrations, because the client has moved to another node."""
+        self._external.leave()
 
     def on_event(self, event: interfaces.Event) -> None:
-        """Something happened on the node."""
-        for query in tuple(self._followers):
-            self._tell_events(query, event)
+        """Deliver a new event to this connection's subscribers."""
+        for query in tuple(self._subscribers):
+            self._send_events(query, event)
 
     def close(self) -> None:
-        """Nobody waits for an answer any more."""
-        self._held = True
+        """Cancel all queries and subscriptions."""
+        self._paused = True
         for query in tuple(self._allowed):
-            self._let_go(query)
-        self._followers.clear()
+            self._release(query)
+        self._subscribers.clear()
         self._due.clear()
         self._keys.close()
-        self._programs.leave()
+        self._external.leave()
         for barrier in tuple(self._barriers.values()):
             barrier.cancel()
 
-    # --- when a query is answered ----------------------------------------------------------
+    # --- scheduling responses ---
 
     def _wait(self, query: Any, barrier: Deferred[Any]) -> None:
-        """First let the node apply what was committed before the question, or do what else it takes."""
+        """Answer ``query`` after ``barrier`` fires, which is usually a read barrier."""
         self._barriers[query.query] = barrier
         barrier.addCallbacks(self._passed, self._not_passed, (query,), errbackArgs=(query,))
 
-    def _arrange(self, _: object, rm: str) -> Deferred[Any] | None:
-        """Put the keys of a store in order."""
+    def _sort_keys(self, _: object, rm: str) -> Deferred[Any] | None:
+        """Sort a store's keys without blocking the reactor."""
         store = self._key_values.get(rm)
         return sort_cooperatively(store.kv) if store is not None else None
 
@@ -233,30 +233,30 @@ class QueryHandler:
         if failure.check(CancelledError):
             return
         if isinstance(query, m.Follow):
-            self._ready(query)  # that there is no quorum is among the events
+            self._ready(query)  # the events themselves report the loss of the quorum
             return
         if isinstance(query, m.AskChanges):  # a watch outlasts the loss of the quorum: the client asks again
             assert query.first is not None
-            self._say(m.Changes(query.query, query.first, told=query.told))
+            self._send_message(m.Changes(query.query, query.first, told=query.told))
             return
         error = failure.value
         assert isinstance(error, errors.SubmissionError)
-        self._say(m.QueryFailed(query.query, kind_of(error), error.reason))
+        self._send_message(m.QueryFailed(query.query, kind_of(error), error.reason))
 
     def _ready(self, query: Any) -> None:
-        if self._held:
+        if self._paused:
             self._due.append(query)
         else:
             self._answer(query)
 
     def _answer(self, query: Any) -> None:
-        auth = self._who()
+        auth = self._get_auth()
         if not auth.may_everything:
-            self._answer_named(query, auth)
+            self._answer_checked(query, auth)
             return
-        answer = self._find(query)
-        if answer is not None:
-            self._say(answer)
+        response = self._find(query)
+        if response is not None:
+            self._send_message(response)
 
     def _find(self, query: Any) -> ToClient | None:
         try:
@@ -264,29 +264,29 @@ class QueryHandler:
         except _BadRequest as error:
             return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, str(error))
 
-    # --- who may ask -----------------------------------------------------------------------
+    # --- permissions ---
 
-    def _answer_named(self, query: Any, auth: AuthContext) -> None:
-        """Answer somebody who may not do everything."""
-        self._let_go(query.query)
+    def _answer_checked(self, query: Any, auth: AuthContext) -> None:
+        """Answer a query from a caller whose permissions have to be checked."""
+        self._release(query.query)
         try:
             check_query(self._access, auth, query, self._key_values)
         except errors.Forbidden as error:
-            self._lose(query.query, error)
+            self._forbid(query.query, error)
             return
-        answer, allowed = self._find(query), lasting(query)
-        if answer is not None:
-            self._say(answer)
+        response, allowed = self._find(query), held_permission(query)
+        if response is not None:
+            self._send_message(response)
         elif allowed is not None:
-            self._allowed[query.query] = self._access.hold(auth, *allowed, partial(self._lose, query.query))
+            self._allowed[query.query] = self._access.hold(auth, *allowed, partial(self._forbid, query.query))
 
-    def _let_go(self, query: int) -> None:
+    def _release(self, query: int) -> None:
         self._allowed.pop(query, _nothing)()
 
-    def _lose(self, query: int, error: errors.Forbidden) -> None:
-        """Whoever has asked that may not be answered."""
+    def _forbid(self, query: int, error: errors.Forbidden) -> None:
+        """Cancel a query, and report that the caller lacks the permission for it."""
         self._forget(query)
-        self._say(m.QueryFailed(query, FailureKind.FORBIDDEN, error.reason))
+        self._send_message(m.QueryFailed(query, FailureKind.FORBIDDEN, error.reason))
 
     # --- keys and values -------------------------------------------------------------------
 
@@ -295,20 +295,20 @@ class QueryHandler:
         if store is None:
             known = ", ".join(self._key_values) or "none"
             raise _BadRequest(
-                f"no key-value store of this node is named {name[:_QUOTED_CHARS_MAX]!r}; there are: {known}"
+                f"this node has no key-value store named {name[:_QUOTED_CHARS_MAX]!r}; available: {known}"
             )
         return store
 
     def _get_keys(self, query: m.GetKeys) -> ToClient:
         if len(query.keys) > KEYS_MAX:
-            raise _BadRequest(f"the query names {len(query.keys)} keys, it must be at most {KEYS_MAX}: ask in parts")
+            raise _BadRequest(f"the query has {len(query.keys)} keys; the limit is {KEYS_MAX}, so split the query")
         get = self._store(query.rm).kv.get
         found = [get(key) or (b"", 0) for key in query.keys]
         total_bytes = sum(len(value) for value, _ in found)
-        if total_bytes > ANSWER_BYTES_MAX and len(found) > 1:
+        if total_bytes > RESPONSE_BYTES_MAX and len(found) > 1:
             raise _BadRequest(
-                f"the values have {total_bytes} bytes, an answer of more than one holds {ANSWER_BYTES_MAX}: "
-                "ask for fewer keys at a time"
+                f"the values total {total_bytes} bytes, but a response with several values is limited to "
+                f"{RESPONSE_BYTES_MAX}; request fewer keys at a time"
             )
         return m.Values(query.query, self._node.applied, tuple(m.Value(*each) for each in found))
 
@@ -316,35 +316,35 @@ class QueryHandler:
         count_max = min(query.limit, KEYS_MAX)
         listed = self._store(query.rm).kv.items(query.prefix, query.after, count_max + 1)
         items: list[m.Item] = []
-        room_bytes = ANSWER_BYTES_MAX
+        remaining_bytes = RESPONSE_BYTES_MAX
         for key, value, version in listed:
-            if len(items) == count_max or room_bytes <= 0:
+            if len(items) == count_max or remaining_bytes <= 0:
                 return m.Items(query.query, self._node.applied, tuple(items), more=True)
             items.append(m.Item(key, value, version))
-            room_bytes -= len(value)
+            remaining_bytes -= len(value)
         return m.Items(query.query, self._node.applied, tuple(items), more=False)
 
     def _ask_lease(self, query: m.AskLease) -> ToClient | None:
-        told = ask_lease(self._store(query.rm), query)
-        if isinstance(told, m.QueryFailed):
-            return told
-        self._barriers[query.query] = told
-        told.addCallbacks(self._lease_told, self._not_passed, (query,), errbackArgs=(query,))
+        pending = ask_lease(self._store(query.rm), query)
+        if isinstance(pending, m.QueryFailed):
+            return pending
+        self._barriers[query.query] = pending
+        pending.addCallbacks(self._on_lease_time, self._not_passed, (query,), errbackArgs=(query,))
         return None
 
-    def _lease_told(self, time: LeaseTime, query: m.AskLease) -> None:
+    def _on_lease_time(self, time: LeaseTime, query: m.AskLease) -> None:
         del self._barriers[query.query]
-        self._say(m.LeaseLeft(query.query, time.full_s, time.left_ms))
+        self._send_message(m.LeaseLeft(query.query, time.full_s, time.left_ms))
 
-    # --- programs that serve ---------------------------------------------------------------
+    # --- external resource managers ---
 
     def _manager(self, name: str) -> ExternalManagerHost:
         served = self._served.get(name)
         if served is None:
             known = ", ".join(self._served) or "none"
             raise _BadRequest(
-                f"no resource manager of this node that programs serve is named {name[:_QUOTED_CHARS_MAX]!r}; there "
-                f"are: {known} (those of 'plugin: program' in its configuration)"
+                f"this node has no external resource manager named {name[:_QUOTED_CHARS_MAX]!r}; "
+                f"available: {known} (configured with 'plugin: program')"
             )
         return served
 
@@ -352,11 +352,11 @@ class QueryHandler:
         served, applied = self._manager(query.rm), self._node.applied
         if query.applied > applied:
             raise _BadRequest(
-                f"the program has performed the log up to entry {query.applied}, and the log ends with {applied}: the "
-                "state is that of another cluster, or of a time after the backup from which this one was restored; "
-                "let the program begin anew, with applied_seq 0"
+                f"the application has applied the log up to seq {query.applied}, but the log ends at {applied}; its "
+                "state belongs to another cluster, or is newer than the backup that this cluster was restored from; "
+                "reset the application and start it with applied_seq 0"
             )
-        return self._programs.ask_work(served, query, applied)
+        return self._external.ask_work(served, query, applied)
 
     def _cast_votes(self, query: m.CastVotes) -> ToClient:
         self._manager(query.rm).manager.cast(query.life, query.votes)
@@ -368,10 +368,10 @@ class QueryHandler:
         found = self._node.outcome(query.request_id)
         if found is None:
             return m.Outcome(query.query, 0, 0, b"")
-        if len(found.result) > ANSWER_BYTES_MAX:
+        if len(found.result) > RESPONSE_BYTES_MAX:
             raise _BadRequest(
-                f"it is committed at seq {found.seq}, index {found.index}, but its result has {len(found.result)} "
-                f"bytes, and no more than {ANSWER_BYTES_MAX} can be told"
+                f"the transaction was committed at seq {found.seq}, index {found.index}, but its result is "
+                f"{len(found.result)} bytes, and at most {RESPONSE_BYTES_MAX} can be sent"
             )
         return m.Outcome(query.query, found.seq, found.index, found.result)
 
@@ -381,30 +381,32 @@ class QueryHandler:
     # --- events ----------------------------------------------------------------------------
 
     def _follow(self, query: m.Follow) -> ToClient | None:
-        if len(self._followers) >= FOLLOWERS_MAX:
-            raise _BadRequest(f"{FOLLOWERS_MAX} queries follow the events on this connection: end one first")
-        self._followers[query.query] = self._begin(query)
-        self._tell_events(query.query)
+        if len(self._subscribers) >= FOLLOWERS_MAX:
+            raise _BadRequest(f"this connection already has {FOLLOWERS_MAX} event subscriptions; end one first")
+        self._subscribers[query.query] = self._begin(query)
+        self._send_events(query.query)
         return None
 
     def _begin(self, query: m.Follow) -> _Subscriber:
-        """Find out from where on a follower is told, and let it know if it wants to."""
-        log, place = self._node.events, query.place
-        follower = _Subscriber(log.newest_id if query.after is None else max(0, query.after))
-        if place is None:
-            return follower
-        if not place.seq:
-            place = self._newest_place() if query.after is None else m.Place(seq=1)
-        elif place.life == self._life:
-            follower = _Subscriber(place.event)
+        """Determine where a subscription starts, and report that position if the client sent one."""
+        log, position = self._node.events, query.place
+        subscriber = _Subscriber(log.newest_id if query.after is None else max(0, query.after))
+        if position is None:
+            return subscriber
+        if not position.seq:
+            position = self._newest_position() if query.after is None else m.Place(seq=1)
+        elif position.life == self._incarnation:
+            subscriber = _Subscriber(position.event)
         else:
-            follower = _Subscriber(log.newest_id, deque(_behind(log, place)))
-        event = follower.due[0]["id"] - 1 if follower.due else follower.told
-        self._say(m.Following(query.query, msgspec.structs.replace(place, life=self._life, event=event)))
-        return follower
+            subscriber = _Subscriber(log.newest_id, deque(_events_after(log, position)))
+        event = subscriber.due[0]["id"] - 1 if subscriber.due else subscriber.last_sent
+        self._send_message(
+            m.Following(query.query, msgspec.structs.replace(position, life=self._incarnation, event=event))
+        )
+        return subscriber
 
-    def _newest_place(self) -> m.Place:
-        """Before it lies everything that has happened."""
+    def _newest_position(self) -> m.Place:
+        """Return the position just after everything that has happened so far."""
         epochs = (e["epoch"] + 1 for e in reversed(self._node.events.since(0)) if e["kind"] == "master_changed")
         members = self._node.status()["members"]
         inactive = tuple(member["node_id"] for member in members if member["standing"] == "inactive")
@@ -414,13 +416,13 @@ class QueryHandler:
         return query.linearizable or not self._node.serves_local_reads
 
     def _is_behind(self, query: Any) -> bool:
-        """Whether this node has still to perform what the client knows of by another one."""
+        """Return whether this node has yet to apply entries that the client has seen through another node."""
         if isinstance(query, m.AskWork):
             return query.applied > self._node.applied
         if isinstance(query, m.AskChanges):
             return query.first is not None and self._node.applied + 1 < query.first
-        place = query.place if isinstance(query, m.Follow) else None
-        return place is not None and self._node.applied + 1 < place.seq
+        position = query.place if isinstance(query, m.Follow) else None
+        return position is not None and self._node.applied + 1 < position.seq
 
     def _unfollow(self, query: m.Unfollow) -> ToClient | None:
         self._forget(query.query)
@@ -429,36 +431,36 @@ class QueryHandler:
         return None
 
     def _forget(self, query: int) -> None:
-        """Nothing more is told to that one."""
-        self._let_go(query)
-        self._followers.pop(query, None)
+        """Cancel a query's subscription, watch or registration, so that nothing more is sent for it."""
+        self._release(query)
+        self._subscribers.pop(query, None)
         self._keys.forget(query)
-        self._programs.forget(query)
+        self._external.forget(query)
 
-    def _tell_events(self, query: int, latest: interfaces.Event | None = None) -> None:
-        """Tell a follower what it has not heard yet; ``latest`` saves the look into the log."""
-        log, follower = self._node.events, self._followers[query]
-        while follower.due and self._hears(query):
-            self._say(_message(query, follower.due.popleft()))
-        if not self._hears(query):
+    def _send_events(self, query: int, latest: interfaces.Event | None = None) -> None:
+        """Send a subscriber the events that it has not received.  Passing ``latest`` avoids searching the log."""
+        log, subscriber = self._node.events, self._subscribers[query]
+        while subscriber.due and self._can_receive(query):
+            self._send_message(_message(query, subscriber.due.popleft()))
+        if not self._can_receive(query):
             return
-        if latest is not None and latest["id"] == follower.told + 1:
-            follower.told = latest["id"]
-            self._say(_message(query, latest))
+        if latest is not None and latest["id"] == subscriber.last_sent + 1:
+            subscriber.last_sent = latest["id"]
+            self._send_message(_message(query, latest))
             return
-        if follower.told > log.newest_id:  # the number is of an earlier life of this node
-            follower.told = 0
-        missed = max(0, log.oldest_id - follower.told - 1)
-        for event in log.since(follower.told):
-            if not self._hears(query):
+        if subscriber.last_sent > log.newest_id:  # an ID from an earlier incarnation of this node
+            subscriber.last_sent = 0
+        missed = max(0, log.oldest_id - subscriber.last_sent - 1)
+        for event in log.since(subscriber.last_sent):
+            if not self._can_receive(query):
                 return
-            follower.told = event["id"]
-            self._say(_message(query, event, missed))
+            subscriber.last_sent = event["id"]
+            self._send_message(_message(query, event, missed))
             missed = 0
 
-    def _hears(self, query: int) -> bool:
-        """Whether a follower may be told something; every event may turn this into no."""
-        return not self._held and query in self._followers
+    def _can_receive(self, query: int) -> bool:
+        """Return whether events can be sent to a subscriber.  Sending any event can change this."""
+        return not self._paused and query in self._subscribers
 
 
 def _nothing() -> None:
@@ -469,31 +471,31 @@ def _message(query: int, event: interfaces.Event, missed: int = 0) -> m.Event:
     return m.Event(query, msgspec.json.encode(event), missed)
 
 
-def _behind(log: interfaces.EventSource, place: m.Place) -> list[interfaces.Event]:
-    """The kept events that other nodes have too, as far as they lie behind ``place``.
+def _events_after(log: interfaces.EventSource, position: m.Place) -> list[interfaces.Event]:
+    """Return the retained cluster-wide events that come after ``position``.
 
-    A member's absence may be announced before the log speaks of it: such an event is as new as the next one about
-    that member, and the last one is new.
+    An absence can be announced before the log records it.  Such an event has no seq, so it counts as new if the next
+    event about that member is new, or if there is no later one.
     """
     found = []
     is_next_new: dict[int, bool] = {}
     for event in reversed(log.since(0)):
         if event["kind"] == "master_changed":
-            is_new = event["epoch"] >= place.epoch
+            is_new = event["epoch"] >= position.epoch
         elif "standing" not in event:
-            continue  # only this node's own
+            continue  # local to this node
         elif "seq" in event:
-            is_new = is_next_new[event["node_id"]] = event["seq"] >= place.seq
+            is_new = is_next_new[event["node_id"]] = event["seq"] >= position.seq
         else:
             is_new = event["standing"] == "inactive" and is_next_new.get(event["node_id"], True)
             is_next_new[event["node_id"]] = is_new
         if is_new:
             found.append(event)
-    return _untold(reversed(found), set(place.inactive))
+    return _without_duplicates(reversed(found), set(position.inactive))
 
 
-def _untold(events: Iterable[interfaces.Event], inactive: set[int]) -> list[interfaces.Event]:
-    """Without those that say of a member that it is inactive when that was the last that was told of it."""
+def _without_duplicates(events: Iterable[interfaces.Event], inactive: set[int]) -> list[interfaces.Event]:
+    """Drop the inactive events of members that the subscriber already knows to be inactive."""
     found = []
     for event in events:
         if event.get("standing") == "inactive" and event["node_id"] in inactive:

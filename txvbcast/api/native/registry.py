@@ -45,41 +45,41 @@ class ClientConnections:
         self.key_values = stores(key_values, leases, later)
         self.served = served(managers, later)
         self.facts = facts
-        self.life = secrets.token_urlsafe(9)  # identifies this incarnation's sequence of event IDs
+        self.incarnation = secrets.token_urlsafe(9)  # identifies this incarnation's sequence of event IDs
         self.leaving: str = ""  # the reason for the shutdown, once it has begun
         self._open: dict[ClientConnection, None] = {}
         self._standbys: dict[ClientConnection, None] = {}  # oldest first
         self._unsubscribe = node.events.subscribe(self._on_event)
 
     def open(
-        self, host: str, say: Callable[[ToClient], None], hang_up: Callable[[], None], peer: str = ""
+        self, host: str, send: Callable[[ToClient], None], close: Callable[[], None], peer: str = ""
     ) -> ClientConnection:
         """Create the session for a new connection.
 
         :param host: the local address that the client connected to.
-        :param say: sends a message to the client.  It may be called from inside any method of the session.
+        :param send: sends a message to the client.  It may be called from inside any method of the session.
         :param hang_up: closes the connection after the last message has been sent.
         :param peer: the client's address.
         """
-        return ClientConnection(self, host, say, hang_up, peer)
+        return ClientConnection(self, host, send, close, peer)
 
     def leave(self, reason: str) -> None:
         """Notify all clients that the node is shutting down, and reject new ones."""
         self.leaving = reason
         self._unsubscribe()
-        self._tell_leaving(reason, 0)
+        self._notify_leaving(reason, 0)
 
-    def enter(self, connection: ClientConnection, standby: bool) -> str:
+    def admit(self, connection: ClientConnection, standby: bool) -> str:
         """Admit a client after its handshake.  Return the reason for rejecting it, or an empty string.
 
         :param standby: whether this is a standby connection, which never evicts another one.
         """
         if self.leaving:
-            return f"{self.leaving}: connect to another one"
-        if self.is_full and (standby or not self.give_way()):
+            return f"{self.leaving}; connect to another node"
+        if self.is_full and (standby or not self.evict_standby()):
             return self.full
         self._open[connection] = None
-        self.place(connection, standby)
+        self.set_standby(connection, standby)
         return ""
 
     @property
@@ -96,11 +96,11 @@ class ClientConnections:
     def full(self) -> str:
         """The rejection reason when the connection limit is reached."""
         return (
-            f"{len(self._open)} clients are connected to this node, and limits.clients allows no more: "
-            "connect to another node, or raise it"
+            f"{len(self._open)} clients are connected to this node, the maximum that limits.clients allows; "
+            "connect to another node, or raise the limit"
         )
 
-    def place(self, connection: ClientConnection, standby: bool) -> None:
+    def set_standby(self, connection: ClientConnection, standby: bool) -> None:
         """Record whether a connection is a standby."""
         if standby:
             self._standbys[connection] = None
@@ -108,11 +108,11 @@ class ClientConnections:
         else:
             self._standbys.pop(connection, None)
 
-    def give_way(self) -> bool:
+    def evict_standby(self) -> bool:
         """Evict the oldest standby connection.  Return False if there is none."""
         connection = next(iter(self._standbys), None)
         if connection is not None:
-            connection.leave("a client that has no other node takes the place")
+            connection.leave("standby connection evicted to admit an active client")
         return connection is not None
 
     def tell_nodes(self) -> None:
@@ -135,7 +135,7 @@ class ClientConnections:
     def _on_event(self, event: Event) -> None:
         """Deliver an event to its subscribers.  If the node begins an absence, notify all clients first."""
         if event["kind"] == "own_standing" and event.get("before") == "normal":
-            self._tell_leaving(event["reason"], self._expected_ms())
+            self._notify_leaving(event["reason"], self._expected_ms())
         for connection in tuple(self._open):
             connection.queries.on_event(event)
 
@@ -148,7 +148,7 @@ class ClientConnections:
         )
         return max(in_progress, default=0)
 
-    def _tell_leaving(self, reason: str, expected_ms: int) -> None:
+    def _notify_leaving(self, reason: str, expected_ms: int) -> None:
         message = Leaving(reason, expected_ms)
         for connection in tuple(self._open):
-            connection.say(message)
+            connection.send(message)

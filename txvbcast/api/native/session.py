@@ -107,12 +107,12 @@ class ConnectionRegistry(Protocol):
     key_values: Mapping[str, WatchedKv]
     served: Mapping[str, ExternalManagerHost]
     facts: PortInfo
-    life: str
+    incarnation: str
 
-    def enter(self, connection: ClientConnection, standby: bool) -> str:
+    def admit(self, connection: ClientConnection, standby: bool) -> str:
         """Admit a client.  Return the reason for rejecting it, or an empty string."""
 
-    def place(self, connection: ClientConnection, standby: bool) -> None:
+    def set_standby(self, connection: ClientConnection, standby: bool) -> None:
         """Record whether a connection is a standby."""
 
     def gone(self, connection: ClientConnection) -> None:
@@ -139,28 +139,28 @@ class SubmitSink:
         self.left = count
         self.ticket = 0
 
-    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+    def committed(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
         """Send the results of the transactions from offset ``place`` on, which start at ``seq`` and ``index``."""
         if len(results) > 1 and sum(map(len, results)) > RESULTS_BYTES_MAX:
             half = len(results) // 2
-            self.committed(place, seq, index, results[:half])
-            self.committed(place + half, seq, index + half, results[half:])
+            self.committed(offset, seq, index, results[:half])
+            self.committed(offset + half, seq, index + half, results[half:])
             return
         if len(results[0]) > RESULT_BYTES_MAX:
             reason = (
-                f"it is committed at seq {seq}, index {index}, but its result has {len(results[0])} bytes, "
-                f"and no more than {RESULT_BYTES_MAX} can be told"
+                f"the transaction was committed at seq {seq}, index {index}, but its result is {len(results[0])} "
+                f"bytes, and at most {RESULT_BYTES_MAX} can be sent"
             )
-            self._connection.say(Failed(self._number, (self._begin + place,), FailureKind.OUTCOME_UNKNOWN, reason))
+            self._connection.send(Failed(self._number, (self._begin + offset,), FailureKind.OUTCOME_UNKNOWN, reason))
         else:
-            self._connection.say(Committed(self._number, self._begin + place, seq, index, tuple(results)))
+            self._connection.send(Committed(self._number, self._begin + offset, seq, index, tuple(results)))
         self._answered(len(results))
 
-    def failed(self, places: Sequence[int], error: SubmissionError) -> None:
+    def failed(self, offsets: Sequence[int], error: SubmissionError) -> None:
         """Report that the transactions at these offsets failed, or that their outcome is unknown."""
-        found = tuple([self._begin + place for place in places])
-        self._connection.say(Failed(self._number, found, kind_of(error), error.reason, error.who))
-        self._answered(len(places))
+        found = tuple([self._begin + offset for offset in offsets])
+        self._connection.send(Failed(self._number, found, kind_of(error), error.reason, error.who))
+        self._answered(len(offsets))
 
     def _answered(self, count: int) -> None:
         self.left -= count
@@ -180,8 +180,8 @@ class ClientConnection:
         self,
         connections: ConnectionRegistry,
         host: str,
-        say: Callable[[ToClient], None],
-        hang_up: Callable[[], None],
+        send: Callable[[ToClient], None],
+        close: Callable[[], None],
         peer: str,
     ) -> None:
         self.session = ""
@@ -193,16 +193,16 @@ class ClientConnection:
             connections.node,
             connections.key_values,
             connections.served,
-            self.say,
-            connections.life,
+            self.send,
+            connections.incarnation,
             connections.access,
             lambda: self.auth,
         )
         self._connections = connections
         self._host = host
         self._peer = peer
-        self._say = say
-        self._hang_up = hang_up
+        self._send_message = send
+        self._close_connection = close
         self._nodes: tuple[NodeLine, ...] = ()  # the list last sent to the client
         self._batches: dict[int, SubmitSink] = {}
         self._outstanding = 0
@@ -218,29 +218,29 @@ class ClientConnection:
         if isinstance(message, ClientHello):
             self._on_hello(message)
         elif not self.session:
-            self.refuse(f"{kind.__name__} came before ClientHello")
+            self.refuse(f"received {kind.__name__} before ClientHello")
         elif isinstance(message, Submit):
             self._on_submit(message)
         elif isinstance(message, Ping):
-            self._connections.place(self, message.standby)
-            self.say(Pong(message.number))
+            self._connections.set_standby(self, message.standby)
+            self.send(Pong(message.number))
         elif isinstance(message, Query):
             self._on_query(message)
         elif isinstance(message, Unfollow):
             self.queries.ask(message)
         else:
-            self.refuse(f"{kind.__name__} is what a node says to its clients, not the reverse")
+            self.refuse(f"unexpected {kind.__name__}: only nodes send this message")
 
     def refuse(self, reason: str) -> None:
         """Send the reason for rejecting the client, and close the connection."""
         self._end(Refused(reason), reason)
 
-    def reject(self, reason: str, tell: bool = True) -> None:
+    def reject(self, reason: str, should_log: bool = True) -> None:
         """Reject a client that another node may accept, and send it the list of nodes.
 
-        :param tell: whether to log the rejection.
+        :param should_log: whether to log the rejection.
         """
-        self._end(Refused(reason, self._connections.facts.nodes(self._host)), reason if tell else "")
+        self._end(Refused(reason, self._connections.facts.nodes(self._host)), reason if should_log else "")
 
     def leave(self, reason: str) -> None:
         """Ask a standby client to leave, and close the connection."""
@@ -251,22 +251,22 @@ class ClientConnection:
         nodes = self._connections.facts.nodes(self._host)
         if nodes != self._nodes:
             self._nodes = nodes
-            self.say(Pong(0, nodes))
+            self.send(Pong(0, nodes))
 
     def _end(self, last: ToClient, refusal: str) -> None:
         if not self.closed:
             self.refusal = refusal
-            self.say(last)
+            self.send(last)
             self.gone()
-            self._hang_up()
+            self._close_connection()
 
-    def hold(self) -> None:
+    def pause(self) -> None:
         """Pause large responses, because the client reads too slowly."""
-        self.queries.hold()
+        self.queries.pause()
 
-    def go_on(self) -> None:
-        """Resume the responses that :meth:`hold` paused."""
-        self.queries.go_on()
+    def resume(self) -> None:
+        """Resume the responses that :meth:`pause` paused."""
+        self.queries.resume()
 
     def gone(self) -> None:
         """Release the session's resources, because its connection is closed or closing."""
@@ -281,26 +281,26 @@ class ClientConnection:
 
     # --- handling messages ---
 
-    def say(self, message: ToClient) -> None:
+    def send(self, message: ToClient) -> None:
         """Send a message, unless the session is closed."""
         if not self.closed:
-            self._say(message)
+            self._send_message(message)
 
     def _on_hello(self, hello: ClientHello) -> None:
-        objection = "a second ClientHello came on one connection" if self.session else self._objection(hello)
-        objection = objection or self._identify(hello.token)
-        if objection:
-            self.refuse(objection)
+        reason = "received a second ClientHello on one connection" if self.session else self._rejection_reason(hello)
+        reason = reason or self._identify(hello.token)
+        if reason:
+            self.refuse(reason)
             return
-        no_place = self._connections.enter(self, hello.standby)
-        if no_place:
-            self.reject(no_place, tell=not hello.standby)
+        rejection = self._connections.admit(self, hello.standby)
+        if rejection:
+            self.reject(rejection, should_log=not hello.standby)
             return
         self.session, self.program = hello.session, hello.program[:_QUOTED_CHARS_MAX]
         facts = self._connections.facts
         serving, passes_on = self._connections.usable()
         self._nodes = facts.nodes(self._host)
-        self.say(
+        self.send(
             Welcome(
                 version=VERSION,
                 cluster_id=facts.cluster_id,
@@ -320,8 +320,8 @@ class ClientConnection:
         """Authenticate the client by its token.  Return the reason for rejecting it, or an empty string."""
         if self.auth == WITHOUT_TLS:
             return (
-                "this port takes clients with TLS alone: give connect() the argument tls=, with the files of this "
-                "cluster (docs/development/python-client.md)"
+                "this port requires TLS; pass tls= to connect(), with this cluster's certificate files "
+                "(see docs/development/python-client.md)"
             )
         if token and not self.auth.may_everything:
             try:
@@ -329,31 +329,31 @@ class ClientConnection:
             except Unauthenticated as error:
                 return str(error)
         if self.auth == NOBODY:
-            return "the client does not say who it is: give it a certificate of this cluster, or a token"
+            return "authentication required: configure the client with a token or a certificate of this cluster"
         return ""
 
-    def _objection(self, hello: ClientHello) -> str:
+    def _rejection_reason(self, hello: ClientHello) -> str:
         if not hello.version_min <= VERSION <= hello.version_max:
             return (
-                f"no common version of the clients' protocol: this node speaks {VERSION}, the client "
-                f"{hello.version_min} to {hello.version_max}; use a client library of this node's release"
+                f"no common client protocol version: this node supports {VERSION}, the client "
+                f"{hello.version_min} to {hello.version_max}; use a client library from this node's release"
             )
         facts = self._connections.facts
         if hello.cluster_id not in ("", facts.cluster_id):
             return (
-                f"this node belongs to cluster {facts.cluster_id!r} (name {facts.cluster_name!r}), the client wants "
-                f"{hello.cluster_id[:_QUOTED_CHARS_MAX]!r}: correct the address, or the cluster_id that it is given"
+                f"this node belongs to cluster {facts.cluster_id!r} (name {facts.cluster_name!r}), but the client "
+                f"expects {hello.cluster_id[:_QUOTED_CHARS_MAX]!r}; correct the address or the client's cluster_id"
             )
         if not 1 <= len(hello.session) <= SESSION_CHARS_MAX:
             length = len(hello.session)
-            return f"the session in ClientHello has {length} characters, it must have 1 to {SESSION_CHARS_MAX}"
+            return f"the session ID in ClientHello is {length} characters long; it must be 1 to {SESSION_CHARS_MAX}"
         return ""
 
     def _is_new(self, what: str, number: int) -> bool:
         """Return whether a batch or query number is higher than the previous one.  If not, reject the client."""
         last = self._last_number[what]
         if number <= last:
-            self.refuse(f"{what} {number} came after {what} {last}: each has a higher number than the one before")
+            self.refuse(f"received {what} {number} after {what} {last}; numbers must increase")
             return False
         self._last_number[what] = number
         return True
@@ -362,48 +362,48 @@ class ClientConnection:
         if self._is_new("query", query.query):
             self.queries.ask(query)
 
-    def _on_submit(self, wanted: Submit) -> None:
-        if not self._is_new("batch", wanted.batch):
+    def _on_submit(self, message: Submit) -> None:
+        if not self._is_new("batch", message.batch):
             return
-        count = len(wanted.payloads)
+        count = len(message.payloads)
         outstanding_max = self._connections.facts.outstanding_max
         if self._outstanding + count > outstanding_max:
             self._fail(
-                wanted,
+                message,
                 FailureKind.OVERLOADED,
-                f"{self._outstanding} transactions are unanswered on this connection, and with these {count} it "
-                f"would be more than the {outstanding_max} that may",
+                f"{self._outstanding} transactions are outstanding on this connection, and {count} more would "
+                f"exceed the limit of {outstanding_max}",
             )
             return
         if not count or may_all(self._connections.access, self.auth):
-            self._submit_validated(wanted, 0)
+            self._submit_validated(message, 0)
             return
-        for begin, part in tuple(self._allowed(wanted)):
+        for begin, part in tuple(self._allowed(message)):
             self._submit_validated(part, begin)
 
-    def _allowed(self, wanted: Submit) -> Iterator[tuple[int, Submit]]:
+    def _allowed(self, message: Submit) -> Iterator[tuple[int, Submit]]:
         """Yield each run of permitted transactions with its offset, and report the others as forbidden."""
-        access, auth, store = self._connections.access, self.auth, self._connections.key_values.get(wanted.rm)
+        access, auth, store = self._connections.access, self.auth, self._connections.key_values.get(message.rm)
         found = []
-        for place, payload in enumerate(wanted.payloads):
+        for offset, payload in enumerate(message.payloads):
             try:
                 check_transaction(access, auth, payload, None if store is None else store.keys_of)
-                found.append(place)
+                found.append(offset)
             except Forbidden as error:
-                self.say(Failed(wanted.batch, (place,), FailureKind.FORBIDDEN, error.reason))
-        for piece in neighbours(found):
-            yield piece.start, _part(wanted, piece)
+                self.send(Failed(message.batch, (offset,), FailureKind.FORBIDDEN, error.reason))
+        for run in neighbours(found):
+            yield run.start, _part(message, run)
 
-    def _submit_validated(self, wanted: Submit, begin: int) -> None:
+    def _submit_validated(self, message: Submit, begin: int) -> None:
         """Submit transactions that start at offset ``begin`` of the client's message."""
-        count = len(wanted.payloads)
-        batch = SubmitSink(self, wanted.batch, count, begin)
+        count = len(message.payloads)
+        batch = SubmitSink(self, message.batch, count, begin)
         self._outstanding += count
         try:
-            batch.ticket = self._submit(wanted, batch)
+            batch.ticket = self._submit(message, batch)
         except ValueError as error:
             self._outstanding -= count
-            self._fail(wanted, FailureKind.BAD_REQUEST, str(error)[:_REASON_CHARS_MAX], begin)
+            self._fail(message, FailureKind.BAD_REQUEST, str(error)[:_REASON_CHARS_MAX], begin)
             return
         if not batch.left:
             return
@@ -412,27 +412,27 @@ class ClientConnection:
         else:
             self._batches[batch.ticket] = batch
 
-    def _submit(self, wanted: Submit, batch: SubmitSink) -> int:
-        if wanted.timeout_ms > TIMEOUT_MS_MAX:
-            raise ValueError(f"the timeout is {wanted.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}")
-        if not wanted.payloads:
-            raise ValueError("there is no transaction: the list of payloads is empty")
-        check_manager(wanted.rm)
+    def _submit(self, message: Submit, batch: SubmitSink) -> int:
+        if message.timeout_ms > TIMEOUT_MS_MAX:
+            raise ValueError(f"the timeout is {message.timeout_ms} ms, it must be at most {TIMEOUT_MS_MAX}")
+        if not message.payloads:
+            raise ValueError("no transactions to submit: the list of payloads is empty")
+        check_manager(message.rm)
         return self._connections.node.submit_validated(
-            wanted.payloads, self._labels(wanted), wanted.mode, wanted.timeout_ms / 1000, batch
+            message.payloads, self._labels(message), message.mode, message.timeout_ms / 1000, batch
         )
 
-    def _labels(self, wanted: Submit) -> tuple[Label, ...]:
-        names = wanted.request_ids
+    def _labels(self, message: Submit) -> tuple[Label, ...]:
+        names = message.request_ids
         if names is None:
-            return (Label(len(wanted.payloads), wanted.rm, self.session, wanted.first, wanted.done),)
+            return (Label(len(message.payloads), message.rm, self.session, message.first, message.done),)
         lengths = tuple(map(len, names))
         if not 1 <= min(lengths) <= max(lengths) <= REQUEST_ID_CHARS_MAX:
-            raise ValueError(f"a request id has 1 to {REQUEST_ID_CHARS_MAX} characters; here is one that has not")
-        return tuple([label_of_one(wanted.rm, name) for name in names])
+            raise ValueError(f"a request ID must be 1 to {REQUEST_ID_CHARS_MAX} characters long")
+        return tuple([label_of_one(message.rm, name) for name in names])
 
-    def _fail(self, wanted: Submit, kind: FailureKind, reason: str, begin: int = 0) -> None:
-        self.say(Failed(wanted.batch, tuple(range(begin, begin + len(wanted.payloads))), kind, reason))
+    def _fail(self, message: Submit, kind: FailureKind, reason: str, begin: int = 0) -> None:
+        self.send(Failed(message.batch, tuple(range(begin, begin + len(message.payloads))), kind, reason))
 
     def answered(self, batch: SubmitSink, count: int) -> None:
         """Record that ``count`` transactions of ``batch`` have a result."""
@@ -441,14 +441,14 @@ class ClientConnection:
             self._batches.pop(batch.ticket, None)
 
 
-def _part(wanted: Submit, piece: range) -> Submit:
+def _part(message: Submit, run: range) -> Submit:
     """Return a slice of a ``Submit`` message that keeps each transaction's number and request ID."""
-    if len(piece) == len(wanted.payloads):
-        return wanted
-    names = wanted.request_ids
+    if len(run) == len(message.payloads):
+        return message
+    names = message.request_ids
     return msgspec.structs.replace(
-        wanted,
-        payloads=wanted.payloads[piece.start : piece.stop],
-        first=wanted.first + piece.start,
-        request_ids=None if names is None else names[piece.start : piece.stop],
+        message,
+        payloads=message.payloads[run.start : run.stop],
+        first=message.first + run.start,
+        request_ids=None if names is None else names[run.start : run.stop],
     )

@@ -1,34 +1,34 @@
-// What an operator may do here: announce an absence, end it, move the master.
+// Operator actions: announce an absence, end an absence, move the master.
 
-import { find, make, say } from './elements.js';
-import { kind, length } from './words.js';
+import { find, make, setText } from './elements.js';
+import { kind, duration } from './format.js';
 
-/** Ask the node that has served this page. */
-async function ask(method, path, body) {
-  let answer;
+/** Send an API request to the node that served this dashboard. */
+async function request(method, path, body) {
+  let response;
   try {
-    answer = await fetch(location.origin + path, { method, body: body && JSON.stringify(body) });
+    response = await fetch(location.origin + path, { method, body: body && JSON.stringify(body) });
   } catch {
-    throw new Error('The node that has served this page does not answer. Open the page of another one.');
+    throw new Error('The node that served this dashboard is not responding. Open the dashboard on another node.');
   }
-  const said = await answer.json();
-  if (!answer.ok) throw new Error(said.detail);
-  return said;
+  const result = await response.json();
+  if (!response.ok) throw new Error(result.detail);
+  return result;
 }
 
 export class Actions {
   mayOperate = false;
 
-  constructor(picture, feed) {
-    this.picture = picture;
+  constructor(model, feed) {
+    this.model = model;
     this.feed = feed;
     this.kinds = [];
     find('announce').addEventListener('click', () => this.#announce());
     find('move').addEventListener('click', () => this.#move());
     const announcing = find('announcing');
-    announcing.addEventListener('input', () => this.#consider());
-    this.#onGo(announcing, (form) => this.#announced(form));
-    this.#onGo(find('moving'), (form) => this.#moved(form));
+    announcing.addEventListener('input', () => this.#dryRun());
+    this.#onSubmit(announcing, (form) => this.#submitAbsence(form));
+    this.#onSubmit(find('moving'), (form) => this.#submitMove(form));
   }
 
   now() {
@@ -44,26 +44,26 @@ export class Actions {
   async end(change, button) {
     button.disabled = true;
     try {
-      await ask('DELETE', `/v1/inactive/${change}`);
+      await request('DELETE', `/v1/inactive/${change}`);
     } catch (error) {
-      say(find('news'), error.message);
+      setText(find('announcements'), error.message);
       button.replaceWith(make('span', 'bad', error.message));
     }
   }
 
-  #onGo(dialog, act) {
+  #onSubmit(dialog, act) {
     dialog.querySelector('form').addEventListener('submit', async (event) => {
       if (event.submitter?.value !== 'go') return;
       event.preventDefault();
       const answer = dialog.querySelector('.answer');
       event.submitter.disabled = true;
-      say(answer, 'Asking the cluster…');
+      setText(answer, 'Waiting for the cluster…');
       try {
         await act(event.target);
         dialog.close();
         if (!this.feed.isHome) this.feed.goHome();
       } catch (error) {
-        say(answer, error.message);
+        setText(answer, error.message);
       } finally {
         event.submitter.disabled = false;
       }
@@ -74,23 +74,23 @@ export class Actions {
     const dialog = find(id);
     const options = members.map((member) => new Option(member.name, member.node_id));
     dialog.querySelector(`[name=${name}]`).replaceChildren(...options);
-    say(dialog.querySelector('.answer'), '');
+    setText(dialog.querySelector('.answer'), '');
     dialog.showModal();
     return dialog;
   }
 
-  // --- an absence ---
+  // --- announcing an absence ---
 
   #announce() {
-    const { members } = this.picture.view;
+    const { members } = this.model.view;
     const dialog = this.#open('announcing', 'member', members.filter((member) => member.state === 'normal'));
     const kinds = dialog.querySelector('[name=kind]');
     if (!kinds.options.length) kinds.append(...this.kinds.map((each) => new Option(kind(each) === each ? each : `${kind(each)} (${each})`, each)));
     kinds.value = 'reboot';
-    this.#consider();
+    this.#dryRun();
   }
 
-  #wanted(form) {
+  #absence(form) {
     const seconds = Number(form.elements.seconds.value);
     return {
       member: Number(form.elements.member.value),
@@ -99,39 +99,39 @@ export class Actions {
     };
   }
 
-  /** Say whether the cluster could afford it now. */
-  async #consider() {
+  /** Show whether the absence would be safe now, using a dry run. */
+  async #dryRun() {
     const form = find('announcing').querySelector('form');
-    const wanted = this.#wanted(form);
+    const absence = this.#absence(form);
     const answer = form.querySelector('.answer');
-    this.considered = wanted;
+    this.latestDryRun = absence;
     try {
-      const said = await ask('POST', '/v1/inactive', { ...wanted, dry_run: true });
-      if (this.considered !== wanted) return;
-      say(answer, said.safe ? 'The cluster can do without it now.' : `Not now: ${said.unsafe}.`);
+      const result = await request('POST', '/v1/inactive', { ...absence, dry_run: true });
+      if (this.latestDryRun !== absence) return;
+      setText(answer, result.safe ? 'This absence is safe now.' : `This absence is unsafe now: ${result.unsafe}.`);
     } catch (error) {
-      say(answer, error.message);
+      setText(answer, error.message);
     }
   }
 
-  async #announced(form) {
-    const said = await ask('POST', '/v1/inactive', this.#wanted(form));
-    if (said.confirmed) {
-      say(find('news'), `${this.picture.name(said.member)} may go now, for ${length(said.expected_ms)}.`);
+  async #submitAbsence(form) {
+    const result = await request('POST', '/v1/inactive', this.#absence(form));
+    if (result.confirmed) {
+      setText(find('announcements'), `Absence of ${this.model.name(result.member)} confirmed for ${duration(result.expected_ms)}.`);
       return;
     }
-    await ask('DELETE', `/v1/inactive/${said.change_id}?outcome=cancelled`);
-    throw new Error(`It is taken back. ${said.unsafe ? `The cluster cannot afford it: ${said.unsafe}.` : 'Nobody has confirmed it.'}`);
+    await request('DELETE', `/v1/inactive/${result.change_id}?outcome=cancelled`);
+    throw new Error(`The absence was cancelled. ${result.unsafe ? `It is unsafe: ${result.unsafe}.` : 'The cluster did not confirm it.'}`);
   }
 
-  // --- the master ---
+  // --- moving the master ---
 
   #move() {
-    const { members, master } = this.picture.view;
+    const { members, master } = this.model.view;
     this.#open('moving', 'to', members.filter((member) => member.node_id !== master && member.state === 'normal'));
   }
 
-  async #moved(form) {
-    await ask('POST', '/v1/master', { to: Number(form.elements.to.value) });
+  async #submitMove(form) {
+    await request('POST', '/v1/master', { to: Number(form.elements.to.value) });
   }
 }

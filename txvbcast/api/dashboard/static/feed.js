@@ -1,111 +1,111 @@
-// Hears a node, and goes on at another one when that falls silent.
+// Receives a node's update stream, and fails over to another node when it goes silent.
 
-const VERSION = 1; // of the stream
-const SILENT_MS = 2200; // a node speaks every second
-const LOOK_MS = 200;
-const MASTERLESS_MS = 1500; // a node without a master may be the only one
-const PATIENCE_MS = 15_000; // after all nodes were tried in vain
-const HOME = { node_id: 0, address: '', pass: '' }; // the node that has served this page
+const VERSION = 1; // of the stream format
+const SILENT_MS = 2200; // a node sends an update every second
+const POLL_MS = 200;
+const MASTERLESS_MS = 1500; // a node without a master may be partitioned from the others
+const RETRY_ALL_MS = 15_000; // before trying all nodes again
+const HOME = { node_id: 0, address: '', pass: '' }; // the node that served this dashboard
 
 export class Feed {
   /**
-   * `on.whole` and `on.more` hear what comes, and what the clock of that node is ahead of the one before; `on.here` what
-   * the viewer may do. `rank` orders the nodes to go on at.
+   * `on.whole` receives the full state and how far that node's clock is ahead of the previous node's. `on.more` receives
+   * incremental updates, and `on.here` the viewer's permissions. `rank` orders the nodes for failover.
    */
   constructor(on, rank) {
     this.on = on;
     this.rank = rank;
     this.others = [];
-    this.place = HOME;
-    this.heardAt = performance.now();
+    this.node = HOME;
+    this.receivedAt = performance.now();
     this.offset = null;
-    this.tried = new Set(); // addresses, since a node was heard that has a master
+    this.tried = new Set(); // addresses tried since the last update from a node with a master
     this.masterlessAt = null;
     this.allowed = null;
   }
 
   start() {
-    this.#go(HOME);
-    setInterval(() => this.#look(), LOOK_MS);
+    this.#connect(HOME);
+    setInterval(() => this.#checkTimeout(), POLL_MS);
     document.addEventListener('visibilitychange', () => {
-      this.heardAt = performance.now();
-      if (document.hidden) this.#leave();
-      else this.#go(this.place);
+      this.receivedAt = performance.now();
+      if (document.hidden) this.#disconnect();
+      else this.#connect(this.node);
     });
   }
 
-  /** The id of the node that has served this page. */
+  /** The ID of the node that served this dashboard. */
   get home() {
     return HOME.node_id;
   }
 
   get isHome() {
-    return this.place === HOME;
+    return this.node === HOME;
   }
 
-  /** For how long nothing has come, in ms. */
+  /** Milliseconds since the last update. */
   get silence() {
-    return performance.now() - this.heardAt;
+    return performance.now() - this.receivedAt;
   }
 
   get isOld() {
     return this.silence > SILENT_MS;
   }
 
-  /** The time of the node that is heard, in ms, running on between its words. */
+  /** The connected node's clock in milliseconds, extrapolated between updates. */
   now() {
     return performance.now() - (this.offset ?? 0);
   }
 
   goHome() {
     this.tried.clear();
-    this.#go(HOME);
+    this.#connect(HOME);
   }
 
-  #leave() {
+  #disconnect() {
     this.source?.close();
     this.source = null;
   }
 
-  #go(place) {
-    this.#leave();
-    this.place = place;
-    this.wentAt = performance.now();
-    const host = place.address ? `${location.protocol}//${place.address}` : location.origin;
-    const query = place.pass && `?pass=${encodeURIComponent(place.pass)}`;
+  #connect(node) {
+    this.#disconnect();
+    this.node = node;
+    this.connectedAt = performance.now();
+    const host = node.address ? `${location.protocol}//${node.address}` : location.origin;
+    const query = node.pass && `?pass=${encodeURIComponent(node.pass)}`;
     const source = new EventSource(`${host}/page/live${query}`);
     this.source = source;
     source.onerror = () => this.source === source && this.#next();
-    source.addEventListener('here', (event) => this.#greeted(JSON.parse(event.data)));
-    source.addEventListener('whole', (event) => this.#hear('whole', JSON.parse(event.data)));
-    source.addEventListener('more', (event) => this.#hear('more', JSON.parse(event.data)));
+    source.addEventListener('here', (event) => this.#onGreeting(JSON.parse(event.data)));
+    source.addEventListener('whole', (event) => this.#onUpdate('whole', JSON.parse(event.data)));
+    source.addEventListener('more', (event) => this.#onUpdate('more', JSON.parse(event.data)));
   }
 
-  #look() {
-    if (this.source && Math.min(this.silence, performance.now() - this.wentAt) > SILENT_MS) this.#next();
+  #checkTimeout() {
+    if (this.source && Math.min(this.silence, performance.now() - this.connectedAt) > SILENT_MS) this.#next();
   }
 
-  /** Try another node; when all were tried, begin anew after a moment. */
+  /** Try the next node. After all have been tried, wait a second and start over. */
   #next() {
-    this.#leave();
-    this.tried.add(this.place.address);
+    this.#disconnect();
+    this.tried.add(this.node.address);
     const next = this.#untried();
     if (next) {
-      this.#go(next);
+      this.#connect(next);
     } else {
       this.tried.clear();
-      setTimeout(() => this.source || document.hidden || this.#go(HOME), 1000);
+      setTimeout(() => this.source || document.hidden || this.#connect(HOME), 1000);
     }
   }
 
   #untried() {
     const others = this.others.filter((other) => other.pass && other.node_id !== HOME.node_id);
-    const places = [HOME, ...others.sort((one, other) => this.rank(one.node_id) - this.rank(other.node_id))];
-    return places.find((place) => place !== this.place && !this.tried.has(place.address));
+    const nodes = [HOME, ...others.sort((one, other) => this.rank(one.node_id) - this.rank(other.node_id))];
+    return nodes.find((node) => node !== this.node && !this.tried.has(node.address));
   }
 
-  /** A node that is cut off from the others knows little: look whether another one knows more. */
-  #judge(hasMaster) {
+  /** Try other nodes if this one has no master, because it may be partitioned from the cluster. */
+  #checkMaster(hasMaster) {
     const now = performance.now();
     if (hasMaster) {
       this.tried.clear();
@@ -116,13 +116,13 @@ export class Feed {
     const since = now - this.masterlessAt;
     if (since > MASTERLESS_MS && this.#untried()) {
       this.#next();
-    } else if (since > PATIENCE_MS) {
+    } else if (since > RETRY_ALL_MS) {
       this.tried.clear();
       this.masterlessAt = null;
     }
   }
 
-  #greeted(here) {
+  #onGreeting(here) {
     if (here.version !== VERSION) {
       if (this.isHome) location.reload();
       else this.#next();
@@ -131,7 +131,7 @@ export class Feed {
     this.others = here.others;
     const addresses = here.others.map((other) => other.address);
     if (this.isHome) {
-      // The page's policy names the nodes that were known when it was loaded.
+      // The Content-Security-Policy only allows the nodes that were known when the dashboard was loaded.
       this.allowed ??= new Set(addresses);
       const isNew = addresses.some((address) => !this.allowed.has(address));
       if (isNew && !document.querySelector('dialog[open]')) location.reload();
@@ -139,15 +139,15 @@ export class Feed {
     this.on.here(here);
   }
 
-  #hear(what, told) {
-    this.heardAt = performance.now();
-    if (this.isHome) HOME.node_id = told.node_id;
-    // What comes late would set the clock back: the least delay of late counts.
-    const offset = this.heardAt - told.now_ms;
+  #onUpdate(what, update) {
+    this.receivedAt = performance.now();
+    if (this.isHome) HOME.node_id = update.node_id;
+    // A delayed update would set the clock back, so follow the smallest recent delay.
+    const offset = this.receivedAt - update.now_ms;
     const ahead = (this.offset ?? offset) - offset;
     if (what === 'whole' || offset < this.offset) this.offset = offset;
     else this.offset += (offset - this.offset) * 0.02;
-    this.on[what](told, ahead);
-    this.#judge(told.master !== null);
+    this.on[what](update, ahead);
+    this.#checkMaster(update.master !== null);
   }
 }

@@ -1,43 +1,43 @@
-// Puts the page together.
+// The dashboard's entry point.
 
 import { Actions } from './actions.js';
-import { find, make, say, show } from './elements.js';
+import { find, make, setText, show } from './elements.js';
 import { Feed } from './feed.js';
-import { count as countDown, news, tellNow } from './now.js';
-import { Picture } from './picture.js';
-import { tellTables } from './tables.js';
+import { count as countDown, announcements, renderSummary } from './summary.js';
+import { Model } from './model.js';
+import { renderTables } from './tables.js';
 import { Timeline } from './timeline.js';
-import { count, length, state } from './words.js';
+import { count, duration, state } from './format.js';
 
-const MANY = 12; // nodes: their lanes are lower then
-const isStill = matchMedia('(prefers-reduced-motion: reduce)');
+const MANY = 12; // with more members than this, the lanes are compact
+const reducedMotion = matchMedia('(prefers-reduced-motion: reduce)');
 
-const picture = new Picture();
+const model = new Model();
 const feed = new Feed(
   {
     here: (here) => actions.allow(here),
-    whole: (told, ahead) => hear(told, () => picture.replace(told, ahead)),
-    more: (told) => hear(told, () => picture.add(told)),
+    whole: (update, ahead) => onUpdate(update, () => model.replace(update, ahead)),
+    more: (update) => onUpdate(update, () => model.add(update)),
   },
-  (id) => (id === picture.view?.master ? 0 : picture.member(id)?.state === 'normal' ? 1 : 2),
+  (id) => (id === model.view?.master ? 0 : model.member(id)?.state === 'normal' ? 1 : 2),
 );
-const actions = new Actions(picture, feed);
-const timeline = new Timeline(find('time'), find('scene'), picture);
+const actions = new Actions(model, feed);
+const timeline = new Timeline(find('time'), find('scene'), model);
 
-function hear(told, take) {
-  const before = picture.view;
-  take();
+function onUpdate(update, apply) {
+  const before = model.view;
+  apply();
   members();
-  tellNow(picture, feed, actions);
+  renderSummary(model, feed, actions);
   countDown(feed.now());
-  tellTables(picture);
+  renderTables(model);
   measures();
-  const said = news(before, picture);
-  if (said) say(find('news'), said);
+  const message = announcements(before, model);
+  if (message) setText(find('announcements'), message);
 }
 
 function members() {
-  const { view } = picture;
+  const { view } = model;
   const addresses = new Map(feed.others.map((other) => [other.node_id, other.address]));
   const lines = view.members.map(({ node_id, name, state, role, vms }) => ({
     node_id, name, state, role, vms, isMaster: node_id === view.master, address: addresses.get(node_id),
@@ -58,41 +58,41 @@ function member(line) {
 }
 
 function measures() {
-  const rate = picture.rate();
-  say(find('rate').querySelector('b'), rate === null ? '–' : count(rate));
-  const latency = picture.latency();
+  const rate = model.rate();
+  setText(find('rate').querySelector('b'), rate === null ? '–' : count(rate));
+  const latency = model.latency();
   const text = latency
-    ? [make('b', '', length(latency.mean)), make('span', '', `up to ${length(latency.slowest)}`)]
-    : [make('span', '', 'nobody waits')];
-  text.push(make('span', 'name', `at ${picture.view.name}`));
+    ? [make('b', '', duration(latency.mean)), make('span', '', `up to ${duration(latency.slowest)}`)]
+    : [make('span', '', 'no recent commits')];
+  text.push(make('span', 'name', `at ${model.view.name}`));
   show(find('latency').querySelector('p'), text.map((each) => each.textContent), () => text);
 }
 
-/** Who is heard, and whether that is old. */
+/** Show which node the updates come from, and warn if the data is stale. */
 function source() {
-  const { view } = picture;
+  const { view } = model;
   document.body.classList.toggle('is-old', feed.isOld);
   const old = find('old');
   old.hidden = !feed.isOld || document.hidden;
   if (!old.hidden) {
-    const who = view ? `${view.name} does not answer. What you see is ${length(feed.silence)} old.` : 'No node answers.';
-    say(old, `${who} Looking for another node…`);
+    const problem = view ? `${view.name} is not responding. This data is ${duration(feed.silence)} old.` : 'No node is responding.';
+    setText(old, `${problem} Trying another node…`);
   }
   if (!view) return;
-  say(find('seen-by'), `live from ${view.name}`);
+  setText(find('seen-by'), `live from ${view.name}`);
   const back = find('back');
   back.hidden = feed.isHome;
-  if (!feed.isHome) say(back, `back to ${picture.name(feed.home)}`);
+  if (!feed.isHome) setText(back, `back to ${model.name(feed.home)}`);
 }
 
-/** Draw, and again when the axis has moved on by a pixel. */
+/** Draw the timeline, and redraw it whenever the time axis has advanced by a pixel. */
 function run() {
-  if (picture.view) {
+  if (model.view) {
     const now = feed.now();
     timeline.draw(now);
     countDown(now);
   }
-  setTimeout(() => requestAnimationFrame(run), isStill.matches ? 1000 : timeline.pixelMs);
+  setTimeout(() => requestAnimationFrame(run), reducedMotion.matches ? 1000 : timeline.pixelMs);
 }
 
 find('back').addEventListener('click', () => feed.goHome());

@@ -1,26 +1,26 @@
-// Draws the last minutes: a lane for each node, the work, and its latency, all on one axis of time that runs on.
+// Draws the timeline: one lane per member, throughput and latency, on a shared scrolling time axis.
 
-import { clock, count, kind, length, state } from './words.js';
+import { clock, count, kind, duration, state } from './format.js';
 
-const FUTURE = 0.2; // this part of the width is still to come
-const LEAST_MS = 0.25; // the lowest latency on its scale, which is logarithmic
+const FUTURE = 0.2; // the fraction of the width that shows the future
+const LEAST_MS = 0.25; // the bottom of the logarithmic latency scale
 const STEPS_S = [10, 30, 60, 120, 300, 600];
-const COLOURS = ['paper', 'raised', 'ink', 'soft', 'faint', 'there', 'away', 'late', 'lost'];
-const BRIEF_MS = 500; // a link that comes so much later than another one is no news
+const COLOURS = ['paper', 'raised', 'ink', 'soft', 'faint', 'normal', 'inactive', 'late', 'lost'];
+const BRIEF_MS = 500; // a link that is down for less than this is not drawn
 
 export class Timeline {
-  constructor(canvas, scene, picture) {
+  constructor(canvas, scene, model) {
     this.canvas = canvas;
     this.scene = scene;
-    this.picture = picture;
-    this.pen = canvas.getContext('2d');
-    this.top = 10; // of the scale of commits
+    this.model = model;
+    this.context = canvas.getContext('2d');
+    this.top = 10; // the top of the throughput scale
     this.measure();
     new ResizeObserver(() => this.measure()).observe(scene);
     matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => this.measure());
   }
 
-  /** Take over sizes and colours from the page. */
+  /** Read sizes and colours from the document. */
   measure() {
     const style = getComputedStyle(document.documentElement);
     this.colour = Object.fromEntries(COLOURS.map((name) => [name, style.getPropertyValue(`--${name}`).trim()]));
@@ -31,7 +31,7 @@ export class Timeline {
     this.height = this.canvas.clientHeight;
     this.canvas.width = Math.round(this.width * density);
     this.canvas.height = Math.round(this.height * density);
-    this.pen.setTransform(density, 0, 0, density, 0, 0);
+    this.context.setTransform(density, 0, 0, density, 0, 0);
     this.density = density;
     this.pxPerMs = (this.em / 16) * (this.width < 500 ? 0.004 : 0.008);
     this.rows = [...this.scene.querySelectorAll('[data-row]')].map((element) => ({
@@ -39,19 +39,19 @@ export class Timeline {
       top: element.offsetTop,
       height: element.offsetHeight,
     }));
-    if (this.now !== undefined) this.draw(this.now); // a canvas of a new size is empty
+    if (this.now !== undefined) this.draw(this.now); // resizing clears the canvas
   }
 
-  /** For how long a picture looks the same. */
+  /** The milliseconds that one device pixel represents. */
   get pixelMs() {
     return 1 / (this.pxPerMs * this.density);
   }
 
   draw(now) {
-    const { pen, width, height } = this;
+    const { context, width, height } = this;
     this.now = now;
     this.nowX = Math.round(width * (1 - FUTURE));
-    pen.clearRect(0, 0, width, height);
+    context.clearRect(0, 0, width, height);
     this.#grid();
     for (const row of this.rows) {
       if (row.name === 'rate') this.#rate(row);
@@ -66,30 +66,30 @@ export class Timeline {
   }
 
   #write(text, x, y, { colour = 'soft', size = 0.75, align = 'left', weight = 400 } = {}) {
-    this.pen.font = `${weight} ${size * this.em}px ${this.font}`;
-    this.pen.fillStyle = this.colour[colour];
-    this.pen.textAlign = align;
-    this.pen.textBaseline = 'middle';
-    this.pen.fillText(text, x, y);
-    return this.pen.measureText(text).width;
+    this.context.font = `${weight} ${size * this.em}px ${this.font}`;
+    this.context.fillStyle = this.colour[colour];
+    this.context.textAlign = align;
+    this.context.textBaseline = 'middle';
+    this.context.fillText(text, x, y);
+    return this.context.measureText(text).width;
   }
 
   #line(x1, y1, x2, y2, colour, width = 1, dash = []) {
-    const { pen } = this;
-    pen.beginPath();
-    pen.setLineDash(dash);
-    pen.strokeStyle = this.colour[colour];
-    pen.lineWidth = width;
-    pen.moveTo(x1, y1);
-    pen.lineTo(x2, y2);
-    pen.stroke();
-    pen.setLineDash([]);
+    const { context } = this;
+    context.beginPath();
+    context.setLineDash(dash);
+    context.strokeStyle = this.colour[colour];
+    context.lineWidth = width;
+    context.moveTo(x1, y1);
+    context.lineTo(x2, y2);
+    context.stroke();
+    context.setLineDash([]);
   }
 
   #grid() {
     const axis = this.rows.find((row) => row.name === 'axis');
     const stepMs = 1000 * (STEPS_S.find((step) => step * 1000 * this.pxPerMs > 6 * this.em) ?? STEPS_S.at(-1));
-    const wall = Date.now() - this.now; // what a clock on the wall is ahead of the node's
+    const wall = Date.now() - this.now; // the offset of the wall clock from the node's clock
     const zone = new Date().getTimezoneOffset() * 60_000;
     const first = this.now - this.nowX / this.pxPerMs;
     let at = Math.ceil((first + wall - zone) / stepMs) * stepMs - wall + zone;
@@ -112,7 +112,7 @@ export class Timeline {
 
   #lane(row, member) {
     const y = row.top + row.height / 2;
-    for (const period of this.picture.periods.values()) {
+    for (const period of this.model.periods.values()) {
       if (period.member !== member) continue;
       const from = Math.max(this.#x(period.since_ms), -20);
       const to = period.until_ms === null ? this.nowX : Math.min(this.#x(period.until_ms), this.nowX);
@@ -122,16 +122,16 @@ export class Timeline {
 
   #period(period, from, to, y, height) {
     if (period.state === 'normal') {
-      this.#bar(from, to, y, (period.is_master ? 0.7 : 0.18) * this.em, 'there');
+      this.#bar(from, to, y, (period.is_master ? 0.7 : 0.18) * this.em, 'normal');
       return;
     }
     if (period.state === 'unlinked' && (period.until_ms ?? this.now) - period.since_ms < BRIEF_MS) return;
     if (period.state === 'catching_up' && to - from < 0.5 * this.em) {
-      this.#bar(from, to, y, 0.18 * this.em, 'away'); // so narrow a block would look like the end of an absence
+      this.#bar(from, to, y, 0.18 * this.em, 'inactive'); // such a narrow block would look like the end of an absence
       return;
     }
     const thick = Math.min(1.7 * this.em, height * 0.7);
-    const colour = { inactive: 'away', catching_up: 'away', stopped: 'soft' }[period.state] ?? 'lost';
+    const colour = { inactive: 'inactive', catching_up: 'inactive', stopped: 'soft' }[period.state] ?? 'lost';
     const isLate = period.due_ms !== null && (period.until_ms ?? this.now) > period.due_ms + 500;
     this.#block(from, to, y, thick, isLate ? 'late' : colour, period.state);
     this.#label(period.kind ? kind(period.kind) : state(period.state), from, to, y, isLate ? 'late' : colour);
@@ -139,25 +139,25 @@ export class Timeline {
   }
 
   #bar(from, to, y, thick, colour) {
-    this.pen.fillStyle = this.colour[colour];
-    this.pen.beginPath();
-    this.pen.roundRect(from, y - thick / 2, to - from, thick, Math.min(thick, to - from) / 2);
-    this.pen.fill();
+    this.context.fillStyle = this.colour[colour];
+    this.context.beginPath();
+    this.context.roundRect(from, y - thick / 2, to - from, thick, Math.min(thick, to - from) / 2);
+    this.context.fill();
   }
 
-  /** Away is striped, catching up is dotted, and what nobody has announced is crossed. */
+  /** Draw a period's block: striped if inactive, dotted if catching up, crossed if unannounced. */
   #block(from, to, y, thick, colour, standing) {
-    const { pen } = this;
+    const { context } = this;
     const shape = new Path2D();
     shape.roundRect(from, y - thick / 2, to - from, thick, Math.min(0.3 * this.em, (to - from) / 2));
-    pen.save();
-    pen.fillStyle = this.colour.paper;
-    pen.fill(shape);
-    pen.globalAlpha = 0.16;
-    pen.fillStyle = this.colour[colour];
-    pen.fill(shape);
-    pen.clip(shape);
-    pen.globalAlpha = 0.4;
+    context.save();
+    context.fillStyle = this.colour.paper;
+    context.fill(shape);
+    context.globalAlpha = 0.16;
+    context.fillStyle = this.colour[colour];
+    context.fill(shape);
+    context.clip(shape);
+    context.globalAlpha = 0.4;
     const step = 0.6 * this.em;
     const slants = { inactive: [1], catching_up: [0] }[standing] ?? [1, -1];
     for (const slant of slants) {
@@ -166,31 +166,31 @@ export class Timeline {
         this.#line(x - run, y + thick / 2, x + run, y - thick / 2, colour, 1, slant ? [] : [2, 3]);
       }
     }
-    pen.restore();
-    pen.strokeStyle = this.colour[colour];
-    pen.lineWidth = 1.5;
-    pen.stroke(shape);
+    context.restore();
+    context.strokeStyle = this.colour[colour];
+    context.lineWidth = 1.5;
+    context.stroke(shape);
   }
 
   #label(text, from, to, y, colour) {
-    const { pen } = this;
-    pen.font = `600 ${0.75 * this.em}px ${this.font}`;
-    const width = pen.measureText(text).width;
+    const { context } = this;
+    context.font = `600 ${0.75 * this.em}px ${this.font}`;
+    const width = context.measureText(text).width;
     const start = Math.max(from, 0) + 0.5 * this.em;
     if (start + width + 0.5 * this.em > to) return;
-    pen.fillStyle = this.colour.paper;
-    pen.fillRect(start - 3, y - 0.55 * this.em, width + 6, 1.1 * this.em);
+    context.fillStyle = this.colour.paper;
+    context.fillRect(start - 3, y - 0.55 * this.em, width + 6, 1.1 * this.em);
     this.#write(text, start, y, { colour, weight: 600 });
   }
 
-  /** The mark that the lane runs towards: the end of the absence, as announced. */
+  /** Draw the mark for the announced end of an absence. */
   #due(due, y, thick, isLate) {
     const edge = this.width - 0.5 * this.em;
     const x = Math.min(this.#x(due), edge);
-    const colour = isLate ? 'late' : 'away';
+    const colour = isLate ? 'late' : 'inactive';
     if (!isLate) this.#line(this.nowX, y, x, y, colour, 1.5, [2, 4]);
     this.#line(x, y - thick / 2 - 3, x, y + thick / 2 + 3, colour, 3);
-    const when = this.#x(due) > edge ? `${length(due - this.now)} ›` : clock(new Date(Date.now() + due - this.now));
+    const when = this.#x(due) > edge ? `${duration(due - this.now)} ›` : clock(new Date(Date.now() + due - this.now));
     if (!isLate && x - this.nowX > 6 * this.em) {
       this.#write(when, x - 0.4 * this.em, y - 0.65 * this.em, { colour, align: 'right', weight: 600 });
     } else if (!isLate && x + 5 * this.em < this.width) {
@@ -198,14 +198,14 @@ export class Timeline {
     }
   }
 
-  // --- work ---
+  // --- throughput and latency ---
 
-  /** Samples in view, in runs: while the node stood still itself there are none. */
+  /** Return the visible samples as contiguous segments. There are none while the node itself was paused. */
   #runs() {
     const first = this.now - (this.nowX + 20) / this.pxPerMs;
     const runs = [];
     let before = null;
-    for (const sample of this.picture.samples) {
+    for (const sample of this.model.samples) {
       if (before && sample[0] >= first) {
         const lasted = sample[0] - before[0];
         if (lasted > 1500 || !runs.length) runs.push([]);
@@ -217,7 +217,7 @@ export class Timeline {
   }
 
   #rate(row) {
-    const { pen } = this;
+    const { context } = this;
     const runs = this.#runs().map((run) =>
       run.map(({ at, lasted, sample }, place) => {
         const earlier = run[Math.max(0, place - 1)];
@@ -232,39 +232,39 @@ export class Timeline {
     const y = (value) => bottom - (room * Math.min(value, this.top)) / this.top;
     this.#scale(y(wanted), count(wanted));
     for (const run of runs) {
-      pen.beginPath();
-      run.forEach((point) => pen.lineTo(this.#x(point.at), y(point.value)));
-      pen.strokeStyle = this.colour.there;
-      pen.lineWidth = 1.5;
-      pen.lineJoin = 'round';
-      pen.stroke();
-      pen.lineTo(this.#x(run.at(-1).at), bottom);
-      pen.lineTo(this.#x(run[0].at), bottom);
-      pen.globalAlpha = 0.18;
-      pen.fillStyle = this.colour.there;
-      pen.fill();
-      pen.globalAlpha = 1;
+      context.beginPath();
+      run.forEach((point) => context.lineTo(this.#x(point.at), y(point.value)));
+      context.strokeStyle = this.colour.normal;
+      context.lineWidth = 1.5;
+      context.lineJoin = 'round';
+      context.stroke();
+      context.lineTo(this.#x(run.at(-1).at), bottom);
+      context.lineTo(this.#x(run[0].at), bottom);
+      context.globalAlpha = 0.18;
+      context.fillStyle = this.colour.normal;
+      context.fill();
+      context.globalAlpha = 1;
     }
     this.#line(0, bottom, this.nowX, bottom, 'faint');
   }
 
-  /** A stroke from the mean to the slowest of each moment, on a logarithmic scale. */
+  /** Draw a stroke from the mean to the maximum latency of each sample, on a logarithmic scale. */
   #latency(row) {
-    const { pen } = this;
+    const { context } = this;
     const answered = this.#runs().flat().filter(({ sample }) => sample[2]);
     const slowest = Math.max(100, ...answered.map(({ sample }) => sample[4]));
     const bottom = row.top + row.height - 0.5 * this.em;
     const room = row.height - 1.5 * this.em;
     const y = (ms) => bottom - (room * Math.log(Math.max(ms, LEAST_MS) / LEAST_MS)) / Math.log(slowest / LEAST_MS);
-    for (const ms of [1, 10, 100, 1000].filter((each) => each <= slowest)) this.#scale(y(ms), length(ms));
+    for (const ms of [1, 10, 100, 1000].filter((each) => each <= slowest)) this.#scale(y(ms), duration(ms));
     const wide = Math.max(1.5, 250 * this.pxPerMs);
     for (const { at, sample } of answered) {
       const mean = sample[3] / 1000;
-      pen.fillStyle = this.colour[sample[4] > 1000 ? 'late' : 'there'];
-      pen.globalAlpha = 0.3;
-      pen.fillRect(this.#x(at) - wide, y(sample[4]), wide, Math.max(1, y(mean) - y(sample[4])));
-      pen.globalAlpha = 1;
-      pen.fillRect(this.#x(at) - wide, y(mean) - 1, wide + 0.5, 2);
+      context.fillStyle = this.colour[sample[4] > 1000 ? 'late' : 'normal'];
+      context.globalAlpha = 0.3;
+      context.fillRect(this.#x(at) - wide, y(sample[4]), wide, Math.max(1, y(mean) - y(sample[4])));
+      context.globalAlpha = 1;
+      context.fillRect(this.#x(at) - wide, y(mean) - 1, wide + 0.5, 2);
     }
   }
 
@@ -274,7 +274,7 @@ export class Timeline {
   }
 }
 
-/** The next number that begins with 1, 2 or 5 and has only zeros behind that. */
+/** Round up to 1, 2 or 5 times a power of ten. */
 function roundUp(number) {
   const unit = 10 ** Math.floor(Math.log10(number));
   return unit * [1, 2, 5, 10].find((each) => each * unit >= number);

@@ -1,21 +1,21 @@
-// Times, sizes and standings in words.
+// Formats durations, sizes, absence kinds and standings for display.
 
 const KINDS = {
-  migrate_out: 'migration', migrate_in: 'migration', vcpu: 'change of CPUs', memory: 'change of memory',
-  device: 'change of devices', network: 'change of network', storage: 'change of storage',
-  vswitch: 'change of its switch', freeze: 'freeze', snapshot: 'snapshot', suspend: 'suspension', reboot: 'reboot',
-  redeploy: 'redeployment', custom: 'change',
+  migrate_out: 'migration', migrate_in: 'migration', vcpu: 'vCPU change', memory: 'memory change',
+  device: 'device change', network: 'network change', storage: 'storage change',
+  vswitch: 'virtual switch change', freeze: 'freeze', snapshot: 'VM snapshot', suspend: 'suspend', reboot: 'reboot',
+  redeploy: 'redeployment', custom: 'custom change',
 };
 
 const STATES = {
-  normal: 'there', inactive: 'away', catching_up: 'catching up', failed: 'failed', unlinked: 'no link',
-  stopped: 'stopped', joining: 'not joined yet', other_disk: 'has another disk',
+  normal: 'normal', inactive: 'inactive', catching_up: 'catching up', failed: 'failed', unlinked: 'unreachable',
+  stopped: 'stopped', joining: 'not joined yet', other_disk: 'unregistered disk',
 };
 
 export const kind = (name) => (Object.hasOwn(KINDS, name) ? KINDS[name] : String(name));
 export const state = (name) => (Object.hasOwn(STATES, name) ? STATES[name] : String(name));
 
-export function length(ms) {
+export function duration(ms) {
   if (ms < 995) return `${Math.max(1, Math.round(ms))} ms`;
   if (ms < 9950) return `${(ms / 1000).toFixed(1)} s`;
   const s = Math.round(ms / 1000);
@@ -36,7 +36,7 @@ export function size(bytes) {
 
 export const count = (number) => Math.round(number).toLocaleString('en');
 
-/** A time of day; with the date if that is another one. */
+/** Format a time of day, with the date if it is not today. */
 export function clock(date, withSeconds = true) {
   const parts = { hour: '2-digit', minute: '2-digit', hourCycle: 'h23', ...(withSeconds && { second: '2-digit' }) };
   const time = date.toLocaleTimeString([], parts);

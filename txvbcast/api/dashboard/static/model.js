@@ -1,41 +1,41 @@
-// What is known of the last minutes, as the node that is heard tells it. Moments are milliseconds of that node's clock.
+// The data of the last ten minutes, as reported by the connected node. Times are in milliseconds of that node's clock.
 
 const PAST_MS = 600_000;
-const GAP_MS = 1000; // without a sample: the node stood still itself, or did not run
-const NEAR_MS = 100; // two samples of one moment
+const GAP_MS = 1000; // a longer gap between samples means that the node was paused or down
+const NEAR_MS = 100; // samples closer than this are duplicates
 
-export class Picture {
-  samples = []; // when, transactions, flights, their mean latency in µs, that of the slowest in ms
+export class Model {
+  samples = []; // time, transactions, flights, mean latency in µs, maximum latency in ms
   periods = new Map();
   view = null;
 
   /**
-   * Another node is heard, or this one anew. What it says counts; of what others have said before, that stays of which
-   * it knows nothing. Its clock is `ahead` of theirs by so much.
+   * Load the full state after connecting to a node. Earlier data is kept only for the times that the new data does not
+   * cover. The node's clock is `ahead` milliseconds ahead of the previous node's.
    */
-  replace(told, ahead) {
+  replace(update, ahead) {
     const samples = this.samples.map(([at, ...work]) => [at + ahead, ...work]);
     const periods = [...this.periods.values()].map((period) => moved(period, ahead));
-    const first = Math.min(told.now_ms, ...told.periods.map((period) => period.since_ms));
-    this.samples = missing(samples, told.samples);
+    const first = Math.min(update.now_ms, ...update.periods.map((period) => period.since_ms));
+    this.samples = missing(samples, update.samples);
     this.periods.clear();
     for (const period of periods.filter((each) => each.since_ms < first)) {
       this.#keep({ ...period, until_ms: Math.min(period.until_ms ?? first, first) });
     }
-    this.add({ ...told, samples: [] });
-    this.samples = [...this.samples, ...told.samples].sort(([one], [other]) => one - other);
+    this.add({ ...update, samples: [] });
+    this.samples = [...this.samples, ...update.samples].sort(([one], [other]) => one - other);
   }
 
   #keep(period) {
     this.periods.set(`${period.member} ${period.since_ms}`, period);
   }
 
-  add(told) {
+  add(update) {
     const latest = this.samples.at(-1)?.[0] ?? -Infinity;
-    this.samples.push(...told.samples.filter(([at]) => at > latest));
-    told.periods.forEach((period) => this.#keep(period));
-    this.view = told;
-    const oldest = told.now_ms - PAST_MS;
+    this.samples.push(...update.samples.filter(([at]) => at > latest));
+    update.periods.forEach((period) => this.#keep(period));
+    this.view = update;
+    const oldest = update.now_ms - PAST_MS;
     const first = this.samples.findIndex(([at]) => at >= oldest);
     if (first > 0) this.samples.splice(0, first);
     for (const [key, period] of this.periods) {
@@ -47,20 +47,20 @@ export class Picture {
     return this.view?.members.find((member) => member.node_id === id);
   }
 
-  /** How a node is called, for people. */
+  /** Return a node's display name. */
   name(id) {
     return this.member(id)?.name ?? `node ${id}`;
   }
 
-  /** Commits a second, over the last second; null: the node is away itself, or has only begun. */
+  /** Return the transactions per second over the last second, or null if the node is absent or has just started. */
   rate() {
     const last = this.samples.slice(-5);
     if (last.length < 2 || this.view.now_ms - last.at(-1)[0] > 2 * GAP_MS) return null;
-    const performed = last.slice(1).reduce((sum, sample) => sum + sample[1], 0);
-    return (1000 * performed) / (last.at(-1)[0] - last[0][0]);
+    const applied = last.slice(1).reduce((sum, sample) => sum + sample[1], 0);
+    return (1000 * applied) / (last.at(-1)[0] - last[0][0]);
   }
 
-  /** Of the last few seconds, the mean latency in ms and that of the slowest; null: nobody waited for a commit. */
+  /** Return the mean and maximum commit latency of the last few seconds in ms, or null if there were no commits. */
   latency() {
     const last = this.samples.slice(-20).filter((sample) => sample[2]);
     const flights = last.reduce((sum, sample) => sum + sample[2], 0);
@@ -77,12 +77,12 @@ const moved = (period, ahead) => ({
   due_ms: period.due_ms && period.due_ms + ahead,
 });
 
-/** Those of `samples` that are from where `others` have a gap, both in the order of time. */
+/** Return the `samples` that fall into gaps of `others`. Both must be sorted by time. */
 function missing(samples, others) {
   let next = 0;
   return samples.filter(([at]) => {
     while (next < others.length && others[next][0] < at) next += 1;
-    const [before, behind] = [others[next - 1]?.[0] ?? -Infinity, others[next]?.[0] ?? Infinity];
-    return behind - before > GAP_MS && Math.min(at - before, behind - at) > NEAR_MS;
+    const [before, after] = [others[next - 1]?.[0] ?? -Infinity, others[next]?.[0] ?? Infinity];
+    return after - before > GAP_MS && Math.min(at - before, after - at) > NEAR_MS;
   });
 }

@@ -1,0 +1,119 @@
+// The summary at the top: the master, and every member that is not normal.
+
+import { find, make, setText, show } from './elements.js';
+import { clock, kind, duration, state } from './format.js';
+
+const TIMED = new Map(); // countdown elements, with their deadlines on the node's clock
+
+export function renderSummary(model, feed, actions) {
+  const { view } = model;
+  const others = view.members.filter((member) => member.state !== 'normal');
+  const inputs = [view.master, view.hindrance, view.members.map((each) => [each.node_id, each.name, each.state])];
+  show(find('headline'), inputs, () => headline(model, others));
+  const lines = others.map((member) => ({
+    ...member,
+    ...dueTimes(model, member.node_id),
+    change: feed.isHome ? view.changes.find((change) => change.member === member.node_id)?.change_id : undefined,
+  }));
+  const problems = problemsOf(view);
+  show(find('lines'), [lines.map(renderKey), problems, actions.mayOperate], () => {
+    TIMED.clear();
+    return [...lines.map((line) => sentence(line, actions)), ...problems.map((text) => make('li', 'lost', text))];
+  });
+  setText(find('cluster'), view.cluster);
+  document.title = `${title(model)} · ${view.cluster}`;
+}
+
+/** Describe the connected node's disk and adapter problems. */
+function problemsOf({ name, disk, adapters }) {
+  const disconnected = adapters.filter((adapter) => adapter.state === 'lost');
+  return [
+    ...(disk?.standing_ms ? [`Disk on ${name} is stalled.`] : []),
+    ...(disk?.shortage ? [`Disk on ${name} is low on space: ${disk.shortage}.`] : []),
+    ...disconnected.map((each) => `Adapter ${each.adapter} on ${name} is disconnected: ${each.problem}.`),
+  ];
+}
+
+/** Update the countdowns. */
+export function count(now) {
+  for (const [element, moment] of TIMED) {
+    const left = moment - now;
+    setText(element, left > 0 ? `${seconds(left)} left` : `${seconds(-left)} overdue`);
+    element.parentElement.classList.toggle('late', left < -500);
+  }
+}
+
+const seconds = (ms) => (ms < 120_000 ? `${Math.ceil(ms / 1000)} s` : duration(ms));
+
+const renderKey = ({ node_id, name, state, kind, due, missed, change }) => [node_id, name, state, kind, near(due), near(missed), change];
+const near = (moment) => moment && Math.round(moment / 500);
+
+/** Return when a member's absence is due to end and, if it failed by being overdue, the deadline that it missed. */
+function dueTimes(model, id) {
+  const periods = [...model.periods.values()].filter((period) => period.member === id);
+  const open = periods.find((period) => period.until_ms === null);
+  const before = periods.find((period) => period.until_ms === open?.since_ms && period.state === 'inactive');
+  return { due: open?.due_ms ?? null, missed: (open?.state === 'failed' && before?.due_ms) || null };
+}
+
+function title(model) {
+  const { master, members } = model.view;
+  const missing = members.filter((member) => member.state !== 'normal').length;
+  const led = master === null ? 'No master' : `${model.name(master)} is master`;
+  return missing ? `${led}, ${missing} unavailable` : led;
+}
+
+function headline(model, others) {
+  const { master, hindrance, members, needed, voters } = model.view;
+  if (master === null) {
+    const why = hindrance || `a quorum needs ${needed} of ${voters} voters`;
+    return ['No master. ', make('span', 'calm', `Cannot commit: ${why}.`)];
+  }
+  const rest = others.length ? `${members.length - others.length} of ${members.length} members are normal.` : allNormal(members.length);
+  return [`${model.name(master)} is master. `, make('span', 'calm', rest)];
+}
+
+const allNormal = (nodes) => (nodes === 1 ? 'It is the only member.' : `All ${nodes} members are normal.`);
+
+function sentence(member, actions) {
+  const item = make('li', { inactive: '', catching_up: '', stopped: 'stopped' }[member.state] ?? 'lost');
+  item.append(make('b', '', member.name), ` ${describe(member)}`);
+  const time = (moment) => make('span', 'time', clock(new Date(Date.now() + moment - actions.now())));
+  if (member.missed !== null) item.append(' since ', time(member.missed));
+  if (member.due !== null) {
+    const left = make('span', 'left');
+    item.append(' until ', time(member.due), ' — ', left);
+    TIMED.set(left, member.due);
+  }
+  if (member.change !== undefined && actions.mayOperate) {
+    const button = make('button', 'quiet', 'End absence');
+    button.setAttribute('aria-label', `End the absence of ${member.name}`);
+    button.addEventListener('click', () => actions.end(member.change, button));
+    item.append(' ', button);
+  }
+  return item;
+}
+
+function describe(member) {
+  if (member.state === 'inactive') return member.kind ? `is inactive (${kind(member.kind)})` : 'is inactive';
+  if (member.state === 'catching_up') return 'is catching up';
+  if (member.state === 'stopped') return 'was stopped';
+  if (member.missed) return 'has failed: its absence is overdue';
+  if (member.state === 'failed') return 'has failed: it became unreachable without announcing an absence';
+  if (member.state === 'unlinked') return 'is unreachable from this node';
+  return member.state === 'joining' ? 'has not joined yet' : state(member.state);
+}
+
+/** Describe the changes since the previous update, for screen readers. */
+export function announcements(before, model) {
+  const { view } = model;
+  if (!before) return '';
+  const was = new Map(before.members.map((member) => [member.node_id, member.state]));
+  const messages = view.members
+    .filter((member) => was.get(member.node_id) !== member.state)
+    .map((member) => `${member.name} ${member.state === 'normal' ? 'is normal' : describe({ ...member, ...dueTimes(model, member.node_id) })}.`);
+  if (before.master !== view.master) {
+    messages.push(view.master === null ? 'No master.' : `${model.name(view.master)} is master.`);
+  }
+  return messages.join(' ');
+}
