@@ -44,7 +44,7 @@ class RedactorTests(unittest.SynchronousTestCase):
     def test_text_without_secrets_is_unchanged(self) -> None:
         for text in (
             "node_inactive node 1: it announced its absence (freeze) (standing inactive, expected_ms 4000)",
-            "adapter qmp hears unix:/run/guest.sock",
+            "adapter qmp connected to unix:/run/guest.sock",
             "it ended with exit code 3",
             "key 'greeting' has version 4, the transaction expects version 1",
         ):
