@@ -1,4 +1,4 @@
-"""Writes a manual page for each command of ``vbcast``, from what the command says of itself.
+"""Generate a manual page for each ``vbcast`` command from its help text.
 
 Usage: ``python debian/manpages.py FOLDER``
 """
@@ -16,17 +16,17 @@ import click
 
 from txvbcast.cli.main import root
 
-#: A width at which click breaks no line.
+#: Wide enough that click never wraps a line.
 _COLUMNS = 10_000
 
 
 def escaped(text: str) -> str:
-    """``text`` as roff has it; no line of it is taken for a request."""
+    """Escape ``text`` for roff, so that no line is interpreted as a roff request."""
     return re.sub(r"(?m)^(?=[.'])", r"\\&", text.replace("\\", "\\e").replace("-", "\\-"))
 
 
 def page(command: click.Command, context: click.Context) -> str:
-    """The manual page of one command."""
+    """Return the roff source of one command's manual page."""
     name = context.command_path.replace(" ", "-")
     sections = [
         ("NAME", f"{escaped(name)} \\- {escaped(command.get_short_help_str(_COLUMNS).rstrip('.'))}"),
@@ -41,12 +41,12 @@ def page(command: click.Command, context: click.Context) -> str:
 
 
 def _description(text: str) -> str:
-    """The paragraphs of a help text."""
+    """Convert a help text to roff paragraphs."""
     return "\n.PP\n".join(_paragraph(each) for each in inspect.cleandoc(text).split("\n\n"))
 
 
 def _paragraph(text: str) -> str:
-    """One of them; the lines of those that begin with a backspace stay as they are."""
+    """Convert one paragraph to roff. Line breaks are kept if it starts with click's backspace marker."""
     if text.startswith("\b\n"):
         return f".nf\n{escaped(text[2:])}\n.fi"
     return escaped(text)
@@ -74,7 +74,7 @@ def _related(context: click.Context) -> str:
 
 
 def inner_contexts(context: click.Context) -> Iterator[click.Context]:
-    """Those of the commands of a group; of another command there are none."""
+    """Yield a context for each subcommand, or nothing if the command is not a group."""
     group = context.command
     if isinstance(group, click.Group):
         for name in group.list_commands(context):
@@ -84,7 +84,7 @@ def inner_contexts(context: click.Context) -> Iterator[click.Context]:
 
 
 def write(context: click.Context, folder: Path) -> None:
-    """Write the page of a command, and of those within it."""
+    """Write the manual pages of a command and all its subcommands to ``folder``."""
     name = context.command_path.replace(" ", "-")
     (folder / f"{name}.1").write_text(page(context.command, context), encoding="utf-8")
     for inner in inner_contexts(context):

@@ -1,4 +1,4 @@
-"""``vbcast backup``, ``restore`` and ``verify``: what they say, and what is left when something is wrong."""
+"""Tests of ``vbcast backup``, ``restore`` and ``verify``: their output, and the files left after a failure."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ AS_OF = f"cluster name as of seq 300, {MADE}"
 
 
 def make(last: int = 300) -> bytes:
-    """A backup without a state."""
+    """Return a backup that has log entries but no snapshot."""
     return b"".join(pack(title(last), (), pieces(1, last)))
 
 
 def chunked(data: bytes, end: bytes = b"0\r\n\r\n") -> bytes:
-    """An answer that ends as it should, or not."""
+    """Return a chunked HTTP response with ``data``. Pass another ``end`` to truncate it."""
     return b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(data), data) + end
 
 
 class BackupCase(CliCase):
-    """A folder, and a backup."""
+    """A test case with a temporary folder and the bytes of a backup."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -46,17 +46,14 @@ class BackupCase(CliCase):
         self.data = make()
 
     def file(self, data: bytes, name: str = "backup") -> str:
-        """One that holds this."""
+        """Write ``data`` to a file in the folder, and return its path."""
         path = self.folder / name
         path.write_bytes(data)
         return str(path)
 
 
-class Backup(BackupCase):
-    """From a node to a file."""
-
-    async def test_file(self) -> None:
-        """What the node sends, byte by byte, and what it is."""
+class BackupTests(BackupCase):
+    async def test_backup_is_written_unchanged_and_summarized(self) -> None:
         path = self.folder / "new"
         size = f"{len(self.data) / 1024:.1f}KiB"
         text = await self.text("backup", str(path), node=self.canned(chunked(self.data)))
@@ -66,19 +63,17 @@ class Backup(BackupCase):
         facts = {"seq": 300, "cluster": "name", "cluster_id": "id", "made_by": 2, "made": 7.25}
         self.assertEqual(document, {"file": str(path), "bytes": len(self.data), **facts})
 
-    async def test_stdout(self) -> None:
-        """What it is goes to stderr."""
+    async def test_backup_to_stdout_prints_summary_on_stderr(self) -> None:
         code, out, err = await self.run_here("backup", "-", node=self.canned(chunked(self.data)))
         self.assertEqual((code, out), (0, self.data))
         self.assertTrue(err.startswith("stdout: ") and err.endswith(f"{AS_OF}\n"), err)
 
-    async def test_not_complete(self) -> None:
-        """No file appears, and one that was there stays: the node ends it, the disk has damaged it, it is none."""
+    async def test_incomplete_or_corrupt_backup_creates_and_replaces_no_file(self) -> None:
         before = self.file(b"before")
         damaged = bytearray(self.data)
         damaged[5000] ^= 1
         cases = [
-            (chunked(self.data[:9000], end=b""), 3, "the backup is not complete, and the node's log says why"),
+            (chunked(self.data[:9000], end=b""), 3, "the backup is incomplete, see the node's log"),
             (chunked(self.data[:9000]), 1, "it is cut off"),
             (chunked(bytes(damaged)), 1, "the backup was damaged, at byte "),
             (chunked(b"hello"), 1, "it is no backup"),
@@ -89,8 +84,7 @@ class Backup(BackupCase):
                 self.assertEqual([each.name for each in self.folder.iterdir()], ["backup"])
         self.assertEqual(Path(before).read_bytes(), b"before")
 
-    async def test_interrupted(self) -> None:
-        """Ctrl-C, and a disk that is full."""
+    async def test_ctrl_c_leaves_no_file_and_full_disk_is_reported(self) -> None:
         answer = chunked(self.data[:9000], end=b"")
         child = self.start("backup", str(self.folder / "new"), VBCAST_NODE=self.canned(answer, closes=False))
         await until(lambda: list(self.folder.iterdir()))
@@ -100,9 +94,7 @@ class Backup(BackupCase):
         await self.fails(74, "backup", "/dev/full", node=self.canned(chunked(self.data)), says="No space left")
 
 
-class Restore(BackupCase):
-    """From a file to a cluster."""
-
+class RestoreTests(BackupCase):
     def setUp(self) -> None:
         super().setUp()
         self.new = self.folder / "new"
@@ -110,20 +102,19 @@ class Restore(BackupCase):
         self.backup = self.file(self.data)
 
     def data_dir(self, node_id: int = 1) -> Path:
-        """Of a node of the new cluster."""
+        """Return the data directory of a node of the new cluster."""
         return self.new / f"node{node_id}"
 
     async def refused(self, *words: str, says: str, code: int = 1, **options: Any) -> None:
-        """Nothing was written."""
+        """Assert that the restore fails with the given message and writes nothing."""
         await self.fails(code, "restore", *words, says=says, **options)
         left = [path.name for k in (1, 2, 3) if self.data_dir(k).exists() for path in self.data_dir(k).iterdir()]
         self.assertLessEqual(set(left), {"lock", "bootstrap-permit"})
 
-    async def test_done(self) -> None:
-        """The first node, or another one, has the log."""
+    async def test_log_is_restored_to_the_first_node_by_default(self) -> None:
         text = await self.text("restore", self.backup, str(self.new))
-        waits = "Start all nodes of the new cluster: it goes on when every one is there (3).\n"
-        self.assertEqual(text, f"{self.data_dir()} has {AS_OF}.\n{waits}")
+        waits = "Start all nodes of the new cluster (3). It resumes once all are up.\n"
+        self.assertEqual(text, f"Restored to {self.data_dir()}: {AS_OF}.\n{waits}")
         self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", "bootstrap-permit", DATABASE_NAME})
         log = list(dump(self.data_dir()))
         self.assertEqual([each.flight and each.flight.items for each in log[:-1]], self.items(entries(1, 300)))
@@ -131,11 +122,10 @@ class Restore(BackupCase):
         self.assertEqual((found["committed"], found["last_seq"], found["begin"]), (300, 301, 0))
 
     def items(self, log: tuple[Entry, ...]) -> list[object]:
-        """Their payloads."""
+        """Return the payloads of each entry in ``log``."""
         return [each.flight.items for each in log if each.flight is not None]
 
-    async def test_other_node(self) -> None:
-        """With a state, from stdin."""
+    async def test_backup_with_snapshot_is_restored_from_stdin_to_the_chosen_node(self) -> None:
         state = packed([run(0, 3), run(3, 5)])
         data = b"".join(pack(title(7, state), [state], pieces(6, 7)))
         document = await self.to_json("restore", "-", str(self.new), "--node", "2", stdin=data)
@@ -143,11 +133,10 @@ class Restore(BackupCase):
         found = inspect(self.data_dir(2))
         self.assertEqual((found["begin"], found["committed"], found["last_seq"]), (5, 7, 8))
         text = await self.text("verify", str(self.data_dir(2)))
-        self.assertIn("data of node 2: a state as of seq 5, and the log up to seq 8", text)
+        self.assertIn("data of node 2: snapshot at seq 5, and log up to seq 8", text)
         await self.fails(1, "restore", self.backup, str(self.new), says="node2 is not empty")
 
-    async def test_wrong_files(self) -> None:
-        """They are told apart; afterwards the right one can be restored."""
+    async def test_invalid_backups_are_rejected_and_a_valid_one_can_follow(self) -> None:
         damaged = bytearray(self.data)
         damaged[-100] ^= 1
         cases = [
@@ -162,18 +151,18 @@ class Restore(BackupCase):
             await self.refused(self.file(data, "wrong"), str(self.new), says=says)
         await self.text("restore", self.backup, str(self.new))
 
-    async def test_wrong_places(self) -> None:
-        """Only the directory of a new cluster will do."""
+    async def test_directory_that_is_not_a_new_cluster_is_rejected(self) -> None:
         empty = self.folder / "empty"
         empty.mkdir()
-        await self.refused(self.backup, str(empty), says="make a new cluster there with 'vbcast init'")
-        await self.refused(self.backup, str(self.data_dir()), says="make a new cluster there with 'vbcast init'")
-        await self.refused(self.backup, str(self.new), "--node", "4", says="has no node 4; there are: 1, 2, 3", code=2)
+        await self.refused(self.backup, str(empty), says="create a new cluster there with 'vbcast init'")
+        await self.refused(self.backup, str(self.data_dir()), says="create a new cluster there with 'vbcast init'")
+        await self.refused(
+            self.backup, str(self.new), "--node", "4", says="has no node 4; its nodes are: 1, 2, 3", code=2
+        )
         await self.refused(self.backup, str(self.folder / "none"), says="does not exist", code=2)
         await self.refused(str(self.folder), str(self.new), says="is a directory", code=2)
 
-    async def test_used_cluster(self) -> None:
-        """A node of it has run; its data directory; something else is in one."""
+    async def test_cluster_with_a_used_data_directory_is_rejected(self) -> None:
         config = load(self.configs[2])
         store, _ = SqliteStore.open(config.data_dir, 3, config.cluster_id, reactor, self.fail)
         await store.close()
@@ -186,14 +175,13 @@ class Restore(BackupCase):
         await self.fails(1, "restore", self.backup, str(self.new), says="node1 is not empty")
         self.assertEqual((self.data_dir() / "notes").read_text(), "mine")
 
-    async def test_same_cluster(self) -> None:
-        """Its other nodes may still be there."""
+    async def test_restore_into_the_original_cluster_is_rejected(self) -> None:
+        """The original cluster's other nodes may still be running."""
         for path in self.configs:
             path.write_text(path.read_text().replace(load(path).cluster_id, "id"))
         await self.refused(self.backup, str(self.new), says="the backup is of this very cluster, new")
 
-    async def test_crash(self) -> None:
-        """The node does not begin without what it should have; the next restore does not mind."""
+    async def test_crashed_restore_blocks_the_node_until_it_is_repeated(self) -> None:
         command = [sys.executable, "-m", "txvbcast.cli.main", "restore", "-", str(self.new)]
         with subprocess.Popen(command, stdin=subprocess.PIPE, env=os.environ) as process:
             assert process.stdin is not None
@@ -209,19 +197,15 @@ class Restore(BackupCase):
         self.assertEqual({path.name for path in self.data_dir().iterdir()}, {"lock", "bootstrap-permit", DATABASE_NAME})
 
 
-class Verify(BackupCase):
-    """Of what is there."""
-
-    async def test_backup(self) -> None:
-        """In order, or not."""
+class VerifyTests(BackupCase):
+    async def test_intact_backup_passes_and_truncated_backup_fails(self) -> None:
         path = self.file(self.data)
-        self.assertEqual(await self.text("verify", path), f"{path} is in order: {AS_OF}\n")
+        self.assertEqual(await self.text("verify", path), f"{path} is intact: {AS_OF}\n")
         self.assertEqual((await self.to_json("verify", path))["seq"], 300)
         document = await self.to_json("verify", self.file(self.data[:-1]), code=1)
         self.assertEqual(document["type"], "urn:txvbcast:error:damaged")
         self.assertIn(f"{path}: the backup was damaged, at byte ", document["detail"])
 
-    async def test_nothing(self) -> None:
-        """A path that is not there, and a directory without data."""
+    async def test_missing_path_and_directory_without_data_are_reported(self) -> None:
         await self.fails(2, "verify", str(self.folder / "none"), says="does not exist")
         await self.fails(1, "verify", str(self.folder), says="log.sqlite is not there")

@@ -1,4 +1,4 @@
-"""``vbcast cert``."""
+"""Tests of ``vbcast cert``."""
 
 from __future__ import annotations
 
@@ -24,25 +24,25 @@ DAY = datetime.timedelta(days=1)
 
 
 class CertTests(unittest.TestCase):
-    """On the directory of a cluster with one node."""
+    """Tests on the certificate directory of a single-node cluster."""
 
     def setUp(self) -> None:
         self.now = datetime.datetime.now(datetime.UTC)
-        self.there = CertDirectory(Path(self.mktemp()))
-        self.there.path.mkdir()
-        self.there.found("rack", CLUSTER, self.now)
-        self.there.add_node(NodeIdentity(CLUSTER, 1), self.now, ["alpha"])
-        self.there.add_user("admin", self.now, 20 * DAY)
+        self.certs = CertDirectory(Path(self.mktemp()))
+        self.certs.path.mkdir()
+        self.certs.found("rack", CLUSTER, self.now)
+        self.certs.add_node(NodeIdentity(CLUSTER, 1), self.now, ["alpha"])
+        self.certs.add_user("admin", self.now, 20 * DAY)
 
     def run_command(self, command: str, *words: str, code: ExitCode = ExitCode.DONE) -> Result:
-        result = CliRunner().invoke(cert, [command, str(self.there.path), *words])
+        result = CliRunner().invoke(cert, [command, str(self.certs.path), *words])
         self.assertEqual(result.exit_code, code, result.output)
         return result
 
     def documents(self, *words: str, code: ExitCode = ExitCode.DONE) -> list[dict[str, Any]]:
         return json.loads(self.run_command("show", "--json", *words, code=code).stdout)["certificates"]
 
-    def test_show(self) -> None:
+    def test_show_lists_owner_expiry_and_state(self) -> None:
         shown = [(each["file"], each["whose"], each["state"], each["problem"]) for each in self.documents()]
         self.assertEqual(
             shown,
@@ -55,65 +55,66 @@ class CertTests(unittest.TestCase):
         lines = self.run_command("show").stdout.splitlines()
         self.assertEqual(len(lines), 4)
         self.assertRegex(
-            lines[3], r"^node1.pem +node 1 of cluster 0123456789abcdef +20\d\d-\d\d-\d\d \d\d:\d\d UTC +in order"
+            lines[3], r"^node1.pem +node 1 of cluster 0123456789abcdef +20\d\d-\d\d-\d\d \d\d:\d\d UTC +valid"
         )
 
-    def test_show_what_cannot_be_used(self) -> None:
-        self.there.files("node1").key.chmod(0o644)
+    def test_show_reports_an_unusable_certificate(self) -> None:
+        self.certs.files("node1").key.chmod(0o644)
         problem = self.documents(code=ExitCode.REFUSED)[2]["problem"]
         self.assertIn("type chmod 600 ", problem)
         self.assertIn(problem, self.run_command("show", code=ExitCode.REFUSED).stdout)
 
-    def test_show_nothing(self) -> None:
-        self.there = CertDirectory(Path(self.mktemp()))
+    def test_show_fails_without_a_ca(self) -> None:
+        self.certs = CertDirectory(Path(self.mktemp()))
         self.assertIn("ca.pem: is not there", self.run_command("show", code=ExitCode.REFUSED).stderr)
 
-    def test_add_nodes(self) -> None:
-        """Those that have none get one; without an authority there is a new one, and a first operator."""
+    def test_add_nodes_issues_missing_certificates_and_creates_ca_and_admin(self) -> None:
         folder = Path(self.mktemp())
         (config,) = write_cluster(folder, 1, ["alpha"], 8400, "rack", insecure=True)
         words = ["add-nodes", str(folder / "certs"), str(config)]
-        said = CliRunner().invoke(cert, words).stdout
-        there = CertDirectory(folder / "certs")
-        self.assertEqual(there.names(), ["admin", "node1"])
+        output = CliRunner().invoke(cert, words).stdout
+        certs = CertDirectory(folder / "certs")
+        self.assertEqual(certs.names(), ["admin", "node1"])
         principal = NodeIdentity(load_config(config).cluster_id, 1)
-        credentials = load(there.files("node1"), datetime.datetime.now(datetime.UTC), principal)
+        credentials = load(certs.files("node1"), datetime.datetime.now(datetime.UTC), principal)
         self.assertIn("alpha", hosts_of(credentials.chain[0]))
-        self.assertEqual(said.count("\n"), 7)
-        there.files("node1").certificate.unlink()
-        there.files("node1").key.unlink()
+        self.assertEqual(output.count("\n"), 7)
+        certs.files("node1").certificate.unlink()
+        certs.files("node1").key.unlink()
         written = json.loads(CliRunner().invoke(cert, [*words, "--json"]).stdout)["files"]
-        self.assertEqual(written, [str(there.files("node1").certificate), str(there.files("node1").key)])
+        self.assertEqual(written, [str(certs.files("node1").certificate), str(certs.files("node1").key)])
         self.assertIn(
             "name the directory of that one", self.run_command("add-nodes", str(config), code=ExitCode.REFUSED).stderr
         )
 
-    def test_renew(self) -> None:
-        said = self.run_command("renew").stdout
-        self.assertIn(f"  {self.there.files('admin').certificate}\n  {self.there.files('node1').certificate}\n", said)
+    def test_renew_without_names_renews_all(self) -> None:
+        output = self.run_command("renew").stdout
+        self.assertIn(f"  {self.certs.files('admin').certificate}\n  {self.certs.files('node1').certificate}\n", output)
         self.assertEqual([each["state"] for each in self.documents()], ["in order"] * 3)
 
-    def test_renew_one(self) -> None:
-        said = self.run_command("renew", "node1", "--days", "7", "--new-key", "--host", "beta", "--json").stdout
-        files = self.there.files("node1")
-        self.assertEqual(json.loads(said), {"files": [str(files.certificate), str(files.key)]})
+    def test_renew_with_options_renews_only_the_named_certificate(self) -> None:
+        output = self.run_command("renew", "node1", "--days", "7", "--new-key", "--host", "beta", "--json").stdout
+        files = self.certs.files("node1")
+        self.assertEqual(json.loads(output), {"files": [str(files.certificate), str(files.key)]})
         self.assertEqual([each["state"] for each in self.documents()], ["in order", "expires soon", "expires soon"])
 
-    def test_renew_refused(self) -> None:
-        self.assertIn("--host is for one node", self.run_command("renew", "--host", "a", code=ExitCode.USAGE).stderr)
+    def test_renew_rejects_bad_arguments_and_missing_files(self) -> None:
+        self.assertIn(
+            "--host applies to a single node", self.run_command("renew", "--host", "a", code=ExitCode.USAGE).stderr
+        )
         self.assertIn("see vbcast cert rotate", self.run_command("renew", "ca", code=ExitCode.USAGE).stderr)
         self.assertIn("node2.pem: is not there", self.run_command("renew", "node2", code=ExitCode.REFUSED).stderr)
-        self.there.ca_key.unlink()
+        self.certs.ca_key.unlink()
         self.assertIn("ca-key.pem: is not there", self.run_command("renew", code=ExitCode.REFUSED).stderr)
 
-    def test_add_client(self) -> None:
-        said = self.run_command("add-client", "eve").stdout
-        files = self.there.files("eve")
+    def test_add_client_issues_a_certificate_only_once(self) -> None:
+        output = self.run_command("add-client", "eve").stdout
+        files = self.certs.files("eve")
         self.assertEqual(load(files, self.now).principal, UserIdentity(CLUSTER, "eve"))
-        self.assertIn(f"  {files.certificate}\n  {files.key}\n  {files.ca}\n", said)
+        self.assertIn(f"  {files.certificate}\n  {files.key}\n  {files.ca}\n", output)
         self.assertIn("is there already", self.run_command("add-client", "eve", code=ExitCode.REFUSED).stderr)
 
-    def test_rotate(self) -> None:
+    def test_rotate_finishes_only_after_renewal(self) -> None:
         self.run_command("rotate")
         self.assertEqual([each["file"] for each in self.documents()][:2], ["ca.pem", "ca.pem"])
         self.assertIn("renew it first", self.run_command("rotate", "--finish", code=ExitCode.REFUSED).stderr)

@@ -1,4 +1,4 @@
-"""``vbcast check-config``."""
+"""Tests of ``vbcast check-config``."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from txvbcast.security.identity import NodeIdentity
 
 
 class CheckConfigTests(unittest.TestCase):
-    """What is said of a file that 'vbcast init' wrote, and that somebody changed."""
+    """Tests on a configuration that ``vbcast init`` wrote and the test then edits."""
 
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
@@ -27,34 +27,33 @@ class CheckConfigTests(unittest.TestCase):
         self.path.write_text(self.path.read_text() + added)
         return CliRunner().invoke(root, ["check-config", str(self.path), *words])
 
-    def test_good(self) -> None:
+    def test_valid_file_passes_without_starting_a_node(self) -> None:
         result = self.check("")
         self.assertEqual((result.exit_code, result.stderr), (0, ""))
-        self.assertEqual(result.stdout, f"{self.path} is in order: node 1 (node1) of cluster Büro\n")
+        self.assertEqual(result.stdout, f"{self.path} is valid: node 1 (node1) of cluster Büro\n")
         found = [path.name for path in (self.directory / "node1").iterdir()]
         self.assertEqual(found, ["bootstrap-permit"])  # nothing was started
 
-    def test_good_in_json(self) -> None:
+    def test_valid_file_is_described_in_json(self) -> None:
         expected = {"file": str(self.path), "node_id": 1, "cluster": "Büro", "warnings": []}
         self.assertEqual(json.loads(self.check("", "--json").stdout), expected)
 
-    def test_wrong(self) -> None:
+    def test_invalid_value_is_reported_with_line_and_key(self) -> None:
         result = self.check("limits: {flights: 0}\n")
         self.assertEqual((result.exit_code, result.stdout), (1, ""))
         self.assertRegex(result.stderr, r"node1\.yaml:\d+: limits\.flights: expected at least 1, got 0\n$")
         document = json.loads(self.check("", "--json").stdout)
         self.assertIn("limits.flights: expected at least 1", document["detail"])
 
-    def test_security(self) -> None:
-        """The files are read, too: which, what is wrong, and what to do."""
-        there = CertDirectory(self.directory)
+    def test_unusable_certificate_files_are_reported(self) -> None:
+        certs = CertDirectory(self.directory)
         cluster_id, now = load(self.path).cluster_id, datetime.datetime.now(datetime.UTC)
-        there.found("rack", cluster_id, now)
+        certs.found("rack", cluster_id, now)
         for node_id in (1, 2):
-            there.add_node(NodeIdentity(cluster_id, node_id), now, [])
+            certs.add_node(NodeIdentity(cluster_id, node_id), now, [])
         self.assertEqual(self.check("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}\n").exit_code, 0)
         text = self.path.read_text()
-        for files, said in (
+        for files, message in (
             ("ca: ca.pem, cert: node2.pem, key: node2-key.pem", "node2.pem: is for node 2 of"),
             (
                 "ca: missing.pem, cert: node1.pem, key: node1-key.pem",
@@ -65,16 +64,15 @@ class CheckConfigTests(unittest.TestCase):
             self.path.write_text(text.replace("ca: ca.pem, cert: node1.pem, key: node1-key.pem", files))
             result = self.check("")
             self.assertEqual((result.exit_code, result.stdout), (1, ""))
-            self.assertIn(f"{self.directory.absolute()}/{said}", result.stderr)
+            self.assertIn(f"{self.directory.absolute()}/{message}", result.stderr)
 
-    def test_unknown_plugin(self) -> None:
-        """Whether there is one only the node itself finds out."""
+    def test_unknown_plugin_is_reported(self) -> None:
+        """Plugins are resolved by the service, not by the configuration parser."""
         self.assertIn("nowhere", self.check("adapters: [{plugin: nowhere}]\n").stderr)
 
-    def test_program_of_a_hook(self) -> None:
-        """The node starts without it."""
-        said = "hooks[0].command: there is no program '/no/such'"
+    def test_missing_hook_executable_is_only_a_warning(self) -> None:
+        message = "hooks[0].command: there is no program '/no/such'"
         result = self.check("hooks: [{event: '*', command: [/no/such]}]\n")
-        self.assertEqual((result.exit_code, result.stderr), (0, f"{self.path}: warning: {said}\n"))
-        self.assertIn("is in order", result.stdout)
-        self.assertEqual(json.loads(self.check("", "--json").stdout)["warnings"], [said])
+        self.assertEqual((result.exit_code, result.stderr), (0, f"{self.path}: warning: {message}\n"))
+        self.assertIn("is valid", result.stdout)
+        self.assertEqual(json.loads(self.check("", "--json").stdout)["warnings"], [message])

@@ -1,4 +1,4 @@
-"""The command line against a real HTTP server: what it prints, and its exit codes whatever happens."""
+"""Tests of the output and exit codes of ``vbcast``, against a fake node behind a real HTTP server."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ from txvbcast.wire.messages import Mode
 
 
 async def until(condition: Any) -> None:
-    """Let the reactor turn until ``condition()`` holds; trial's own timeout ends a wait in vain."""
+    """Run the reactor until ``condition()`` holds. Trial's timeout ends the wait if it never does."""
     while not condition():
         await deferLater(reactor, 0.005)
 
 
 class Child(ProcessProtocol):
-    """A ``vbcast`` process: what it wrote, and its exit code when it has ended."""
+    """A ``vbcast`` child process, with its captured output and a Deferred for its exit code."""
 
     def __init__(self) -> None:
         self.out = b""
@@ -64,7 +64,7 @@ class Child(ProcessProtocol):
 
 
 class Canned(Protocol):
-    """A server that answers everything with the same bytes, if any, and then closes, if so told."""
+    """A server that sends a fixed response, if any, and then closes the connection if ``closes`` is set."""
 
     answer: bytes | None = None
     closes = True
@@ -74,14 +74,15 @@ class Canned(Protocol):
         if answer is not None:
             self.transport.write(answer)
             if self.closes:
-                # Not altogether: the rest of the request would reset the connection before the answer is read.
+                # Half-close only: otherwise the rest of the request would reset the connection before the client reads
+                # the response.
                 self.transport.loseWriteConnection()
         elif self.closes:
             self.transport.loseConnection()
 
 
 class CliCase(unittest.TestCase):
-    """A node to talk to, and ways to run ``vbcast``: here in a thread, or as a process."""
+    """A test case with a fake node, and helpers that run ``vbcast`` in a thread or as a process."""
 
     timeout = 30
 
@@ -107,7 +108,7 @@ class CliCase(unittest.TestCase):
         return self.canned((head + document).encode())
 
     async def run_here(self, *words: str, stdin: bytes = b"", node: str | None = None) -> tuple[int, bytes, str]:
-        """Exit code, stdout and stderr of ``vbcast words...``."""
+        """Run ``vbcast`` in a thread, and return its exit code, stdout and stderr."""
         out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8") for _ in range(2))
         environment = {"VBCAST_NODE": node or self.url}
         with (
@@ -120,13 +121,13 @@ class CliCase(unittest.TestCase):
         return code, out.buffer.getvalue(), err.buffer.getvalue().decode()
 
     async def text(self, *words: str, **options: Any) -> str:
-        """The output of a command that has to be done."""
+        """Run a command, assert that it succeeds, and return its output."""
         code, out, err = await self.run_here(*words, **options)
         self.assertEqual((code, err), (0, ""), words)
         return out.decode()
 
     async def to_json(self, *words: str, code: int = 0, **options: Any) -> Any:
-        """What ``--json`` prints: one document, and nothing else."""
+        """Run a command with ``--json``, assert that it prints exactly one JSON object, and return that object."""
         got, out, err = await self.run_here("--json", *words, **options)
         self.assertEqual((got, bool(err)), (code, code != 0), (words, out, err))
         self.assertEqual(out.count(b"\n"), 1)
@@ -135,7 +136,7 @@ class CliCase(unittest.TestCase):
         return document
 
     async def fails(self, code: int, *words: str, says: str = "", **options: Any) -> str:
-        """Check that a command ends with ``code`` and a message, in text and in JSON; returns the message."""
+        """Assert that a command fails with ``code`` and the message ``says``, also in JSON. Return its stderr."""
         got, out, err = await self.run_here(*words, **options)
         self.assertEqual((got, out), (code, b""), (words, err))
         self.assertIn(says, err)
@@ -147,7 +148,7 @@ class CliCase(unittest.TestCase):
         return err
 
     def start(self, *words: str, **environment: str) -> Child:
-        """Start ``vbcast words...`` as a process with no other environment than given."""
+        """Start ``vbcast`` as a process, with a minimal environment plus the given variables."""
         child = Child()
         known = {"VBCAST_NODE": self.url, "PYTHONPATH": str(ROOT), **environment}
         command = [sys.executable, "-m", "txvbcast.cli.main", *words]
@@ -161,10 +162,10 @@ class CliCase(unittest.TestCase):
         return child
 
 
-class Reading(CliCase):
-    """status, members, master show, events."""
+class ReadCommandTests(CliCase):
+    """Tests of ``status``, ``members list``, ``master show`` and ``events``."""
 
-    async def test_status(self) -> None:
+    async def test_status_shows_master_quorum_and_members(self) -> None:
         out = await self.text("status")
         lines = out.splitlines()
         self.assertIn("node 1 (one) is normal; master is node 1, epoch 1.1; quorum: 2 of 3 voters are needed", lines)
@@ -176,70 +177,75 @@ class Reading(CliCase):
         self.assertEqual(await self.to_json("status"), self.node.status())
         self.assertLess(max(map(len, lines)), 90)
 
-    async def test_status_in_trouble(self) -> None:
+    async def test_status_uses_the_dashboard_terms(self) -> None:
+        member = {"node_id": 3, "name": "n3", "standing": "catching_up"}
+        status = {**self.node.status(), "members": [member], "committed": 9, "everywhere": 7, "applied": 8}
+        self.patch(self.node, "status", lambda: status)
+        out = await self.text("status")
+        self.assertIn("\ncommitted 9, fully replicated 7, applied 8\n", out)
+        self.assertRegex(out, r"standing +absence")
+        self.assertIn("3  n3    catching up", out)
+        self.assertEqual((await self.to_json("status"))["members"], [member])
+
+    async def test_status_reports_a_missing_quorum(self) -> None:
         self.node.master, self.node.quorum = None, False
         out = await self.text("status")
         self.assertIn("no master", out)
         self.assertIn("NO QUORUM", out)
 
-    async def test_status_without_a_master(self) -> None:
-        """Why there is none comes first, and nothing sounds as if there were one."""
+    async def test_status_without_master_gives_the_reason_first_and_shows_no_member_as_normal(self) -> None:
         self.node.wait_for("the first start of a cluster needs every member once: node 3 is not there yet")
         members = [{**each, "linked": each["node_id"] != 3} for each in self.node.status()["members"]]
         status = {**self.node.status(), "members": members}
         self.patch(self.node, "status", lambda: status)
         lines = (await self.text("status")).splitlines()
         self.assertEqual(lines[0], f"NO QUORUM: {self.node.hindrance}")
-        self.assertEqual(lines[1], "node 1 (one) has no master at work; epoch 1.1")
+        self.assertEqual(lines[1], "node 1 (one) has no active master; epoch 1.1")
         for words, first, column in ((("status",), 5, 2), (("members", "list"), 1, 3)):
             out = await self.text(*words)
             self.assertNotIn("normal", out)
             shown = [line.split()[column] for line in out.splitlines()[first:]]
-            self.assertEqual(shown, ["there", "inactive", "not"])
+            self.assertEqual(shown, ["reachable", "inactive", "unreachable"])
 
-    async def test_status_of_another_disk(self) -> None:
-        """The log speaks of a disk that is not there."""
+    async def test_status_marks_a_member_with_an_unregistered_disk(self) -> None:
         member = {"node_id": 3, "name": "n3", "standing": "normal", "has_named_disk": False}
         status = {**self.node.status(), "members": [member]}
         self.patch(self.node, "status", lambda: status)
-        self.assertIn("3  n3    other disk", await self.text("status"))
+        self.assertIn("3  n3    unregistered disk", await self.text("status"))
 
-    async def test_status_of_adapters(self) -> None:
-        """What each hears, or why it does not."""
+    async def test_status_shows_whether_each_adapter_is_connected(self) -> None:
         self.node.adapters = [
             {"adapter": "qmp", "state": "connected", "where": "unix:q", "problem": "", "since_ms": 61_000},
             {"adapter": "azure", "state": "lost", "where": "", "problem": "HTTP status 404", "since_ms": 2500},
             {"adapter": "gce", "state": "starting", "where": "", "problem": "", "since_ms": 500},
         ]
         out = await self.text("status")
-        self.assertIn("adapter qmp hears unix:q since 61s\n", out)
-        self.assertIn("adapter azure: NOTHING HEARD for 2.5s: HTTP status 404\n", out)
-        self.assertIn("adapter gce: NOTHING HEARD for 500ms: it has not been heard yet\n", out)
+        self.assertIn("adapter qmp connected to unix:q for 61s\n", out)
+        self.assertIn("adapter azure: NOT CONNECTED for 2.5s: HTTP status 404\n", out)
+        self.assertIn("adapter gce: NOT CONNECTED for 500ms: no response yet\n", out)
 
-    async def test_status_of_hooks(self) -> None:
-        """Those that fail."""
+    async def test_status_shows_only_failing_hooks(self) -> None:
         self.node.hooks = [
             {"program": "/bin/good", "problem": ""},
             {"program": "./fence", "problem": "it\x1b[1m failed"},
         ]
         out = await self.text("status")
-        self.assertIn("hooks[1] (./fence) FAILS: it\\x1b[1m failed\n", out)
+        self.assertIn("hooks[1] (./fence) FAILING: it\\x1b[1m failed\n", out)
         self.assertNotIn("/bin/good", out)
 
-    async def test_status_of_leases(self) -> None:
-        """What is kept for somebody who is away."""
+    async def test_status_shows_leases_suspended_for_an_absent_member(self) -> None:
         held = [{"member": 2, "kind": "snapshot", "leases": 2, "keys": ["/db/leader", "a\x1b[1mb"]}]
         status = {**self.node.status(), "leases": {"count": 3, "held": held}}
         self.patch(self.node, "status", lambda: status)
-        told = "leases stand still while node 2 is away (snapshot): /db/leader, a\\x1b[1mb\n"
-        self.assertIn(told, await self.text("status"))
+        expected = "leases are suspended while node 2 is absent (snapshot): /db/leader, a\\x1b[1mb\n"
+        self.assertIn(expected, await self.text("status"))
 
-    async def test_members(self) -> None:
+    async def test_members_list_shows_every_member(self) -> None:
         out = await self.text("members", "list")
         self.assertEqual([line.split()[:2] for line in out.splitlines()[1:]], [["1", "n1"], ["2", "n2"], ["3", "n3"]])
         self.assertEqual(await self.to_json("members", "list"), {"members": self.node.status()["members"]})
 
-    async def test_master_show(self) -> None:
+    async def test_master_show_prints_the_master_or_exits_with_3(self) -> None:
         self.assertEqual(await self.text("master", "show"), "node 1, epoch 1.1\n")
         self.assertEqual((await self.to_json("master", "show"))["master"], 1)
         self.node.master = None
@@ -248,7 +254,7 @@ class Reading(CliCase):
         code, out, _ = await self.run_here("master", "show", "--json")
         self.assertEqual((code, json.loads(out)["master"]), (3, None))
 
-    async def test_events(self) -> None:
+    async def test_events_are_printed_escaped_and_gaps_are_reported(self) -> None:
         for node_id in (1, 0):
             self.node.events.add("node_inactive", node_id, "freeze\x1b[31m announced", expected_ms=4000)
         lines = (await self.text("events")).splitlines()
@@ -258,17 +264,17 @@ class Reading(CliCase):
         _, out, _ = await self.run_here("events", "--json", "--from", "2")
         self.assertEqual([json.loads(line) for line in out.splitlines()], self.node.events.kept[1:])
         self.node.events.kept.pop(0)
-        self.assertIn("(events 1 to 2, that one excluded, are not kept", await self.text("events", "--from", "1"))
+        self.assertIn("(events from 1 to before 2 are no longer retained", await self.text("events", "--from", "1"))
 
-    async def test_followed_node_stops(self) -> None:
+    async def test_events_follow_fails_when_the_node_ends_the_stream(self) -> None:
         url = self.canned(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n: events\n\n")
-        await self.fails(3, "events", "--follow", says="ended the stream", node=url)
+        await self.fails(3, "events", "--follow", says="ended the event stream", node=url)
 
 
-class Writing(CliCase):
-    """kv, submit, master move."""
+class WriteCommandTests(CliCase):
+    """Tests of ``kv``, ``submit``, ``master move`` and ``members replace``."""
 
-    async def test_keys(self) -> None:
+    async def test_key_with_special_characters_can_be_put_read_listed_and_deleted(self) -> None:
         self.assertEqual(await self.text("kv", "put", "/a b/ü%", "hello"), "/a b/ü%: version 1\n")
         self.assertEqual(await self.text("kv", "get", "/a b/ü%"), "hello")
         expected = {"key": "/a b/ü%", "value": "hello", "version": 1, "applied": 1}
@@ -281,7 +287,7 @@ class Writing(CliCase):
         await self.fails(1, "kv", "get", "/a b/ü%", says="there is no key")
         await self.fails(1, "kv", "delete", "/a b/ü%", says="there is no key")
 
-    async def test_values_from_elsewhere(self) -> None:
+    async def test_put_reads_binary_values_from_stdin_and_files(self) -> None:
         path = self.mktemp()
         data = b"\x00\xff\r\n\n"
         Path(path).write_bytes(data)
@@ -294,7 +300,7 @@ class Writing(CliCase):
         await self.text("kv", "put", "k", "--", "--file")
         self.assertEqual(await self.text("kv", "get", "k"), "--file")
 
-    async def test_if_version(self) -> None:
+    async def test_if_version_mismatch_rejects_the_write(self) -> None:
         await self.text("kv", "put", "k", "1", "--if-version", "0")
         await self.fails(1, "kv", "put", "k", "2", "--if-version", "0", says="has version 1")
         await self.fails(1, "kv", "delete", "k", "--if-version", "9", says="has version 1")
@@ -303,24 +309,24 @@ class Writing(CliCase):
         self.assertEqual((rm, mode.value, timeout_s), ("kv", "3pc", 0.25))
         self.assertEqual(len(request_id), 32)
 
-    async def test_consistency(self) -> None:
+    async def test_only_linearizable_reads_use_a_read_barrier(self) -> None:
         for words in (["get", "k"], ["list"]):
             await self.run_here("kv", *words, "--consistency", "local")
             self.assertEqual(self.node.asked, [])
             await self.run_here("kv", *words, "--timeout", "2s")
             self.assertEqual(self.node.asked.pop(), ("barrier", 2.0))
 
-    async def test_submit(self) -> None:
+    async def test_submit_prints_position_and_result(self) -> None:
         out = await self.text("submit", "echo", "héllo\x1b", "--mode", "2pc", "--request-id", "mine")
-        self.assertEqual(out, "committed as entry 1, place 0\nresult: héllo\\x1b\n")
+        self.assertEqual(out, "committed as entry 1, index 0\nresult: héllo\\x1b\n")
         self.assertEqual(self.node.asked[-1], ("echo", "héllo\x1b".encode(), Mode.TWO_PHASE, 5.0, "mine"))
         document = await self.to_json("submit", "echo", "--file", "-", stdin=b"\xff")
         self.assertEqual((document["seq"], document["result_b64"]), (2, "/w=="))
         self.assertTrue(document["request_id"])
         self.assertIn("result (base64): /w==", await self.text("submit", "echo", "-", stdin=b"\xff"))
-        self.assertEqual(await self.text("submit", "echo", ""), "committed as entry 4, place 0\n")
+        self.assertEqual(await self.text("submit", "echo", ""), "committed as entry 4, index 0\n")
 
-    async def test_master_move(self) -> None:
+    async def test_master_move_accepts_only_a_normal_member(self) -> None:
         self.assertEqual(await self.text("master", "move", "--to", "2"), "node 2 is master\n")
         self.assertEqual(await self.to_json("master", "move", "--to", "1"), {"master": 1})
         await self.fails(1, "master", "move", "--to", "3", says="node 3 is inactive")
@@ -328,10 +334,10 @@ class Writing(CliCase):
         await self.fails(2, "master", "move", "--to", "n2", says="expected the id of a node, a number that vbcast stat")
         await self.fails(2, "master", "move", "--to", "0", says="0 is not in the range")
 
-    async def test_members_replace(self) -> None:
+    async def test_members_replace_works_only_while_the_cluster_waits_for_the_disk(self) -> None:
         self.node.wait_for("node 2 has a new disk")
-        done = "the disk of node 2 is given up; node 1 is master\n"
-        after = "node 2 can be started with an empty data directory: it gets everything from the others\n"
+        done = "the disk of node 2 was declared lost; node 1 is master\n"
+        after = "node 2 can be started with an empty data directory; it will catch up from the other members\n"
         self.assertEqual(await self.text("members", "replace", "2"), done + after)
         await self.fails(1, "members", "replace", "2", says="the cluster has a master")
         await self.fails(1, "members", "replace", "9", says="node 9 is not a member")
@@ -341,7 +347,7 @@ class Writing(CliCase):
         self.node.failure = NoQuorum("this node has stopped")
         self.assertEqual((await self.run_here("members", "replace", "2"))[0], 3)
 
-    async def test_no(self) -> None:
+    async def test_each_cluster_error_has_its_exit_code(self) -> None:
         cases = [
             (Aborted("over the limit", (2,)), 1), (OutcomeUnknown("no answer"), 4), (Overloaded("full"), 1),
             (NoQuorum("alone"), 3),
@@ -357,10 +363,10 @@ class Writing(CliCase):
         self.assertEqual((await self.run_here("kv", "get", "k"))[0], 3)
 
 
-class Usage(CliCase):
-    """What is refused before anything is asked, and what the node does not understand: exit code 2."""
+class UsageTests(CliCase):
+    """Tests of argument handling. Arguments that the command or the node rejects give exit code 2."""
 
-    async def test_bad_arguments(self) -> None:
+    async def test_bad_arguments_exit_with_2(self) -> None:
         cases = [
             ((), "Usage"),
             (("nothing",), "No such command"),
@@ -399,7 +405,7 @@ class Usage(CliCase):
             await self.fails(2, *words, says=expected)
         self.assertEqual(self.node.absences.records, [])
 
-    async def test_bad_address(self) -> None:
+    async def test_malformed_node_address_is_rejected(self) -> None:
         for url in [
             "ftp://x",
             "http://",
@@ -412,45 +418,43 @@ class Usage(CliCase):
             self.assertIn("--node", message)
             self.assertIn("$VBCAST_NODE", await self.fails(2, "status", node=url))
 
-        for bare, said in [
+        for bare, message in [
             (",", "expected HOST:PORT, got ','"),
             ("192.0.2.1", "expected HOST:PORT, got '192.0.2.1'"),
             ("8412", "expected HOST:PORT, got '8412'"),
             ("tcp:192.0.2.1:8412", "write 192.0.2.1:8412"),
             ("::1:8412", "an IPv6 address must stand in brackets"),
         ]:
-            await self.fails(2, "status", "--node", bare, says=said)
+            await self.fails(2, "status", "--node", bare, says=message)
 
-    async def test_bare_address(self) -> None:
+    async def test_address_without_scheme_is_accepted(self) -> None:
         self.assertEqual((await self.run_here("status", "--node", self.url.removeprefix("http://")))[0], 0)
 
-    async def test_first_node_that_answers(self) -> None:
-        """One is off, one is frozen: the kernel takes connections for it, and nobody answers."""
-        self.patch(failover, "ANSWER_S", 0.1)
+    async def test_first_responsive_node_is_used(self) -> None:
+        """One node is down. Another is frozen: the kernel accepts its connections, but nothing responds."""
+        self.patch(failover, "HEALTH_TIMEOUT_S", 0.1)
         frozen = self.canned(None, closes=False)
         for given in (f"127.0.0.1:1,{frozen},{self.url}", f"127.0.0.1:1 {self.url}, {frozen}"):
             await self.text("status", node=given)
             await self.text("status", "--node", given, node="http://127.0.0.1:1")
         await self.fails(
-            3, "status", node=f"127.0.0.1:1,{frozen}", says="none of these nodes answers: http://127.0.0.1:1,"
+            3, "status", node=f"127.0.0.1:1,{frozen}", says="none of these nodes responds: http://127.0.0.1:1,"
         )
 
-    async def test_misspelt_command(self) -> None:
+    async def test_misspelt_command_gets_a_suggestion(self) -> None:
         await self.fails(2, "statsu", says="No such command 'statsu'. Did you mean 'status'?")
         await self.fails(2, "xyz", says="No such command 'xyz'.")
 
-    async def test_no_time(self) -> None:
+    async def test_zero_timeout_is_rejected(self) -> None:
         for words in (("kv", "put", "a", "b"), ("submit", "kv", "x")):
             message = await self.fails(2, *words, "--timeout", "0s", says="expected at least 1ms, got 0s")
             self.assertIn("--timeout", message)
 
-    async def test_address_in_front_or_behind(self) -> None:
+    async def test_node_option_works_before_and_after_the_command(self) -> None:
         self.assertEqual((await self.run_here("--node", self.url, "status", node="http://127.0.0.1:1"))[0], 0)
         self.assertEqual((await self.run_here("status", "--node", self.url, node="http://127.0.0.1:1"))[0], 0)
 
-    async def test_help_and_json_everywhere(self) -> None:
-        """Every command tells what it does, and takes --json."""
-
+    async def test_every_command_has_help_and_accepts_json(self) -> None:
         def leaves(command: click.Command, *path: str) -> Any:
             if not isinstance(command, click.Group):
                 return [(path, command)]
@@ -475,8 +479,8 @@ class Usage(CliCase):
             await self.text("status")
 
 
-class Unreachable(CliCase):
-    """Nobody there, somebody else there, somebody who does not answer: exit codes 3 and 4."""
+class UnreachableTests(CliCase):
+    """Tests of exit codes 3 and 4: no server, the wrong server, or a server that does not respond."""
 
     reads = [("status",), ("members", "list"), ("master", "show"), ("kv", "get", "k"), ("kv", "list"), ("events",)]
     writes = [
@@ -486,7 +490,7 @@ class Unreachable(CliCase):
         ("members", "replace", "2"),
     ]  # fmt: skip
 
-    async def test_nobody(self) -> None:
+    async def test_closed_port_or_unknown_host_exits_with_3(self) -> None:
         port = reactor.listenTCP(0, Factory(), interface="127.0.0.1")
         url = f"http://127.0.0.1:{port.getHost().port}"
         await port.stopListening()
@@ -495,41 +499,41 @@ class Unreachable(CliCase):
             self.assertIn(url, message)
         await self.fails(3, "status", says="cannot reach", node="http://no-such-host.invalid:1")
 
-    async def test_connection_lost(self) -> None:
+    async def test_lost_connection_makes_only_writes_unknown(self) -> None:
         url = self.canned(None)
         for words in self.reads:
             await self.fails(3, *words, says="closed the connection", node=url)
         for words in self.writes:
-            message = await self.fails(4, *words, says="it may have happened", node=url)
+            message = await self.fails(4, *words, says="the request may have taken effect", node=url)
             self.assertEqual("--request-id" in message, words[0] in ("submit", "kv"))
 
     @extended
-    async def test_frozen_node(self) -> None:
+    async def test_frozen_node_times_out(self) -> None:
         self.patch(http_client, "GRACE_S", 0.05)
         self.patch(http_client, "STREAM_SILENCE_S", 0.05)
         url = self.canned(None, closes=False)
         for words in [("status",), ("events",), ("kv", "get", "k", "--timeout", "10ms")]:
-            await self.fails(3, *words, says="did not answer in time", node=url)
+            await self.fails(3, *words, says="did not respond in time", node=url)
         for words in [("kv", "put", "k", "v", "--timeout", "10ms"), ("inactive", "end", "1")]:
-            await self.fails(4, *words, says="did not answer in time", node=url)
+            await self.fails(4, *words, says="did not respond in time", node=url)
 
-    async def test_answer_cut_short(self) -> None:
+    async def test_truncated_response_counts_as_a_lost_connection(self) -> None:
         url = self.canned(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n{")
         await self.fails(3, "status", says="closed the connection", node=url)
         await self.fails(4, "kv", "put", "k", "v", says="closed the connection", node=url)
 
-    async def test_not_http(self) -> None:
+    async def test_server_that_does_not_speak_http_is_reported(self) -> None:
         url = self.canned(b"SSH-2.0-OpenSSH_9.2\r\n")
         for words in [*self.reads, *self.writes]:
             await self.fails(3, *words, says="does not speak HTTP", node=url)
 
-    async def test_not_a_node(self) -> None:
+    async def test_http_server_that_is_not_a_node_is_reported(self) -> None:
         for status in ["404 Not Found", "500 Oops", "302 Found"]:
             url = self.answering("<html>hello</html>", status)
             for words in [("status",), ("events",), ("kv", "put", "k", "v")]:
-                await self.fails(3, *words, says="is it one?", node=url)
+                await self.fails(3, *words, says="is it a txvbcast node?", node=url)
 
-    async def test_answers_of_another_version(self) -> None:
+    async def test_malformed_response_is_reported_as_unexpected(self) -> None:
         for document in [
             "hello",
             "[]",
@@ -540,21 +544,21 @@ class Unreachable(CliCase):
         ]:
             url = self.answering(document)
             for words in self.reads[:4]:
-                await self.fails(3, *words, says="is not understood", node=url)
+                await self.fails(3, *words, says="unexpected response from", node=url)
             for words in self.writes[:2]:
-                await self.fails(4, *words, says="is not understood", node=url)
+                await self.fails(4, *words, says="unexpected response from", node=url)
 
-    async def test_problems_of_another_version(self) -> None:
+    async def test_unknown_problem_kind_gets_its_exit_code_from_the_http_status(self) -> None:
         for status, read, write in [("418 Teapot", 1, 1), ("599 Odd", 3, 4)]:
             url = self.answering('{"type": "urn:txvbcast:error:brand-new", "detail": "so new"}', status)
             await self.fails(read, "kv", "get", "k", says="so new", node=url)
             await self.fails(write, "kv", "put", "k", "v", says="so new", node=url)
 
 
-class Absences(CliCase):
-    """inactive begin, update, end, list."""
+class InactiveTests(CliCase):
+    """Tests of ``inactive begin``, ``update``, ``end`` and ``list``."""
 
-    async def test_life(self) -> None:
+    async def test_absence_can_be_announced_updated_listed_and_ended(self) -> None:
         words = (
             "inactive",
             "begin",
@@ -576,14 +580,14 @@ class Absences(CliCase):
         shown = (await self.text("inactive", "list")).splitlines()
         self.assertEqual(shown[0].split()[:3], ["id", "node", "kind"])
         self.assertEqual(shown[1].split()[:3], ["1", "1", "memory"])
-        self.assertIn("under way", shown[1])
+        self.assertIn("in progress", shown[1])
         self.assertEqual(await self.to_json("inactive", "list"), {"changes": self.node.absences.records})
         expected = {"change_id": 1, "outcome": "cancelled"}
         self.assertEqual(await self.to_json("inactive", "end", "1", "--outcome", "cancelled"), expected)
         self.assertIn("cancelled", await self.text("inactive", "list"))
         await self.fails(1, "inactive", "end", "1", says="no absence 1")
 
-    async def test_unsafe(self) -> None:
+    async def test_unsafe_absence_is_cancelled_unless_forced(self) -> None:
         self.node.answer = "only one voter would be left"
         await self.fails(1, "inactive", "begin", "--kind", "freeze", says="only one voter would be left")
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "cancelled"])
@@ -591,14 +595,14 @@ class Absences(CliCase):
         self.assertEqual((document["confirmed"], document["unsafe"]), (False, self.node.answer))
         self.assertIsNone(self.node.absences.records[-1]["outcome"])
 
-    async def test_not_confirmed(self) -> None:
+    async def test_unconfirmed_absence_is_cancelled_unless_forced(self) -> None:
         self.node.answer = "silent"
         words = ("inactive", "begin", "--kind", "freeze", "--wait", "300ms")
         await self.fails(3, *words, says="did not confirm within 300ms")
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "cancelled"])
         self.assertIn("NOT confirmed", await self.text(*words, "--force"))
 
-    async def test_over_before_it_is_answered(self) -> None:
+    async def test_absence_that_times_out_before_cancellation_is_reported_as_unconfirmed(self) -> None:
         def gone(absences: FakeAbsences, change_id: int, outcome: str = "done") -> None:
             raise KeyError(change_id)
 
@@ -607,20 +611,19 @@ class Absences(CliCase):
         words = ("inactive", "begin", "--kind", "freeze", "--wait", "300ms")
         await self.fails(3, *words, says="did not confirm within 300ms")
 
-    async def test_dry_run(self) -> None:
+    async def test_dry_run_reports_safety_without_announcing(self) -> None:
         self.assertEqual(
-            await self.text("inactive", "begin", "--kind", "freeze", "--dry-run"), "the cluster can afford it\n"
+            await self.text("inactive", "begin", "--kind", "freeze", "--dry-run"), "the absence would be safe\n"
         )
         self.node.answer = "node 2 is away"
         await self.fails(1, "inactive", "begin", "--kind", "freeze", "--dry-run", says="node 2 is away")
         self.assertEqual(self.node.absences.records, [])
 
 
-class Running(CliCase):
-    """inactive run, as a process."""
+class InactiveRunTests(CliCase):
+    """Tests of ``inactive run``, mostly as a process."""
 
-    async def test_done(self) -> None:
-        """The command runs after the announcement and before its end, and its exit code is the one that counts."""
+    async def test_command_runs_during_the_absence_and_sets_the_exit_code(self) -> None:
         script = "import sys, urllib.request; print(urllib.request.urlopen(sys.argv[1]).read().decode()); sys.exit(7)"
         command = (sys.executable, "-c", script, f"{self.url}/v1/inactive")
         child = self.start("inactive", "run", "--kind", "freeze", "--expect", "2s", *command)
@@ -629,14 +632,14 @@ class Running(CliCase):
         self.assertEqual((during["kind"], during["confirmed"], during["outcome"]), ("freeze", True, None))
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["failed"])
 
-    async def test_json(self) -> None:
+    async def test_json_redirects_command_output_to_stderr(self) -> None:
         child = self.start("inactive", "run", "--json", "--kind", "freeze", "--", "/bin/sh", "-c", "echo --json")
         self.assertEqual((await child.done, child.err), (0, b"--json\n"))
         document = json.loads(child.out)
         self.assertEqual((document["change_id"], document["exit_code"]), (1, 0))
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["done"])
 
-    async def test_unsafe(self) -> None:
+    async def test_unsafe_absence_runs_the_command_only_if_forced(self) -> None:
         self.node.answer = "not now"
         path = Path(self.mktemp()).absolute()
         words = ("inactive", "run", "--kind", "freeze", "--", "/bin/sh", "-c", 'echo ran >"$0"', str(path))
@@ -649,7 +652,7 @@ class Running(CliCase):
         self.assertTrue(path.exists())
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["cancelled", "done"])
 
-    async def test_no_such_command(self) -> None:
+    async def test_command_that_cannot_run_fails_the_change(self) -> None:
         child = self.start("inactive", "run", "--kind", "freeze", "--", "/no/such/command")
         self.assertEqual(await child.done, 127)
         self.assertIn(b"cannot run '/no/such/command': No such file", child.err)
@@ -657,8 +660,8 @@ class Running(CliCase):
         self.assertEqual(await child.done, 126)
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["failed", "failed"])
 
-    async def test_signals(self) -> None:
-        """SIGTERM ends the command, Ctrl-C is the command's to answer; both times the end is told."""
+    async def test_change_is_ended_when_a_signal_stops_the_command(self) -> None:
+        """SIGTERM is forwarded to the command. SIGINT is not, because a terminal sends it to the command directly."""
         script = "trap 'exit 5' TERM; echo ready; while :; do sleep 0.05; done"
         child = self.start("inactive", "run", "--kind", "freeze", "--", "/bin/sh", "-c", script)
         await until(lambda: child.out == b"ready\n")
@@ -669,8 +672,7 @@ class Running(CliCase):
         self.assertEqual(await child.done, 128 + 9)
         self.assertEqual([each["outcome"] for each in self.node.absences.records], ["failed", "failed"])
 
-    def test_signal_while_the_command_starts(self) -> None:
-        """It is passed on as soon as there is somebody to hear it."""
+    def test_signal_during_startup_is_forwarded_once_the_command_runs(self) -> None:
         start = subprocess.Popen
 
         def signalled(*words: Any, **more: Any) -> subprocess.Popen[bytes]:
@@ -682,20 +684,19 @@ class Running(CliCase):
         code = subprocesses.CommandRun(("sleep", "20")).run()
         self.assertEqual(code, 128 + signal.SIGTERM)
 
-    async def tell(self, url: str) -> str:
+    async def report_end(self, url: str) -> str:
         err = io.StringIO()
         with mock.patch.object(sys, "stderr", err):
-            await deferToThread(subprocesses._tell, CommandSession(Api(url), False), 1, "done")
+            await deferToThread(subprocesses._report_end, CommandSession(Api(url), False), 1, "done")
         return err.getvalue()
 
-    async def test_end_that_is_not_heard(self) -> None:
-        self.patch(subprocesses, "TELLING_S", 0.05)
-        self.patch(subprocesses, "TELLING_PAUSE_S", 0.01)
-        self.assertIn("vbcast inactive end 1 --outcome done", await self.tell(self.canned(None)))
-        self.assertEqual(await self.tell(self.url), "", "a change that is over already is not a failure")
+    async def test_undeliverable_end_prints_the_command_to_run_by_hand(self) -> None:
+        self.patch(subprocesses, "REPORT_TIMEOUT_S", 0.05)
+        self.patch(subprocesses, "RETRY_PAUSE_S", 0.01)
+        self.assertIn("vbcast inactive end 1 --outcome done", await self.report_end(self.canned(None)))
+        self.assertEqual(await self.report_end(self.url), "", "a change that has already ended is not a failure")
 
-    async def test_end_that_is_refused(self) -> None:
-        """What the node refuses it would refuse again: it is told once."""
+    async def test_rejected_end_is_not_retried(self) -> None:
         asked = []
 
         def refusing(absences: FakeAbsences, change_id: int, outcome: str) -> None:
@@ -703,12 +704,11 @@ class Running(CliCase):
             raise Aborted("not by you")
 
         self.patch(FakeAbsences, "end", refusing)
-        self.assertIn("not by you", await self.tell(self.url))
+        self.assertIn("not by you", await self.report_end(self.url))
         self.assertEqual(asked, [1])
 
-    async def test_end_that_is_heard_late(self) -> None:
-        """The node is away when the command ends, as it would be: its end is told until it is heard."""
-        self.patch(subprocesses, "TELLING_PAUSE_S", 0.01)
+    async def test_end_is_retried_until_the_node_is_back(self) -> None:
+        self.patch(subprocesses, "RETRY_PAUSE_S", 0.01)
         self.node.absences.hold(Notice("freeze", {}, "operator", True))
         calls: list[int] = []
         ended = FakeAbsences.end
@@ -720,14 +720,14 @@ class Running(CliCase):
             ended(absences, change_id, outcome)
 
         self.patch(FakeAbsences, "end", late)
-        self.assertEqual((await self.tell(self.url), len(calls)), ("", 3))
+        self.assertEqual((await self.report_end(self.url), len(calls)), ("", 3))
         self.assertEqual(self.node.absences.records[0]["outcome"], "done")
 
 
-class Processes(CliCase):
-    """What only a process shows: signals, closed pipes, a bare environment."""
+class ProcessTests(CliCase):
+    """Tests that need a real process: signals, closed pipes and a minimal environment."""
 
-    async def test_bare_environment(self) -> None:
+    async def test_non_ascii_keys_work_in_a_bare_environment(self) -> None:
         """No HOME, no PATH, no terminal, an ASCII locale."""
         for locale in ({"LANG": "C"}, {"LC_ALL": "POSIX", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}):
             child = self.start("kv", "put", "clé/ü", "wért", **locale)
@@ -739,7 +739,7 @@ class Processes(CliCase):
             self.assertEqual((await child.done, child.err), (0, b""))
             self.assertIn(b"cl", child.out)
 
-    async def test_closed_output(self) -> None:
+    async def test_closed_stdout_exits_quietly_with_141(self) -> None:
         for number in range(200):
             self.node.events.add("node_inactive", 1, f"number {number}")
         child = self.start("events", "--follow", "--from", "0")
@@ -752,7 +752,7 @@ class Processes(CliCase):
             child.transport.closeStdout()
             self.assertEqual((await child.done, child.err), (ExitCode.OUTPUT_CLOSED, b""), words)
 
-    async def test_full_disk(self) -> None:
+    async def test_full_disk_on_stdout_exits_with_74(self) -> None:
         command = f'"{sys.executable}" -m txvbcast.cli.main status >/dev/full'
         child = Child()
         known = {"VBCAST_NODE": self.url, "PYTHONPATH": str(ROOT)}
@@ -760,7 +760,7 @@ class Processes(CliCase):
         self.assertEqual(await child.done, ExitCode.OUTPUT_FAILED)
         self.assertEqual(child.err, b"vbcast: cannot write the output: No space left on device\n")
 
-    async def test_interrupted_watch(self) -> None:
+    async def test_status_watch_follows_changes_until_ctrl_c(self) -> None:
         child = self.start("status", "--watch", "--interval", "50ms")
         await until(lambda: child.out.count(b"master is node 1") == 2)
         self.node.master = 2
@@ -768,7 +768,7 @@ class Processes(CliCase):
         child.transport.signalProcess("INT")
         self.assertEqual((await child.done, child.err), (0, b""))
 
-    async def test_watching_a_node_that_is_away(self) -> None:
+    async def test_status_watch_keeps_running_while_the_node_is_unreachable(self) -> None:
         child = self.start("status", "--watch", "--json", "--interval", "50ms", VBCAST_NODE="http://127.0.0.1:1")
         await until(lambda: child.out.count(b"\n") > 1)
         child.transport.signalProcess("INT")
@@ -776,7 +776,7 @@ class Processes(CliCase):
         documents = [json.loads(line) for line in child.out.splitlines()]
         self.assertEqual({each["type"] for each in documents}, {"urn:txvbcast:error:unreachable"})
 
-    async def test_interrupted_follow(self) -> None:
+    async def test_events_follow_prints_new_events_until_ctrl_c(self) -> None:
         self.node.events.add("before")
         child = self.start("events", "--follow", "--json")
         await until(lambda: self.node.events.callbacks)
@@ -787,8 +787,7 @@ class Processes(CliCase):
         self.assertEqual((await child.done, child.err), (0, b""))
         self.assertEqual([json.loads(line) for line in child.out.splitlines()], self.node.events.kept[1:])
 
-    async def test_interrupted_submission(self) -> None:
-        """It has left: nobody knows; the message says how to learn it."""
+    async def test_interrupted_submit_has_unknown_outcome_and_prints_the_request_id(self) -> None:
         self.node.holding = []
         child = self.start("submit", "echo", "x")
         await until(lambda: self.node.holding)
@@ -796,7 +795,7 @@ class Processes(CliCase):
         self.assertEqual((await child.done, child.out), (4, b""))
         self.assertIn(f"--request-id {self.node.asked[0][4]}".encode(), child.err)
 
-    async def test_interrupted_read(self) -> None:
+    async def test_interrupted_read_exits_quietly_with_130(self) -> None:
         self.node.holding = []
         child = self.start("kv", "get", "k")
         await until(lambda: self.node.holding)

@@ -1,4 +1,4 @@
-"""``vbcast demo``: one real run, and what it says when promises are broken, which no real run shows."""
+"""Tests of ``vbcast demo``: real runs, and the reports of failed checks, which a real run does not produce."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from txvbcast.cli.demo import steps as demo_steps
 from txvbcast.cli.demo import view as demo_view
 from txvbcast.cli.demo.check import changed_logs, compare
 from txvbcast.cli.demo.load import Commit, DemoClient, DemoLoad, DemoWrite, WriteOutcome, WriteResponse
-from txvbcast.cli.demo.steps import AbsenceKind, DemoStep, broken_promises
+from txvbcast.cli.demo.steps import AbsenceKind, DemoStep, violated_guarantees
 from txvbcast.cli.demo.view import StatusPoller, StatusSample, View
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
@@ -46,7 +46,7 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, Mode, Standing, Stan
 
 
 def serves(config: Path) -> bool:
-    """Whether the node of that configuration can be reached."""
+    """Return whether the node with this configuration is reachable."""
     address = yaml.safe_load(config.read_text())["listen"]["http"]
     try:
         Api(f"http://{address}").get("/healthz")
@@ -56,14 +56,14 @@ def serves(config: Path) -> bool:
 
 
 class DemoProcess(Child):
-    """What it was started as."""
+    """A demo child process that keeps its process transport."""
 
     process: Any
 
 
 @extended
 class RunTests(unittest.TestCase):
-    """The command as a process, with real nodes."""
+    """Tests that run the demo as a process, with real nodes."""
 
     timeout = 150
 
@@ -80,7 +80,7 @@ class RunTests(unittest.TestCase):
         self.addCleanup(stop)
         return child
 
-    async def test_whole(self) -> None:
+    async def test_full_demo_passes_every_check(self) -> None:
         directory = Path(self.mktemp()) / "a cluster"
         child = self.start("--json", "--directory", str(directory))
         status = await child.done
@@ -107,7 +107,7 @@ class RunTests(unittest.TestCase):
         self.check_left(directory, report["comparison"])
 
     def check_left(self, directory: Path, comparison: dict[str, Any]) -> None:
-        """No node runs any more, and what is on the disks is what was said."""
+        """Assert that no node is still running, and that the logs on disk match the report."""
         logs = [list(dump(directory / f"node{k}")) for k in (1, 2, 3)]
         entries = comparison["entries"]
         self.assertGreater(entries, 100)
@@ -119,7 +119,7 @@ class RunTests(unittest.TestCase):
         for k in (1, 2, 3):
             self.assertFalse(serves(directory / f"node{k}.yaml"))
 
-    async def test_interrupted(self) -> None:
+    async def test_ctrl_c_stops_all_nodes_and_removes_their_files(self) -> None:
         directory = Path(self.mktemp()).absolute()
         directory.mkdir()
         child = self.start("--keep", TMPDIR=str(directory))
@@ -131,7 +131,7 @@ class RunTests(unittest.TestCase):
         child.process.signalProcess("INT")
         status = await child.done
         self.assertEqual((status, child.err.strip()), (130, b""))
-        self.assertIn(b"Interrupted; every node has ended.", child.out)
+        self.assertIn(b"Interrupted; all nodes have been stopped.", child.out)
         self.assertEqual(list(directory.iterdir()), [])
         for text in texts:
             copy = directory / "copy.yaml"
@@ -140,18 +140,18 @@ class RunTests(unittest.TestCase):
 
 
 class InProcessTests(unittest.TestCase):
-    """The command in this process, with real nodes but fewer or shorter steps."""
+    """Tests that run the demo in this process, with real nodes but fewer or shorter steps."""
 
     timeout = 60
 
     def run_here(self, *words: str) -> tuple[int, dict[str, Any], str]:
-        """Exit code, the document and the text of ``vbcast demo --json words...``."""
+        """Run ``vbcast demo --json``, and return its exit code, JSON report and text output."""
         out, err = io.StringIO(), io.StringIO()
         with mock.patch.multiple(sys, stdout=out, stderr=err):
             code = cli.main(["demo", "--json", *words])
         return code, json.loads(out.getvalue() or "{}"), err.getvalue()
 
-    def test_kept(self) -> None:
+    def test_keep_leaves_the_cluster_running_and_prints_hints(self) -> None:
         directory = Path(self.mktemp()) / "a cluster"
         with mock.patch.object(demo_show, "plans", lambda nodes: []):
             code, report, text = self.run_here("--keep", "--nodes", "2", "--directory", str(directory))
@@ -167,57 +167,57 @@ class InProcessTests(unittest.TestCase):
         self.assertIn(f"kill {nodes[0]['pid']} {nodes[1]['pid']}", text)
         self.assertIn(f"its files in {directory.absolute()}:", text)
 
-    def test_broken_promises(self) -> None:
+    def test_failed_checks_are_reported_and_files_are_kept(self) -> None:
         directory = Path(self.mktemp())
         plan = DemoStep("a", 2, AbsenceKind.ANNOUNCED, is_master=False)
 
-        def log_that_is_damaged(cluster: LocalCluster) -> Any:
+        def corrupt_logs(cluster: LocalCluster) -> Any:
             if any(node.process for node in cluster.nodes.values()):
                 return logs(cluster)
-            raise StoreError("node 2 is damaged")
+            raise StoreError("node 2 is corrupt")
 
         logs = LocalCluster.logs
         with (
             mock.patch.object(demo_show, "plans", lambda nodes: [plan]),
             mock.patch.multiple(demo_steps, FREEZE_S=0.2, CONFIRM_S=0.001, TIMEOUT_S=0.0),
-            mock.patch.object(LocalCluster, "logs", log_that_is_damaged),
+            mock.patch.object(LocalCluster, "logs", corrupt_logs),
         ):
             code, report, text = self.run_here("--nodes", "2", "--directory", str(directory))
         broken = "\n".join(report["broken"])
         self.assertEqual((code, report["ok"]), (1, False))
         self.assertIn("(a) the cluster did not confirm the announcement", broken)
-        self.assertIn("(a) not within 0 s: every node is normal again and node 1 is master", broken)
-        self.assertIn("a stopped node's log cannot be read: node 2 is damaged", broken)
+        self.assertIn("(a) timed out after 0 s waiting until every node is normal again and node 1 is master", broken)
+        self.assertIn("cannot read a stopped node's log: node 2 is corrupt", broken)
         self.assertIsNone(report["steps"][0]["catch_up_ms"])
-        self.assertIn("BROKEN: (a) the cluster did not confirm", text)
+        self.assertIn("FAILED: (a) the cluster did not confirm", text)
         self.assertIn(f"The nodes' files and logs are in {directory.absolute()}", text)
         self.assertFalse(serves(directory / "node1.yaml"))
 
-    def test_node_that_does_not_start(self) -> None:
-        def spoilt(directory: Path, nodes: int, closed: bool) -> LocalCluster:
+    def test_node_that_does_not_start_is_reported_with_its_log(self) -> None:
+        def misconfigured(directory: Path, nodes: int, closed: bool) -> LocalCluster:
             cluster = LocalCluster(directory, nodes, closed=closed)
             cluster[2].config.write_text("nonsense")
             return cluster
 
         directory = Path(self.mktemp())
-        with mock.patch.object(demo, "LocalCluster", spoilt):
+        with mock.patch.object(demo, "LocalCluster", misconfigured):
             code, report, _ = self.run_here("--nodes", "2", "--directory", str(directory))
         (broken,) = report["broken"]
         self.assertEqual((code, report["ok"], report["comparison"]), (1, False, None))
-        self.assertIn("it could not be shown to the end: node 2 did not start; the end of ", broken)
+        self.assertIn("the demo did not finish: node 2 did not start; last lines of ", broken)
         self.assertIn("node2.yaml:1", broken)
         self.assertFalse(serves(directory / "node1.yaml"))
 
-    def test_directory_in_use(self) -> None:
+    def test_directory_in_use_is_rejected(self) -> None:
         directory = Path(self.mktemp())
         directory.mkdir()
         (directory / "node1.yaml").touch()
         code, report, text = self.run_here("--directory", str(directory))
         self.assertEqual((code, report), (2, {}))
         self.assertIn("--directory: ", text)
-        self.assertIn("node1.yaml: there already", text)
+        self.assertIn("node1.yaml: already exists", text)
 
-    def test_ended_by_force(self) -> None:
+    def test_node_that_ignores_sigterm_is_killed(self) -> None:
         script = "import signal, time; signal.signal(15, signal.SIG_IGN); print(flush=True); time.sleep(60)"
         process = subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE)
         assert process.stdout is not None
@@ -228,7 +228,7 @@ class InProcessTests(unittest.TestCase):
         self.assertEqual((process.returncode, node.process), (-signal.SIGKILL, None))
         demo.end_nodes([node], 0.05)
 
-    def test_how_to_call(self) -> None:
+    def test_own_command_prefers_path_then_script_then_module(self) -> None:
         with mock.patch("shutil.which", lambda name: "/usr/bin/vbcast"):
             self.assertEqual(demo.own_command(), "vbcast")
         folder = Path(self.mktemp()) / "an environment"
@@ -240,18 +240,18 @@ class InProcessTests(unittest.TestCase):
 
 
 def write(number: int, outcome: WriteOutcome, seq: int = 0, **facts: Any) -> DemoWrite:
-    """A write of node 1 that has ended."""
+    """Return a finished write through node 1."""
     return DemoWrite(number, 1, float(number), outcome, seq, **facts)
 
 
 def entry(seq: int, *writes: DemoWrite) -> Entry:
-    """An entry of the log that holds these writes."""
+    """Return a log entry that contains these writes."""
     labels = tuple(label_of_one("kv", each.request_id) for each in writes)
     return Entry(seq, 65537, Flight(FlightId(1, 1, seq), Mode.BROADCAST, 0, 1, (b"",) * len(writes), labels=labels))
 
 
 class CheckTests(unittest.TestCase):
-    """What is compared, with one fault at a time."""
+    """Tests of the final comparison, with one fault at a time."""
 
     def setUp(self) -> None:
         self.writes = [
@@ -266,70 +266,70 @@ class CheckTests(unittest.TestCase):
     def broken(self) -> list[str]:
         return list(compare(self.logs, self.states, self.writes).broken)
 
-    def test_nothing_lost(self) -> None:
+    def test_consistent_run_has_no_findings(self) -> None:
         found = compare(self.logs, self.states, self.writes)
         self.assertEqual((found.entries, found.committed, found.failed, found.unknown), (2, 2, 1, 1))
         self.assertEqual((found.unknown_there, found.broken), (0, ()))
 
-    def test_unknown_that_happened(self) -> None:
+    def test_unknown_write_that_took_effect_is_counted_but_allowed(self) -> None:
         for state in self.states.values():
             state[self.writes[3].key] = (self.writes[3].value, 3)
         found = compare(self.logs, self.states, self.writes)
         self.assertEqual((found.unknown_there, found.broken), (1, ()))
 
-    def test_other_entry(self) -> None:
+    def test_different_entry_is_reported(self) -> None:
         self.logs[2][1] = entry(2, self.writes[0])
         self.assertEqual(self.broken(), ["the logs of nodes 1 and 2 differ at seq 2"])
 
-    def test_shorter_log(self) -> None:
+    def test_shorter_log_is_reported(self) -> None:
         self.logs[2].append(entry(3))
         self.assertEqual(self.broken(), ["the logs of nodes 1 and 2 differ at seq 3"])
 
-    def test_gap(self) -> None:
+    def test_gap_in_the_logs_is_reported(self) -> None:
         for log in self.logs.values():
             log.append(entry(4))
         self.assertEqual(self.broken(), ["the logs of nodes 1 and 2 differ at seq 3"])
 
-    def test_key_missing_on_one(self) -> None:
+    def test_key_missing_on_one_node_is_reported(self) -> None:
         del self.states[2]["demo/1/000002"]
         self.assertEqual(
             self.broken(),
             [
                 "nodes 1 and 2 differ in 1 keys, first demo/1/000002",
-                "a client heard that demo/1/000002 is 'value 2' of version 2: node 2 has no such key",
+                "demo/1/000002 was acknowledged as 'value 2' of version 2, but node 2 has no such key",
             ],
         )
 
-    def test_later_effect(self) -> None:
+    def test_write_applied_again_later_is_reported(self) -> None:
         for state in self.states.values():
             state["demo/1/000002"] = ("value 2", 7)
         self.assertIn("node 1 has 'value 2' of version 7", self.broken()[0])
 
-    def test_earlier_effect(self) -> None:
+    def test_write_already_applied_earlier_is_reported(self) -> None:
         self.writes[1].found_version = 1
-        self.assertEqual(self.broken(), ["demo/1/000002 took effect twice: at seq 2 it had the version 1"])
+        self.assertEqual(self.broken(), ["demo/1/000002 took effect twice: at seq 2 it already had version 1"])
 
-    def test_not_in_the_log(self) -> None:
+    def test_acknowledged_write_missing_from_the_log_is_reported(self) -> None:
         self.logs = {k: [log[0], entry(2)] for k, log in self.logs.items()}
-        self.assertEqual(self.broken(), ["a client heard that demo/1/000002 is at seq 2 of the log: it is not there"])
+        self.assertEqual(self.broken(), ["demo/1/000002 was acknowledged at seq 2, but is not in that log entry"])
 
-    def test_failed_but_there(self) -> None:
+    def test_failed_write_that_took_effect_is_reported(self) -> None:
         for state in self.states.values():
             state[self.writes[2].key] = (self.writes[2].value, 2)
-        told = "a client heard that demo/1/000003 did not happen: node"
-        self.assertEqual(self.broken(), [f"{told} 1 has it", f"{told} 2 has it"])
+        expected = "demo/1/000003 was reported as failed, but node"
+        self.assertEqual(self.broken(), [f"{expected} 1 has it", f"{expected} 2 has it"])
 
-    def test_key_of_nobody(self) -> None:
+    def test_key_that_no_client_wrote_is_reported(self) -> None:
         for state in self.states.values():
             state["demo/x"] = ("", 2)
         self.assertEqual(self.broken(), [f"node {k} has demo/x, which no client wrote" for k in (1, 2)])
 
-    def test_many_findings(self) -> None:
+    def test_long_list_of_findings_is_truncated(self) -> None:
         self.states = {1: {}, 2: {}}
         self.writes = [write(number, WriteOutcome.COMMITTED, 1) for number in range(1, 6)]
         self.assertEqual(self.broken()[5:], ["and 9 more like these"])
 
-    def test_stopped(self) -> None:
+    def test_only_standing_entries_may_be_appended_during_shutdown(self) -> None:
         standing = Entry(3, 65537, standing=StandingEntry(1, Standing.INACTIVE, True, 1, 0))
         after = {k: [*log, standing] for k, log in self.logs.items()}
         self.assertEqual(changed_logs(self.logs, after), [])
@@ -337,29 +337,29 @@ class CheckTests(unittest.TestCase):
         self.assertEqual(
             changed_logs(self.logs, after),
             [
-                "the log of node 2 is another one at seq 1 since the node was stopped",
-                "node 2 has a flight at seq 3 that nobody had handed in",
+                "the log of node 2 changed at seq 1 during shutdown",
+                "node 2 has a flight at seq 3 that no client submitted",
             ],
         )
         after = {1: self.logs[1], 2: self.logs[2][:1]}
-        self.assertIn("the log of node 2 is another one at seq 2", changed_logs(self.logs, after)[0])
+        self.assertIn("the log of node 2 changed at seq 2", changed_logs(self.logs, after)[0])
 
 
 class StrayTests(unittest.TestCase):
-    """Writes that fell due between the absences."""
+    """Tests of writes scheduled between the absences."""
 
-    def test_not_committed(self) -> None:
+    def test_failed_write_is_reported_only_outside_an_absence(self) -> None:
         cluster = LocalCluster(Path(self.mktemp()), 2)
         show = demo_show.Demo(cluster, Console(file=io.StringIO()))
         show.load.writes = [write(1, WriteOutcome.COMMITTED, 1), write(2, WriteOutcome.FAILED, reason="aborted: x")]
-        told = "with every node normal a client of node 1 heard of demo/1/000002: aborted: x"
-        self.assertEqual(show.strays(), [told])
-        show.of_absences.add(show.load.writes[1])
+        expected = "write of demo/1/000002 through node 1 while all nodes were normal: aborted: x"
+        self.assertEqual(show.strays(), [expected])
+        show.absence_writes.add(show.load.writes[1])
         self.assertEqual(show.strays(), [])
 
 
-class PromiseTests(unittest.TestCase):
-    """What an announced absence is held to."""
+class GuaranteeTests(unittest.TestCase):
+    """Tests of the guarantees that an announced absence is checked against."""
 
     leader = DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True)
     follower = DemoStep("b", 2, AbsenceKind.ANNOUNCED, is_master=False)
@@ -368,37 +368,37 @@ class PromiseTests(unittest.TestCase):
     def masters(self, *ids: int) -> list[dict[str, Any]]:
         return [{"kind": "master_changed", "node_id": k, "master": k, "reason": ""} for k in ids]
 
-    def test_kept(self) -> None:
+    def test_clean_absence_violates_nothing(self) -> None:
         events = {1: self.masters(2, 1), 2: self.masters(2, 1)}
-        self.assertEqual(broken_promises(self.leader, [self.done], events), [])
-        self.assertEqual(broken_promises(self.follower, [self.done], {1: [], 2: []}), [])
+        self.assertEqual(violated_guarantees(self.leader, [self.done], events), [])
+        self.assertEqual(violated_guarantees(self.follower, [self.done], {1: [], 2: []}), [])
 
-    def test_writes(self) -> None:
+    def test_failed_unknown_and_retried_writes_are_violations(self) -> None:
         bad = [
             write(2, WriteOutcome.FAILED, reason="aborted: x"),
             write(3, WriteOutcome.UNKNOWN, reason="outcome-unknown: y"),
-            write(4, WriteOutcome.COMMITTED, 1, repeats=1, reason="outcome-unknown: z"),
+            write(4, WriteOutcome.COMMITTED, 1, retries=1, reason="outcome-unknown: z"),
         ]
-        found = broken_promises(self.follower, [self.done, *bad], {})
+        found = violated_guarantees(self.follower, [self.done, *bad], {})
         self.assertEqual([text[-1] for text in found], ["x", "y", "z"])
-        self.assertEqual(found[0], "a client of node 1 heard of demo/1/000002: aborted: x")
+        self.assertEqual(found[0], "write of demo/1/000002 through node 1: aborted: x")
 
-    def test_taken_for_failed(self) -> None:
+    def test_member_marked_as_failed_is_a_violation(self) -> None:
         event = {"kind": "node_failed", "node_id": 3, "reason": "silent for 800 ms"}
-        found = broken_promises(self.follower, [], {1: [], 2: [event]})
-        self.assertEqual(found, ["node 2 took node 3 for failed: silent for 800 ms"])
+        found = violated_guarantees(self.follower, [], {1: [], 2: [event]})
+        self.assertEqual(found, ["node 2 marked node 3 as failed: silent for 800 ms"])
 
-    def test_masters(self) -> None:
+    def test_unexpected_master_changes_are_violations(self) -> None:
         for ids in [(), (2,), (2, 3), (2, 3, 1)]:
-            found = broken_promises(self.leader, [], {2: self.masters(*ids)})
+            found = violated_guarantees(self.leader, [], {2: self.masters(*ids)})
             self.assertEqual(len(found), 1, ids)
-            self.assertIn("one change of master there and one back: node 2 saw", found[0])
-        found = broken_promises(self.follower, [], {1: self.masters(3, 1)})
-        self.assertEqual(found, ["there was to be no change of master: node 1 saw [3, 1]"])
+            self.assertIn("one handover and one handback, but node 2 saw", found[0])
+        found = violated_guarantees(self.follower, [], {1: self.masters(3, 1)})
+        self.assertEqual(found, ["expected no change of master, but node 1 saw [3, 1]"])
 
 
 class Canned(BaseHTTPRequestHandler):
-    """Answers every PUT as :attr:`answer` says; None closes the connection."""
+    """A handler that responds to every PUT with the result of :attr:`answer`, or closes the connection for None."""
 
     protocol_version = "HTTP/1.1"
     answer: ClassVar[Callable[[], bytes | None]]
@@ -415,7 +415,7 @@ class Canned(BaseHTTPRequestHandler):
         self.wfile.write(content)
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 COMMITTED = b'{"seq": 7, "found_version": 0}'
@@ -423,12 +423,12 @@ DETAIL = b'{"type": "urn:txvbcast:error:%s", "detail": "because"}'
 
 
 class LoadTests(unittest.TestCase):
-    """What clients do with every kind of answer."""
+    """Tests of how the demo's clients handle each kind of response."""
 
     timeout = 30
 
     def node(self, answer: bytes | None | Callable[[], bytes | None]) -> Api:
-        """A node that gives this answer."""
+        """Start a server that gives this response, and return a client for it."""
         call = staticmethod(answer if callable(answer) else lambda: answer)
         server = ThreadingHTTPServer(("127.0.0.1", 0), type("Handler", (Canned,), {"answer": call}))
         server.daemon_threads = True
@@ -440,27 +440,27 @@ class LoadTests(unittest.TestCase):
         return Api(f"http://127.0.0.1:{server.server_address[1]}")
 
     def nowhere(self) -> Api:
-        """An address where nobody listens."""
+        """Return a client for an address where nothing listens."""
         return Api(f"http://127.0.0.1:{free_port()}")
 
     def put(self, node: Api) -> WriteResponse:
         return DemoClient({1: node}).put(1, DemoWrite(1, 1, 0.0))
 
-    def test_answers(self) -> None:
+    def test_responses_are_classified_by_kind(self) -> None:
         self.assertEqual(self.put(self.node(COMMITTED)), WriteResponse("committed", 7, 0))
         self.assertEqual(self.put(self.node(DETAIL % b"aborted")), WriteResponse("aborted", reason="because"))
         self.assertEqual(self.put(self.nowhere()).kind, "unreachable")
         for strange in (None, b"nonsense", b"[]", b"{}"):
             self.assertEqual(self.put(self.node(strange)).kind, "outcome-unknown", strange)
 
-    def test_connection_anew(self) -> None:
+    def test_client_reconnects_after_a_lost_connection(self) -> None:
         answers: Iterator[bytes | None] = iter([None, COMMITTED, COMMITTED])
         client = DemoClient({1: self.node(lambda: next(answers))})
         kinds = [client.put(1, DemoWrite(1, 1, 0.0)).kind for _ in range(3)]
         self.assertEqual(kinds, ["outcome-unknown", "committed", "committed"])
 
-    async def carried_out(self, first: Api, second: Api) -> tuple[DemoLoad, list[DemoWrite]]:
-        """Writes to two nodes, and those whose home is the first."""
+    async def run_load(self, first: Api, second: Api) -> tuple[DemoLoad, list[DemoWrite]]:
+        """Run the load on two nodes. Return it, with the writes whose home is the first node."""
         with mock.patch.object(demo_load, "CLIENTS_PER_NODE", 2):
             load = DemoLoad({1: first, 2: second}, timeout_s=0.2)
             load.start()
@@ -471,33 +471,33 @@ class LoadTests(unittest.TestCase):
         return load, [each for each in load.writes if each.home == 1]
 
     async def check(self, first: Any, second: Any, outcome: WriteOutcome, reason: str, is_repeated: bool) -> None:
-        load, writes = await self.carried_out(first, second)
+        load, writes = await self.run_load(first, second)
         for each in writes:
-            self.assertEqual((each.outcome, each.repeats > 0), (outcome, is_repeated))
+            self.assertEqual((each.outcome, each.retries > 0), (outcome, is_repeated))
             self.assertIn(reason, each.reason)
         commits = [each for each in load.writes if each.outcome is WriteOutcome.COMMITTED]
         self.assertEqual(len(load.commits), len(commits))
         self.assertEqual({each.seq for each in commits}, {7} if commits else set())
 
-    async def test_committed(self) -> None:
+    async def test_acknowledged_write_is_committed(self) -> None:
         await self.check(self.node(COMMITTED), self.node(COMMITTED), WriteOutcome.COMMITTED, "", False)
 
-    async def test_failed(self) -> None:
+    async def test_rejected_write_fails_without_retry(self) -> None:
         node = self.node(DETAIL % b"no-quorum")
         await self.check(node, self.node(COMMITTED), WriteOutcome.FAILED, "no-quorum: because", False)
 
-    async def test_unreachable(self) -> None:
+    async def test_unreachable_node_is_skipped_and_write_fails_if_all_are(self) -> None:
         await self.check(self.nowhere(), self.node(COMMITTED), WriteOutcome.COMMITTED, "", False)
         await self.check(self.nowhere(), self.nowhere(), WriteOutcome.FAILED, "unreachable: ", False)
 
-    async def test_unknown_at_first(self) -> None:
+    async def test_unknown_outcome_is_retried_on_another_node(self) -> None:
         await self.check(self.node(None), self.node(COMMITTED), WriteOutcome.COMMITTED, "outcome-unknown", True)
 
-    async def test_unknown_to_the_end(self) -> None:
+    async def test_later_rejection_leaves_the_outcome_unknown(self) -> None:
         unknown, refused = self.node(DETAIL % b"outcome-unknown"), self.node(DETAIL % b"aborted")
         await self.check(unknown, refused, WriteOutcome.UNKNOWN, "because", True)
 
-    def test_pause_when_too_many_wait(self) -> None:
+    def test_no_writes_are_scheduled_while_the_queue_is_full(self) -> None:
         load = DemoLoad({1: self.nowhere()})
         with mock.patch.multiple(demo_load, WAITING_MAX=0, WRITES_PER_S=1000.0):
             load.start()
@@ -506,17 +506,17 @@ class LoadTests(unittest.TestCase):
             load.join()
         self.assertEqual(load.writes, [])
 
-    def test_created(self) -> None:
+    def test_created_selects_a_half_open_interval(self) -> None:
         load = DemoLoad({1: self.nowhere()})
         load.writes = [write(number, WriteOutcome.FAILED) for number in range(1, 6)]
         self.assertEqual([each.number for each in load.created(2.0, 4.0)], [2, 3])
 
-    def test_longest_gap(self) -> None:
+    def test_longest_gap_includes_gaps_that_overlap_the_interval(self) -> None:
         load = DemoLoad({1: self.nowhere()})
         load.commits = [Commit(time_s, by) for time_s, by in [(1.0, 1), (2.0, 2), (4.0, 1), (4.5, 2), (9.0, 1)]]
         for begin_s, end_s, absent, gap_s in [
             (1.0, 2.0, 0, 1.0),
-            (2.5, 3.0, 0, 2.0),  # reaches into it from both sides
+            (2.5, 3.0, 0, 2.0),  # overlaps the interval on both sides
             (4.0, 4.4, 0, 0.5),
             (1.0, 4.5, 1, 2.5),
             (5.0, 20.0, 0, 11.0),
@@ -530,7 +530,7 @@ class LoadTests(unittest.TestCase):
 
 
 class ViewTests(unittest.TestCase):
-    """What is shown while it runs."""
+    """Tests of the live display."""
 
     def view(self, out: Console) -> View:
         apis = {k: Api("http://127.0.0.1:1") for k in (2, 1)}
@@ -542,7 +542,7 @@ class ViewTests(unittest.TestCase):
         old = [{**members[1], "node_id": 1}, {**members[1], "standing": "failed"}]
         for k, epoch, lines in [(1, 1, old), (2, 2, members)]:
             document = {"node_id": k, "epoch": epoch, "master": k, "committed": 70 + k, "members": lines}
-            watch.sightings[k] = StatusSample(time.monotonic(), document)
+            watch.samples[k] = StatusSample(time.monotonic(), document)
         load = DemoLoad(apis)
         load.commits = [Commit(time.monotonic(), 2)] * 5
         view = View(out, watch, load, (1, 2))
@@ -551,11 +551,11 @@ class ViewTests(unittest.TestCase):
         self.assertEqual(set(watch.fresh(time.monotonic())), set())
         return view
 
-    def test_terminal(self) -> None:
+    def test_terminal_shows_a_table(self) -> None:
         out = io.StringIO()
         view = self.view(Console(file=out, force_terminal=True, color_system=None, width=120))
         with view.shown():
-            view.say("it happens")
+            view.narrate("it happens")
         text = out.getvalue()
         self.assertIn("it happens", text)
         row = next(line for line in text.splitlines() if "frozen" in line)
@@ -563,7 +563,7 @@ class ViewTests(unittest.TestCase):
         row = next(line for line in text.splitlines() if "starting" in line)
         self.assertEqual(" ".join(row.split()), "2 starting normal master 2 72 5 0")
 
-    async def test_elsewhere(self) -> None:
+    async def test_other_output_gets_status_lines(self) -> None:
         out = io.StringIO()
         view = self.view(Console(file=out, width=200))
         with mock.patch.object(demo_view, "LINE_EVERY_S", 0.01), view.shown():
@@ -572,8 +572,7 @@ class ViewTests(unittest.TestCase):
         self.assertIn("5 commits/s, 5 so far; node 1 frozen, inactive (2.0s left);", line)
         self.assertTrue(line.endswith("node 2 starting, normal (master)"), line)
 
-    async def test_closed_pipe(self) -> None:
-        """The thread that writes lines ends quietly; whoever writes next meets the closed pipe."""
+    async def test_closed_pipe_ends_the_line_thread_quietly_and_fails_the_next_print(self) -> None:
         reading, writing = os.pipe()
         os.close(reading)
         raised: list[object] = []
@@ -585,13 +584,13 @@ class ViewTests(unittest.TestCase):
                 view.shown(),
             ):
                 await until(lambda: all(thread.name != "demo-lines" for thread in threading.enumerate()))
-            self.assertRaises(BrokenPipeError, view.say, "x")
-            forget(closed)
+            self.assertRaises(BrokenPipeError, view.narrate, "x")
+            discard(closed)
         self.assertEqual(raised, [])
 
 
-def forget(stream: Any) -> None:
-    """What the stream still holds need not be written."""
+def discard(stream: Any) -> None:
+    """Redirect ``stream`` to /dev/null, so that its buffered data can be discarded."""
     nothing = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nothing, stream.fileno())
     os.close(nothing)

@@ -1,4 +1,4 @@
-"""``vbcast doctor`` and ``vbcast inactive history``: what they say of a node, its surroundings and its past."""
+"""Tests of ``vbcast doctor`` and ``vbcast inactive history``."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.store.samples import absence
 from tests.tiers import extended, is_marked
 from txvbcast.adapters.pause import Clocks
 from txvbcast.cli import doctor
-from txvbcast.cli.doctor import LATELY_MS, OK, PROBLEM, WARNING, Finding
+from txvbcast.cli.doctor import OK, PROBLEM, RECENT_MS, WARNING, Finding
 from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.core.estimator import PAST_MIN
 
@@ -28,12 +28,12 @@ STAT = "cpu  100 0 100 700 0 0 0 {stolen} 50 0\ncpu0 1 2 3\n"
 
 
 def past(*lengths_s: float, **other: Any) -> list[Any]:
-    """Absences of these lengths, all announced to take 4 s."""
+    """Return past absences with these actual durations, each announced as 4 s."""
     return [absence(1, **{"announced_s": 4.0, "expected_s": 4.0, "actual_s": each, **other}) for each in lengths_s]
 
 
 class DoctorCase(CliCase):
-    """A node all is well with, on a machine all is well with."""
+    """A test case with a healthy node on a healthy machine."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -42,18 +42,18 @@ class DoctorCase(CliCase):
         self.patch(doctor, "Clocks", lambda: Clocks(lambda: 5.0, lambda: 5.0))
 
     def use_stat(self, text: str) -> None:
-        """What the kernel says of the processors."""
+        """Replace the contents of /proc/stat with ``text``."""
         path = Path(self.mktemp())
         path.write_text(text)
         self.patch(doctor, "PROC_STAT", path)
 
     def change_status(self, **other: Any) -> None:
-        """The node says otherwise."""
+        """Override fields of the node's status."""
         status = {**self.node.status(), **other}
         self.node.status = lambda: status  # type: ignore[method-assign]
 
     async def findings(self, code: int = 0, **options: Any) -> dict[str, Finding]:
-        """What it finds, by what it is about; its exit code is checked."""
+        """Run the doctor, check its exit code, and return its findings by subject."""
         got, out, err = await self.run_here("--json", "doctor", **options)
         self.assertEqual((got, err), (code, ""), out)
         document = await self.json_of(out)
@@ -65,7 +65,7 @@ class DoctorCase(CliCase):
         return found
 
     async def expect(self, state: str, about: str, *words: str, **options: Any) -> None:
-        """One finding is so, and says these words; nothing else is wrong."""
+        """Assert that the finding ``about`` has this state and contains ``words``, and that all others are ok."""
         found = await self.findings(1 if state == PROBLEM else 0, **options)
         self.assertEqual(found[about].state, state, found[about])
         for word in words:
@@ -74,14 +74,14 @@ class DoctorCase(CliCase):
         self.assertEqual(others, [])
 
     async def json_of(self, out: bytes) -> dict[str, Any]:
-        """One document, and nothing else."""
+        """Assert that ``out`` is a single line, and parse it as JSON."""
         self.assertEqual(out.count(b"\n"), 1)
         document: dict[str, Any] = json.loads(out)
         return document
 
 
 def adapter(**other: Any) -> dict[str, Any]:
-    """What the status says of an adapter."""
+    """Return an adapter's entry in a node's status."""
     return {
         "adapter": "qmp", "state": "connected", "where": "/run/guest.sock", "problem": "", "since_ms": 90_000,
         "kinds": ["migrate_out"], "under_way": [], "counters": {}, **other,
@@ -89,20 +89,19 @@ def adapter(**other: Any) -> dict[str, Any]:
 
 
 class NodeTests(DoctorCase):
-    """The node and its cluster."""
+    """Tests of the findings about the node and its cluster."""
 
-    async def test_well(self) -> None:
+    async def test_healthy_node_has_only_ok_findings(self) -> None:
         out = await self.text("doctor")
         lines = out.splitlines()
         self.assertIn(f"ok       node: {self.url} is node 1 (one)", lines)
         self.assertIn("ok       master: node 1, epoch 1.1", lines)
         self.assertIn("ok       node 2: n2 is inactive: freeze, 2.5s left of 4s", lines)
-        self.assertIn("ok       adapter qmp: hears /run/guest.sock since 90s", out)
+        self.assertIn("ok       adapter qmp: connected to /run/guest.sock for 90s", out)
         self.assertEqual(lines[-2:], ["", "problems: 0, warnings: 0"])
         self.assertEqual({each.state for each in (await self.findings()).values()}, {OK})
 
-    async def test_unreachable(self) -> None:
-        """That is a finding like others, and the machine is looked at all the same."""
+    async def test_unreachable_node_is_a_problem_and_the_machine_is_still_checked(self) -> None:
         found = await self.findings(3, node="http://127.0.0.1:1")
         self.assertEqual(set(found), {"node", "clock", "processors"})
         self.assertEqual(found["node"].state, PROBLEM)
@@ -112,113 +111,112 @@ class NodeTests(DoctorCase):
         self.assertIn(b"problem  node: cannot reach", out)
         self.assertIn(b"         -> start the node", out)
 
-    async def test_not_a_node(self) -> None:
+    async def test_server_that_is_not_a_node_is_reported(self) -> None:
         found = await self.findings(3, node=self.answering('{"hello": 1}'))
         self.assertIn("is it a node of this version", found["node"].detail)
 
-    async def test_no_master(self) -> None:
+    async def test_missing_master_is_a_problem(self) -> None:
         self.node.master = None
-        await self.expect(PROBLEM, "master", "nothing can be decided", "majority of the voters")
+        await self.expect(PROBLEM, "master", "cannot commit", "majority of the voters")
 
-    async def test_no_quorum(self) -> None:
+    async def test_missing_quorum_is_a_problem(self) -> None:
         self.node.quorum = False
-        await self.expect(PROBLEM, "quorum", "there is none: 2 of 3 voters are needed")
+        await self.expect(PROBLEM, "quorum", "no quorum: 2 of 3 voters are needed")
 
-    async def test_waiting(self) -> None:
-        """Why there is no master, and what to do; nothing that only a master knows is called well."""
+    async def test_blocked_election_is_explained_and_standings_are_omitted(self) -> None:
         self.node.wait_for("nodes 2, 3 have a new disk")
-        words = ("there can be none: nodes 2, 3 have a new disk", "start the nodes", "vbcast members replace ID")
+        words = (
+            "no master can be elected: nodes 2, 3 have a new disk",
+            "start the missing nodes",
+            "vbcast members replace ID",
+        )
         await self.expect(PROBLEM, "master", *words)
         self.assertEqual(set(await self.findings(1)) & {"quorum", "standing", "node 2", "node 3"}, set())
 
-    async def test_no_further_loss(self) -> None:
+    async def test_quorum_without_spare_voter_is_a_warning(self) -> None:
         self.change_status(quorum={"voters": [1, 3], "needed": 2, "ok": True})
-        await self.expect(WARNING, "quorum", "2 of 2 voters are needed: it stands no further loss")
+        await self.expect(WARNING, "quorum", "2 of 2 voters are needed: the cluster cannot tolerate another failure")
 
-    async def test_away(self) -> None:
+    async def test_own_absence_is_a_warning(self) -> None:
         self.change_status(standing="catching_up", state="returning")
         await self.expect(WARNING, "standing", "this node is returning", "vbcast inactive end")
 
-    async def test_failed_member(self) -> None:
+    async def test_failed_member_is_a_warning(self) -> None:
         member = {"node_id": 3, "name": "n3", "standing": "failed", "linked": False}
         self.change_status(members=[member])
         await self.expect(WARNING, "node 3", "n3 is failed", "start it")
 
-    async def test_no_link(self) -> None:
-        """Of a member that is away by its own word nobody expects one."""
+    async def test_missing_link_is_a_warning_unless_the_member_is_inactive(self) -> None:
         here = {"node_id": 1, "name": "n1", "standing": "normal", "linked": False}
         away = {"node_id": 2, "name": "n2", "standing": "inactive", "linked": False, "kind": "freeze"}
         self.change_status(members=[here, away, {"node_id": 3, "name": "n3", "standing": "normal", "linked": False}])
-        await self.expect(WARNING, "node 3", "n3 is normal, and there is no link to it")
+        await self.expect(WARNING, "node 3", "n3 is normal, but there is no link to it")
 
-    async def test_no_vote(self) -> None:
-        """As after its disk was replaced; a member that is away by its own word gets its vote back."""
+    async def test_non_voter_is_a_warning_unless_it_is_inactive(self) -> None:
         away = {"node_id": 2, "name": "n2", "standing": "inactive", "voter": False, "kind": "freeze"}
         self.change_status(members=[away, {"node_id": 3, "name": "n3", "standing": "catching_up", "voter": False}])
-        await self.expect(WARNING, "node 3", "n3 is catching_up, and has no vote", "the whole log")
+        await self.expect(WARNING, "node 3", "n3 is catching up, and is not a voter", "the whole log")
 
-    async def test_other_disk(self) -> None:
-        """Whatever the log says of the member, it says it of another disk."""
+    async def test_unregistered_disk_is_a_warning_whatever_the_standing(self) -> None:
         self.change_status(members=[{"node_id": 3, "name": "n3", "standing": "normal", "has_named_disk": False}])
-        await self.expect(WARNING, "node 3", "n3 has a disk that the log does not name", "the same version")
+        await self.expect(WARNING, "node 3", "n3 is not running on its registered disk", "the same version")
 
 
 class SecurityTests(DoctorCase):
-    """Who may connect to the node."""
+    """Tests of the findings about TLS and certificates."""
 
     def change(self, mode: str, valid_days: int | None = 700, plain: tuple[int, ...] = ()) -> None:
-        """What the status says of it."""
+        """Set the security section of the node's status."""
         valid_ms = None if valid_days is None else valid_days * 86_400_000
         document = {"mode": mode, "plain_members": list(plain), "valid_until": "2030-01-01", "valid_ms": valid_ms}
         self.change_status(security=document)
 
-    async def test_closed(self) -> None:
+    async def test_tls_only_node_is_ok(self) -> None:
         self.change("tls")
-        await self.expect(OK, "security", "nodes must have a certificate")
+        await self.expect(OK, "security", "nodes must present a certificate")
 
-    async def test_insecure(self) -> None:
+    async def test_insecure_node_is_a_warning(self) -> None:
         self.change("plain", valid_days=None)
-        await self.expect(
-            WARNING, "security", "whoever can connect to it may do everything", "docs/operations/security.md"
-        )
+        await self.expect(WARNING, "security", "anyone who can connect has full access", "docs/operations/security.md")
 
-    async def test_on_the_way(self) -> None:
+    async def test_node_that_still_accepts_plaintext_is_a_warning(self) -> None:
         self.change("both", plain=(2, 3))
-        await self.expect(WARNING, "security", "lets in who comes without TLS", "give these nodes certificates: 2, 3;")
+        await self.expect(
+            WARNING, "security", "also accepts plaintext connections", "give these nodes certificates: 2, 3;"
+        )
         self.change("both")
         await self.expect(WARNING, "security", "once every node has a certificate, remove 'insecure: true'")
 
-    async def test_programs_without_tls(self) -> None:
-        """Those of late; longer ago they may have been mended."""
+    async def test_only_recent_plaintext_clients_are_reported(self) -> None:
         self.change("tls")
-        times_ms = {"192.0.2.1": 2000, "192.0.2.2": LATELY_MS + 1}
+        times_ms = {"192.0.2.1": 2000, "192.0.2.2": RECENT_MS + 1}
         came = [{"address": address, "port": "http", "since_ms": since_ms} for address, since_ms in times_ms.items()]
         self.change_status(plain_programs=came)
-        what = "it was turned away 2s ago, because it came without TLS"
-        await self.expect(WARNING, "program at 192.0.2.1 (http)", what, "have it use TLS")
+        what = "rejected 2s ago for connecting without TLS"
+        await self.expect(WARNING, "client at 192.0.2.1 (http)", what, "configure it to use TLS")
 
-    async def test_certificate(self) -> None:
+    async def test_expiring_certificate_is_a_warning_and_expired_one_a_problem(self) -> None:
         self.change("tls", valid_days=30)
-        await self.expect(WARNING, "certificate", "it expires on 2030-01-01", "vbcast cert renew")
+        await self.expect(WARNING, "certificate", "expires on 2030-01-01", "vbcast cert renew")
         self.change("tls", valid_days=0)
-        await self.expect(PROBLEM, "certificate", "it has expired on 2030-01-01", "vbcast cert renew")
+        await self.expect(PROBLEM, "certificate", "expired on 2030-01-01", "vbcast cert renew")
 
 
 class DiskTests(DoctorCase):
-    """The disk under the data directory, and links that are refused."""
+    """Tests of the findings about the disk and about rejected links."""
 
     disk: ClassVar[dict[str, Any]] = {
         "sqlite": "3.55.0", "free_bytes": 3 << 30, "size_bytes": 9 << 30,
         "filled_bytes_per_s": 0, "full_in_ms": None, "shortage": "", "standing_ms": 0,
     }  # fmt: skip
 
-    async def test_well(self) -> None:
+    async def test_healthy_disk_is_ok(self) -> None:
         self.change_status(disk=self.disk)
-        await self.expect(OK, "disk", "3.0GiB are free; SQLite 3.55.0")
+        await self.expect(OK, "disk", "3.0GiB free; SQLite 3.55.0")
 
-    async def test_short_of_space(self) -> None:
+    async def test_low_space_is_a_warning(self) -> None:
         self.change_status(disk={**self.disk, "shortage": "20MiB are left"})
-        await self.expect(WARNING, "disk", "running full: 20MiB are left", "make room")
+        await self.expect(WARNING, "disk", "low on space: 20MiB are left", "free up space")
 
     async def test_files_set_aside_are_reported_with_the_command_that_removes_them(self) -> None:
         folder = {"path": "/my data/damaged/1", "reason": "entry 7 is corrupt; move it away", "size_bytes": 3 << 20}
@@ -227,28 +225,25 @@ class DiskTests(DoctorCase):
         await self.expect(WARNING, "repair", *words)
         self.assertIn("REPAIRED: this node set 3MiB", await self.text("status"))
 
-    async def test_stands(self) -> None:
+    async def test_stalled_disk_is_a_problem(self) -> None:
         self.change_status(disk={**self.disk, "standing_ms": 2500})
-        await self.expect(PROBLEM, "disk", "a write has taken 2.5s so far", "look after the disk")
+        await self.expect(PROBLEM, "disk", "a write has taken 2.5s so far", "check the disk")
 
-    async def test_refused_link(self) -> None:
-        """The reason is told in place of what follows from it, with a master and without one."""
+    async def test_rejected_link_is_reported_with_its_reason_with_or_without_a_master(self) -> None:
         members = [{**each, "linked": each["node_id"] != 3} for each in self.node.status()["members"]]
         self.change_status(members=members, objections=[{"node_id": 3, "reason": "members: node 3 has another list"}])
-        await self.expect(PROBLEM, "node 3", "no link with it: members: node 3 has another list", "configurations")
+        await self.expect(PROBLEM, "node 3", "no link to this node: members: node 3 has another list", "configurations")
         self.change_status(master=None)
         found = await self.findings(1)
         self.assertEqual({each.about for each in found.values() if each.state == PROBLEM}, {"master", "node 3"})
 
-    async def test_other_settings(self) -> None:
-        """There is a link, and nobody says that there is none."""
+    async def test_different_settings_of_a_linked_member_are_a_warning(self) -> None:
         members = [{**each, "linked": True} for each in self.node.status()["members"]]
         self.change_status(members=members, objections=[{"node_id": 3, "reason": "heartbeat.timeout is 5s"}])
         await self.expect(WARNING, "settings of node 3", "heartbeat.timeout is 5s", "compare the two configurations")
         self.assertIn("\nnode 3: heartbeat.timeout is 5s\n", await self.text("status"))
 
-    async def test_shown_in_status(self) -> None:
-        """Before the members, as what matters most."""
+    async def test_status_shows_link_and_disk_problems(self) -> None:
         members = [{**each, "linked": each["node_id"] != 3} for each in self.node.status()["members"]]
         self.change_status(
             members=members,
@@ -256,181 +251,172 @@ class DiskTests(DoctorCase):
             objections=[{"node_id": 3, "reason": "another id"}],
         )
         shown = await self.text("status")
-        self.assertIn("no link with node 3: another id\nDISK STANDS STILL: a write has taken 2.5s so far\n", shown)
+        self.assertIn("no link with node 3: another id\nDISK STALLED: a write has taken 2.5s so far\n", shown)
         self.assertIn("3  n3    no link", shown)
         self.change_status(disk={**self.disk, "shortage": "20MiB are left"})
-        self.assertIn("DISK IS RUNNING FULL: 20MiB are left\n", await self.text("status"))
+        self.assertIn("DISK LOW ON SPACE: 20MiB are left\n", await self.text("status"))
         members = [{**each, "standing": "failed"} for each in members]
         self.change_status(members=members, stopped=[3])
         self.assertIn("\nnode 3 was stopped\n", await self.text("status"))
 
 
 class AdapterTests(DoctorCase):
-    """What tells the node of changes."""
-
-    async def test_none(self) -> None:
+    async def test_no_adapter_is_a_warning(self) -> None:
         self.node.adapters = []
-        await self.expect(WARNING, "adapters", "no platform tells this node", "vbcast inactive run")
+        await self.expect(WARNING, "adapters", "no adapter gives this node advance notice", "vbcast inactive run")
         self.change_status(adapters=None)
-        await self.expect(WARNING, "adapters", "no platform tells this node")
+        await self.expect(WARNING, "adapters", "no adapter gives this node advance notice")
 
-    async def test_none_that_tells_of_changes(self) -> None:
-        """Every node has one that notices pauses."""
+    async def test_pause_adapter_alone_is_a_warning(self) -> None:
+        """Every node has the pause adapter, which detects pauses but gives no advance notice."""
         self.node.adapters = [adapter(adapter="pause", kinds=[])]
-        await self.expect(WARNING, "adapters", "no platform tells this node", "vbcast inactive run")
+        await self.expect(WARNING, "adapters", "no adapter gives this node advance notice", "vbcast inactive run")
         self.assertEqual((await self.findings())["adapter pause"].state, OK)
 
-    async def test_lost(self) -> None:
+    async def test_lost_adapter_is_a_problem(self) -> None:
         problem = "/run/guest.sock: no such file; start the guest"
         self.node.adapters = [adapter(), adapter(adapter="qmp-2", state="lost", problem=problem, since_ms=4000)]
-        await self.expect(PROBLEM, "adapter qmp-2", f"has heard nothing for 4s: {problem}", "docs/adapters")
+        await self.expect(PROBLEM, "adapter qmp-2", f"not connected for 4s: {problem}", "docs/adapters")
 
-    async def test_starting(self) -> None:
+    async def test_adapter_that_is_still_starting_is_a_warning(self) -> None:
         self.node.adapters = [adapter(state="starting", where="", since_ms=61_000)]
-        await self.expect(WARNING, "adapter qmp", "starting for 61s", "log of the node")
+        await self.expect(WARNING, "adapter qmp", "starting for 61s", "node's log")
 
-    async def test_at_work(self) -> None:
+    async def test_changes_in_progress_are_counted(self) -> None:
         self.node.adapters = [adapter(where="", under_way=["migration"])]
-        await self.expect(OK, "adapter qmp", "hears its platform", ", changes under way: 1")
+        await self.expect(OK, "adapter qmp", "connected to its platform", ", changes in progress: 1")
 
 
 def hook(**other: Any) -> dict[str, Any]:
-    """What the status says of a hook."""
+    """Return a hook's entry in a node's status."""
     return {"program": "./fence", "problem": "", "problem_ms": None, "counters": {"done": 7, "dropped": 0}, **other}
 
 
 class HookTests(DoctorCase):
-    """What the node runs when something happens."""
-
-    async def test_well(self) -> None:
+    async def test_successful_hook_is_ok(self) -> None:
         self.node.hooks = [hook()]
-        await self.expect(OK, "hooks[0]", "./fence: runs that went well: 7")
+        await self.expect(OK, "hooks[0]", "./fence: successful runs: 7")
 
-    async def test_failing(self) -> None:
+    async def test_failing_hook_is_a_problem(self) -> None:
         self.node.hooks = [hook(), hook(problem="it ended with exit code 1: no route", problem_ms=61_000)]
-        await self.expect(PROBLEM, "hooks[1]", "./fence fails for 61s: it ended with exit code 1: no route", "the log")
+        detail = "./fence has been failing for 61s: it ended with exit code 1: no route"
+        await self.expect(PROBLEM, "hooks[1]", detail, "the node's log")
 
-    async def test_slow(self) -> None:
+    async def test_hook_that_drops_events_is_a_warning(self) -> None:
         self.node.hooks = [hook(counters={"dropped": 3})]
-        await self.expect(WARNING, "hooks[0]", "it was not run: 3", "make it faster")
+        await self.expect(WARNING, "hooks[0]", "events dropped: 3", "make it faster")
 
 
 class PredictionTests(DoctorCase):
-    """How well absences are foretold."""
+    """Tests of the findings about the accuracy of announced durations."""
 
-    async def test_well(self) -> None:
+    async def test_accurate_durations_are_ok(self) -> None:
         self.node.past = past(3.0, 3.6, 4.0, 5.0)
         await self.expect(
-            OK, "migrate_out by qmp", "absences: 4; in the median they took 95% of the announced time, 75% were over"
+            OK, "migrate_out by qmp", "absences: 4; the median took 95% of the announced time, 75% ended on time"
         )
-        await self.expect(OK, "history", "absences remembered: 4")
+        await self.expect(OK, "history", "absences recorded: 4")
 
-    async def test_too_short(self) -> None:
-        """By what the times rest on: the advice is one that helps."""
+    async def test_advice_for_short_durations_depends_on_their_basis(self) -> None:
         for basis, advice in {
             "fixed": "estimates: migrate_out: 10s, or more",
             "configured": "estimates: migrate_out: 10s, or more",
-            "told": "whoever announces it gives the time: --expect 10s, or more",
+            "told": "announce it with --expect 10s, or more",
             "platform": "inactivity.margin to 2.4 or more on every node",
-            "formula": "these times are worked out (formula)",
-            "learned": "these times are worked out (learned)",
+            "formula": "these durations are estimated (formula)",
+            "learned": "these durations are estimated (learned)",
         }.items():
             self.node.past = past(3.0, 3.0, 3.0, 9.5, 9.6, basis=basis)
-            said = "absences: 5; 40% took longer than is believed (1.5 times what was announced)"
-            await self.expect(PROBLEM, "migrate_out by qmp", "too short", said, advice)
+            detail = "absences: 5; 40% overran their deadline (1.5 times the announced duration)"
+            await self.expect(PROBLEM, "migrate_out by qmp", "too short", detail, advice)
 
-    async def test_overdue(self) -> None:
+    async def test_overdue_absences_count_as_overruns(self) -> None:
         self.node.past = past(*[6.0] * 5, outcome="overdue", basis="fixed", kind="freeze")
         await self.expect(PROBLEM, "freeze by qmp", "absences: 5; 100%", "estimates: freeze: 6s, or more")
 
-    async def test_largest_margin(self) -> None:
-        """No advice that the configuration refuses."""
+    async def test_suggested_margin_is_capped_at_the_configurable_maximum(self) -> None:
         self.node.past = past(*[4000.0] * 5)
         await self.expect(PROBLEM, "migrate_out by qmp", "inactivity.margin to 100 or more")
 
-    async def test_too_short_for_a_few(self) -> None:
-        """Too few to judge by, or a small share."""
+    async def test_small_sample_or_rare_overrun_is_only_a_warning(self) -> None:
         self.node.past = past(9.0, 9.0)
         await self.expect(WARNING, "migrate_out by qmp", "absences: 2; 100%")
         self.node.past = past(*[3.0] * 19, 9.0)
         await self.expect(WARNING, "migrate_out by qmp", "absences: 20; 5%")
 
-    async def test_only_just(self) -> None:
+    async def test_short_durations_within_the_margin_are_a_warning(self) -> None:
         self.node.past = past(5.0, 5.0, 3.0, basis="fixed")
-        await self.expect(WARNING, "migrate_out by qmp", "short, though within what is believed", "migrate_out: 5s")
+        await self.expect(WARNING, "migrate_out by qmp", "short, but within the deadline", "migrate_out: 5s")
 
-    async def test_far_too_long(self) -> None:
-        """Worth a word where somebody can do something about it."""
+    async def test_far_too_long_durations_are_a_warning_only_if_the_user_sets_them(self) -> None:
         self.node.past = past(*[0.3] * 5, basis="configured")
-        await self.expect(WARNING, "migrate_out by qmp", "far too long", "migrate_out: 1s would do for nine of ten")
+        await self.expect(WARNING, "migrate_out by qmp", "far too long", "migrate_out: 1s would cover 90%")
         self.node.past = past(*[0.3] * 5, basis="told")
-        await self.expect(WARNING, "migrate_out by qmp", "far too long", "--expect 1s would do")
+        await self.expect(WARNING, "migrate_out by qmp", "far too long", "--expect 1s would cover")
         self.node.past = past(*[0.3] * 5, basis="learned")
         await self.expect(OK, "migrate_out by qmp")
         self.node.past = past(*[0.3] * 4, basis="fixed")
         await self.expect(OK, "migrate_out by qmp")
 
-    async def test_unsafe(self) -> None:
+    async def test_unsafe_absence_that_went_ahead_is_a_warning(self) -> None:
         self.node.past = past(3.0, 3.0) + past(3.0, confirmed=False, unsafe="too few voters")
         self.node.past += past(3.0, unsafe="not that one", outcome="cancelled")
         await self.expect(
-            WARNING, "history", "absences remembered: 4; went ahead though unsafe: 1, the latest: too few voters"
+            WARNING, "history", "absences recorded: 4; unsafe ones that went ahead: 1, most recently: too few voters"
         )
 
-    async def test_history_of_another_version(self) -> None:
-        """It is said, and the rest is told."""
+    async def test_malformed_history_is_a_warning_and_other_checks_still_run(self) -> None:
         for wrong in (
             {},
             {"margin": 1.5, "absences": [7]},
             {**self.node.history(), "predictions": [{"kind": "freeze"}]},
         ):
             self.patch(self.node, "history", lambda wrong=wrong: wrong)
-            await self.expect(WARNING, "history", "is not understood", "the node's own version")
+            await self.expect(WARNING, "history", "unexpected response from", "the same version of vbcast")
 
 
 class MachineTests(DoctorCase):
-    """The machine that the command runs on."""
+    """Tests of the findings about the machine that runs the command."""
 
-    async def test_slept(self) -> None:
+    async def test_machine_that_slept_is_a_warning(self) -> None:
         self.patch(doctor, "Clocks", lambda: Clocks(lambda: 5.0, lambda: 65.0))
         await self.expect(WARNING, "clock", "slept for 1m", "logind")
 
-    async def test_no_such_clock(self) -> None:
+    async def test_missing_boottime_clock_is_a_warning(self) -> None:
         boottime = time.CLOCK_BOOTTIME
         del time.CLOCK_BOOTTIME
         self.addCleanup(setattr, time, "CLOCK_BOOTTIME", boottime)
         await self.expect(WARNING, "clock", "no CLOCK_BOOTTIME")
 
-    async def test_stolen(self) -> None:
+    async def test_high_steal_time_is_a_warning(self) -> None:
         self.use_stat(STAT.format(stolen=100))
-        await self.expect(WARNING, "processors", "the hypervisor took 10.0 %", "heartbeat.timeout")
+        await self.expect(WARNING, "processors", "CPU steal time is 10.0 %", "heartbeat.timeout")
 
-    async def test_nobody_knows_what_is_stolen(self) -> None:
+    async def test_unreadable_steal_time_is_a_warning(self) -> None:
         for text in ("", "cpu", "cpu 1 2 3", "cpu a b c d e f g h", "cpu 0 0 0 0 0 0 0 0"):
             self.use_stat(text)
-            await self.expect(WARNING, "processors", "does not tell")
+            await self.expect(WARNING, "processors", "cannot read the CPU steal time")
         self.patch(doctor, "PROC_STAT", Path(self.mktemp()))
-        await self.expect(WARNING, "processors", "does not tell")
+        await self.expect(WARNING, "processors", "cannot read the CPU steal time")
 
 
-class RealMachine(CliCase):
-    """Nothing stands for anything else."""
+class RealMachineTests(CliCase):
+    """Tests with the real clocks and the real /proc/stat."""
 
-    async def test_this_machine(self) -> None:
-        """Whatever it is, something is said about it, and nothing is a problem."""
+    async def test_clock_and_cpu_are_reported_and_are_never_a_problem(self) -> None:
         out = await self.text("doctor")
         for about in ("clock: ", "processors: "):
             self.assertIn(about, out)
 
 
 class HistoryTests(CliCase):
-    """What past absences took."""
+    """Tests of ``vbcast inactive history``."""
 
-    async def test_empty(self) -> None:
+    async def test_empty_history_prints_only_headings(self) -> None:
         self.assertEqual((await self.text("inactive", "history")).splitlines()[1:], [])
         self.assertEqual(await self.to_json("inactive", "history"), self.node.history())
 
-    async def test_history(self) -> None:
+    async def test_history_lists_absences_and_statistics(self) -> None:
         self.node.past = past(3.0, 5.0)
         self.node.past += past(9.0, kind="freeze", source="azure", confirmed=False, unsafe="too few", basis="fixed")
         self.node.past += past(1.0, kind="freeze", source="azure", confirmed=False, outcome="cancelled")
@@ -443,30 +429,29 @@ class HistoryTests(CliCase):
         self.assertEqual(rows[-1], ["migrate_out", "qmp", "2", "0", "100%", "50%", "100%", "5s"])
         self.assertEqual(await self.to_json("inactive", "history"), self.node.history())
 
-    async def test_last(self) -> None:
-        """The table is short unless more is asked for; the figures are of all."""
+    async def test_last_limits_the_list_but_not_the_statistics(self) -> None:
         self.node.past = [msgspec.structs.replace(each, source=f"s{n}") for n, each in enumerate(past(*[1.0] * 25))]
         for words, first, count in (((), "s5", 20), (("--last", "2"), "s23", 2), (("--last", "0"), "s0", 25)):
             head, _, figures = (await self.text("inactive", "history", *words)).partition("\n\n")
             self.assertEqual((head.splitlines()[1].split()[4], len(head.splitlines()) - 1), (first, count))
             self.assertEqual(len(figures.splitlines()) - 1, 25)
 
-    async def test_another_version(self) -> None:
+    async def test_malformed_history_is_reported_as_unexpected(self) -> None:
         for document in ("{}", '{"absences": [1], "predictions": []}', '{"absences": [], "predictions": {}}'):
-            await self.fails(3, "inactive", "history", says="is not understood", node=self.answering(document))
+            await self.fails(3, "inactive", "history", says="unexpected response from", node=self.answering(document))
 
 
-class RealNode(unittest.SynchronousTestCase):
-    """A node of its own process, with a disk."""
+class RealNodeTests(unittest.SynchronousTestCase):
+    """Tests against real node processes."""
 
     def vbcast(self, *words: str) -> tuple[int, Any]:
-        """Exit code and JSON of a command."""
+        """Run a command against node 1, and return its exit code and JSON output."""
         command = [sys.executable, "-m", "txvbcast.cli.main", "--json", "--node", self.cluster[1].api.url, *words]
         done = subprocess.run(command, capture_output=True, check=False, timeout=60)
         return done.returncode, json.loads(done.stdout)
 
     def start(self, nodes: int) -> None:
-        """Start a cluster."""
+        """Start a cluster, and wait until the lowest id is master."""
         self.cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes)
         self.addCleanup(self.cluster.stop)
         if not is_marked(self, "is_extended"):
@@ -475,14 +460,13 @@ class RealNode(unittest.SynchronousTestCase):
         wait_for_lowest_master(self.cluster)
 
     def hindrance(self) -> str:
-        """Why there can be no master, as node 1 says."""
+        """Return node 1's reason why no master can be elected."""
         status = self.cluster[1].status()
         assert status is not None
         return str(status["quorum"]["hindrance"])
 
     @extended
-    def test_lost_disk(self) -> None:
-        """Of two nodes one has lost its disk: the other waits and says so, until an operator gives that disk up."""
+    def test_two_node_cluster_waits_for_a_lost_disk_until_it_is_replaced(self) -> None:
         self.start(2)
         self.cluster[2].kill()
         shutil.rmtree(self.cluster[2].data_dir)
@@ -496,8 +480,7 @@ class RealNode(unittest.SynchronousTestCase):
         self.cluster.wait_settled()
         self.assertEqual(self.hindrance(), "")
 
-    def test_learns(self) -> None:
-        """What absences took is known in its next life, and is what the next one is expected to take."""
+    def test_past_durations_survive_a_restart_and_set_the_next_estimate(self) -> None:
         self.start(3)
         for _ in range(PAST_MIN):
             code, document = self.vbcast("inactive", "run", "--kind", "reboot", "--", "true")
@@ -508,7 +491,7 @@ class RealNode(unittest.SynchronousTestCase):
         self.cluster.wait_settled()
         _, history = self.vbcast("inactive", "history")
         self.assertEqual([each["basis"] for each in history["absences"]], ["fixed"] * PAST_MIN)
-        api = self.cluster[1].api  # no process has to start, so it is over as soon as is expected
+        api = self.cluster[1].api  # starts no process, so the absence ends within its estimate
         begun = api.send("POST", "/v1/inactive", body={"kind": "reboot"}).to_json()
         (change,) = api.get("/v1/inactive").field("changes", list)
         api.send("DELETE", f"/v1/inactive/{begun['change_id']}", {"outcome": "done"})

@@ -1,4 +1,4 @@
-"""``vbcast hook libvirt``: what it tells the node, what it leaves behind, and that it never holds a guest too long."""
+"""Tests of ``vbcast hook libvirt``: its announcements, its state files and its time limit."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ esac
 
 
 class HookCase(CliCase):
-    """The hook with a folder for its notes."""
+    """A test case that runs the hook with a temporary state directory."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -47,7 +47,10 @@ class HookCase(CliCase):
     async def hook(
         self, *words: str, options: tuple[str, ...] = (), stdin: bytes = XML, node: str | None = None
     ) -> tuple[int, str]:
-        """Exit code and stderr for a moment, as ``migrate begin``; libvirt takes stdout for the guest's description."""
+        """Run the hook for an operation such as ``migrate begin``, and return its exit code and stderr.
+
+        Stdout must stay empty, because libvirt would parse it as domain XML.
+        """
         line = ("hook", "libvirt", "--state", str(self.state), *options, "--", "g1", *words, "-")
         code, out, err = await self.run_here(*line, stdin=stdin, node=node)
         self.assertEqual(out, b"")
@@ -61,9 +64,9 @@ class HookCase(CliCase):
 
 
 class BeginTests(HookCase):
-    """A guest is about to come."""
+    """Tests of the announcement of an incoming guest."""
 
-    async def test_announces(self) -> None:
+    async def test_migrate_and_restore_are_announced_with_guest_details(self) -> None:
         for moment in ("migrate", "restore"):
             self.assertEqual(await self.hook(moment, "begin"), (0, ""))
             kind, expected_s, facts, _, _, hold_s, member = self.node.asked[-1]
@@ -71,7 +74,7 @@ class BeginTests(HookCase):
             self.assertEqual(facts, {"guest": "g1", "memory_bytes": 2048 * 1024})
             self.assertEqual(self.notes(), ["g1.json"])
 
-    async def test_options(self) -> None:
+    async def test_bound_and_expect_set_the_announcement_times(self) -> None:
         await self.hook("migrate", "begin", options=("--bound", "10s", "--expect", "3s"))
         _, expected_s, _, _, _, hold_s, _ = self.node.asked[-1]
         self.assertEqual((expected_s, hold_s), (3.0, 8.0))
@@ -80,22 +83,24 @@ class BeginTests(HookCase):
         await self.hook("migrate", "begin")
         self.assertEqual(self.node.asked[-1][5], 16.0)
 
-    async def test_description_that_says_nothing(self) -> None:
+    async def test_unusable_domain_xml_is_ignored(self) -> None:
         for stdin in (b"", b"<domain/>", b"<domain", b"<d><memory unit='KiB'>x</memory></d>", b"\xff" * 100):
             self.assertEqual(await self.hook("migrate", "begin", stdin=stdin), (0, ""))
             self.assertEqual(self.node.asked[-1][2], {"guest": "g1"})
 
-    async def test_not_confirmed(self) -> None:
-        """It goes on all the same; the announcement stands."""
-        for answer, says in (("silent", "did not confirm in time"), (REFUSED, f"cannot afford it: {REFUSED}")):
+    async def test_unconfirmed_guest_starts_anyway_and_stays_announced(self) -> None:
+        for answer, says in (
+            ("silent", "the cluster did not confirm in time"),
+            (REFUSED, f"the absence is unsafe: {REFUSED}"),
+        ):
             self.node.answer = answer
             code, err = await self.hook("migrate", "begin")
             self.assertEqual(code, 0)
-            self.assertIn(f"g1 moves in all the same: the cluster {says}", err)
+            self.assertIn(f"g1 is starting anyway: {says}", err)
             self.assertEqual((self.outcomes()[-1], self.notes()), (None, ["g1.json"]))
 
-    async def test_begun_again(self) -> None:
-        """It is the same change, which gets its full time again: libvirt's daemon was restarted, say."""
+    async def test_repeated_begin_extends_the_confirmed_announcement(self) -> None:
+        """This happens, for example, when libvirt's daemon is restarted."""
         for options, expected_ms in (((), 2000), (("--expect", "9s"), 9000)):
             await self.hook("migrate", "begin")
             self.node.absences.update(1, 0.1)
@@ -105,43 +110,40 @@ class BeginTests(HookCase):
         await self.hook("release", "end")
         self.assertEqual((self.outcomes(), self.notes()), (["failed"], []))
 
-    async def test_begun_again_unconfirmed(self) -> None:
-        """Then the cluster is asked again, and the first announcement is taken back."""
+    async def test_repeated_begin_replaces_an_unconfirmed_announcement(self) -> None:
         self.node.answer = "silent"
         await self.hook("migrate", "begin")
         self.node.answer = "confirmed"
         self.assertEqual(await self.hook("migrate", "begin"), (0, ""))
         self.assertEqual(self.outcomes(), ["cancelled", None])
 
-    async def test_begun_again_too_late(self) -> None:
+    async def test_repeated_begin_after_the_end_announces_again(self) -> None:
         await self.hook("migrate", "begin")
         self.node.absences.end(1, "failed")
         await self.hook("migrate", "begin")
         self.assertEqual(self.outcomes(), ["failed", None])
 
-    async def test_veto(self) -> None:
-        """Only the cluster's No refuses a guest; nobody's silence does."""
+    async def test_veto_rejects_a_guest_only_if_a_quorum_reports_unsafe(self) -> None:
         self.node.answer = REFUSED
         code, err = await self.hook("migrate", "begin", options=("--veto",))
         self.assertEqual(code, 1)
-        self.assertIn(f"g1 is refused: the cluster cannot afford it: {REFUSED}", err)
+        self.assertIn(f"g1 was rejected: the absence is unsafe: {REFUSED}", err)
         self.assertEqual((self.outcomes(), self.notes()), (["cancelled"], []))
-        self.node.wait_for("")  # what a node says that has lost the cluster is not the cluster's word
+        self.node.wait_for("")  # a node without a quorum cannot veto
         code, err = await self.hook("migrate", "begin", options=("--veto",))
         self.assertEqual(code, 0)
-        self.assertIn("g1 moves in all the same", err)
+        self.assertIn("g1 is starting anyway", err)
         self.node.answer = "silent"
         self.assertEqual((await self.hook("migrate", "begin", options=("--veto",)))[0], 0)
         code, _ = await self.hook("migrate", "begin", options=("--veto",), node="http://127.0.0.1:1")
         self.assertEqual(code, 0)
 
-    async def test_nobody_there(self) -> None:
+    async def test_unreachable_node_does_not_block_the_guest(self) -> None:
         code, err = await self.hook("migrate", "begin", node="http://127.0.0.1:1")
         self.assertEqual((code, self.notes()), (0, []))
-        self.assertIn("g1 moves in without the cluster's word: cannot reach http://127.0.0.1:1", err)
+        self.assertIn("g1 is starting without confirmation: cannot reach http://127.0.0.1:1", err)
 
-    async def test_node_that_hangs(self) -> None:
-        """Neither longer than the bound, nor a moment of what the command line otherwise grants a node."""
+    async def test_hanging_node_delays_the_guest_only_for_the_bound(self) -> None:
         connections: list[Protocol] = []
 
         class Silent(Protocol):
@@ -151,73 +153,70 @@ class BeginTests(HookCase):
         node = f"http://127.0.0.1:{self.listen(Factory.forProtocol(Silent))}"
         code, err = await self.hook("migrate", "begin", options=("--bound", "200ms"), node=node)
         self.assertEqual((code, self.notes()), (0, []))
-        self.assertIn("the node did not answer within 200ms", err)
+        self.assertIn("the node did not respond within 200ms", err)
         (connection,) = connections
         connection.transport.loseConnection()
 
-    async def test_answers_that_make_no_sense(self) -> None:
+    async def test_malformed_response_does_not_block_the_guest(self) -> None:
         for node in (self.canned(b"garbage\r\n\r\n"), self.answering("{}"), self.answering("[]"), self.canned(b"")):
             code, err = await self.hook("migrate", "begin", node=node)
             self.assertEqual((code, self.notes()), (0, []))
-            self.assertIn("g1 moves in without the cluster's word", err)
+            self.assertIn("g1 is starting without confirmation", err)
 
-    async def test_no_room_for_a_note(self) -> None:
+    async def test_unwritable_state_directory_does_not_block_the_guest(self) -> None:
         self.state.parent.mkdir(parents=True, exist_ok=True)
         self.state.write_text("in the way")
         code, err = await self.hook("migrate", "begin")
         self.assertEqual(code, 0)
-        self.assertIn("g1: what was announced cannot be noted", err)
+        self.assertIn("g1: cannot save the announcement", err)
 
 
 class EndTests(HookCase):
-    """What becomes of a guest that was announced."""
+    """Tests of how the hook ends an announcement."""
 
-    async def test_does_not_come(self) -> None:
+    async def test_stopped_or_released_guest_fails_the_change(self) -> None:
         for moment in ("stopped", "release"):
             await self.hook("migrate", "begin")
             self.assertEqual(await self.hook(moment, "end"), (0, ""))
         self.assertEqual((self.outcomes(), self.notes()), (["failed", "failed"], []))
 
-    async def test_restored(self) -> None:
-        """When a restored guest has started it is complete."""
+    async def test_started_guest_completes_a_restore(self) -> None:
         await self.hook("restore", "begin")
         await self.hook("started", "begin")
         self.assertEqual((self.outcomes(), self.notes()), (["done"], []))
 
-    async def test_not_announced(self) -> None:
-        """Other guests start and stop all the time."""
+    async def test_unannounced_guest_causes_no_request(self) -> None:
         for moment in (("prepare", "begin"), ("start", "begin"), ("started", "begin"), ("stopped", "end"), ("x", "y")):
             self.assertEqual(await self.hook(*moment, node="http://127.0.0.1:1"), (0, ""))
         self.assertEqual(self.node.asked, [])
 
-    async def test_notes_that_make_no_sense(self) -> None:
+    async def test_malformed_note_is_ignored(self) -> None:
         self.state.mkdir(parents=True)
         for text in ("", "[]", '{"change_id": 1}', '{"change_id": 1, "moment": "m", "more": 2}', "\x00"):
             (self.state / "g1.json").write_text(text)
             self.assertEqual(await self.hook("stopped", "end", node="http://127.0.0.1:1"), (0, ""))
 
-    async def test_old_notes(self) -> None:
-        """The node may have been started since, and give the number to another change."""
+    async def test_stale_note_is_ignored(self) -> None:
+        """The node may have restarted since, and reused the id for another change."""
         await self.hook("migrate", "begin")
         os.utime(self.state / "g1.json", (0, 0))
         await self.hook("stopped", "end")
         self.assertEqual(self.outcomes(), [None])
 
-    async def test_over_already(self) -> None:
-        """Its time was over: that is not news."""
+    async def test_change_that_already_ended_is_not_an_error(self) -> None:
         await self.hook("migrate", "begin")
         self.node.absences.end(1, "failed")
         self.assertEqual(await self.hook("stopped", "end"), (0, ""))
 
-    async def test_cannot_be_told(self) -> None:
+    async def test_unreachable_node_is_reported_and_the_note_is_removed(self) -> None:
         await self.hook("migrate", "begin")
         code, err = await self.hook("stopped", "end", node="http://127.0.0.1:1")
         self.assertEqual((code, self.notes()), (0, []))
-        self.assertIn("g1: the node does not know that change 1 is over: cannot reach", err)
+        self.assertIn("g1: cannot report the end of change 1 to the node: cannot reach", err)
 
 
 class HandOverTests(HookCase):
-    """A migration that goes well: no hook tells its end, but the node's own adapter does."""
+    """Tests of a successful migration, whose end only the node's libvirt adapter sees."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -232,8 +231,7 @@ class HandOverTests(HookCase):
     def announce(self, kind: str, source: str) -> None:
         self.node.absences.hold(Notice(kind, {}, source, False))
 
-    async def test_taken_over(self) -> None:
-        """By the adapter's migration that began later, and by nothing else."""
+    async def test_only_a_later_libvirt_migration_takes_over(self) -> None:
         self.announce("migrate_in", "libvirt")
         await self.begin()
         self.announce("snapshot", "libvirt")
@@ -245,29 +243,27 @@ class HandOverTests(HookCase):
         self.assertEqual(await waiting, (0, b"", ""))
         self.assertEqual((self.outcomes(), self.notes()), ([None, "done", None, None, None], []))
 
-    async def test_nobody_takes_over(self) -> None:
-        """Then it is left to its time."""
+    async def test_announcement_is_left_to_expire_without_a_takeover(self) -> None:
         self.patch(hook, "HANDOVER_S", 0.05)
         await self.begin()
         await self.hand_over()
         self.assertEqual((self.outcomes(), self.notes()), ([None], []))
 
-    async def test_ends_meanwhile(self) -> None:
+    async def test_wait_ends_when_the_guest_stops(self) -> None:
         await self.begin()
         waiting = self.hand_over()
         await self.hook("stopped", "end")
         await waiting
         self.assertEqual((self.outcomes(), self.notes()), (["failed"], []))
 
-    async def test_node_is_away_meanwhile(self) -> None:
+    async def test_unreachable_node_ends_the_wait_and_removes_the_note(self) -> None:
         self.patch(hook, "HANDOVER_S", 0.05)
         await self.begin()
         line = ("hook", "hand-over", "--state", str(self.state), "--", "g1")
         self.assertEqual((await self.run_here(*line, node="http://127.0.0.1:1"))[0], 0)
         self.assertEqual(self.notes(), [])
 
-    async def test_is_not_waited_for(self) -> None:
-        """libvirt goes on when the guest has started; another process waits."""
+    async def test_detached_process_waits_so_that_libvirt_is_not_blocked(self) -> None:
         await self.begin()
         self.assertEqual(await self.hook("started", "begin"), (0, ""))
         self.assertEqual(self.outcomes(), [None])
@@ -277,16 +273,16 @@ class HandOverTests(HookCase):
         self.assertEqual(self.notes(), [])
 
     def hand_overs(self) -> list[bytes]:
-        """Processes that wait for the node's adapter."""
+        """Return the command lines of this test's running ``hand-over`` processes."""
         lines = []
         for path in Path("/proc").glob("[0-9]*/cmdline"):
-            with contextlib.suppress(OSError):  # it has ended meanwhile
+            with contextlib.suppress(OSError):  # the process has exited
                 lines.append(path.read_bytes())
         return [line for line in lines if b"hand-over" in line and os.fsencode(self.state) in line]
 
 
 class InstallTests(HookCase):
-    """The script that libvirt runs."""
+    """Tests of the script that ``--install`` writes."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -297,12 +293,14 @@ class InstallTests(HookCase):
         return await self.run_here(*line, node=node)
 
     async def move_in(self, guest: str = "g1") -> tuple[int, bytes, str]:
-        """What libvirt does when a guest is migrated here, until it is refused or QEMU is started."""
+        """Call the script as libvirt does for an incoming migration, until the guest is rejected or QEMU would
+        start.
+        """
         begun = await self.run_script(guest, "migrate", "begin", "-")
         return await self.run_script(guest, "prepare", "begin", "-") if begun == (0, b"", "") else begun
 
     async def run_script(self, *words: str) -> tuple[int, bytes, str]:
-        """As libvirt does: with hardly an environment."""
+        """Run the script with a minimal environment, as libvirt does."""
 
         def run() -> subprocess.CompletedProcess[bytes]:
             environment = {"PATH": "/usr/bin:/bin", "HOME": "/", "LC_ALL": "C"}
@@ -311,25 +309,24 @@ class InstallTests(HookCase):
         ran = await deferToThread(run)
         return ran.returncode, ran.stdout, ran.stderr.decode()
 
-    async def test_does_it(self) -> None:
+    async def test_installed_script_announces_and_ends_a_migration(self) -> None:
         code, out, err = await self.install("--bound", "10s", "--expect", "3s")
         self.assertEqual((code, err), (0, ""))
-        self.assertIn(f"{self.path} is written; restart libvirt's daemon".encode(), out)
+        self.assertIn(f"wrote {self.path}; restart libvirt's daemon".encode(), out)
         self.assertEqual(await self.move_in(), (0, b"", ""))
         self.assertEqual((self.node.asked[-1][1], self.node.asked[-1][5]), (3.0, 8.0))
         self.assertEqual(await self.run_script("g1", "stopped", "end", "-"), (0, b"", ""))
         self.assertEqual(self.outcomes(), ["failed"])
 
-    async def test_names_that_look_like_options(self) -> None:
+    async def test_guest_name_that_looks_like_an_option_is_passed_through(self) -> None:
         await self.install()
         self.assertEqual(await self.move_in("--help"), (0, b"", ""))
         self.assertEqual(self.node.asked[-1][2]["guest"], "--help")
 
-    async def test_does_not_ask_for_nothing(self) -> None:
-        """No Python is started for guests that nobody has announced."""
+    async def test_script_starts_no_python_for_unannounced_guests(self) -> None:
         await self.install()
         script = self.path.read_text()
-        self.path.write_text(script.replace(str(Path(hook._program())), "/nonexistent"))
+        self.path.write_text(script.replace(str(Path(hook._executable())), "/nonexistent"))
         for moment in (
             ("prepare", "begin"), ("start", "begin"), ("started", "begin"), ("reconnect", "begin"), ("attach", "begin"),
             ("of a later version", "begin"), ("stopped", "end"), ("release", "end"),
@@ -337,24 +334,23 @@ class InstallTests(HookCase):
             self.assertEqual(await self.run_script("g1", *moment, "-"), (0, b"", ""))
         self.assertIn("/nonexistent", (await self.move_in())[2])
 
-    async def test_offline_migration(self) -> None:
-        """libvirt says that it begins, in the same words, and nothing more; much later the guest may be started."""
+    async def test_offline_migration_is_not_announced(self) -> None:
+        """libvirt sends the same ``migrate begin`` and nothing more. The guest may be started much later."""
         await self.install()
         self.assertEqual(await self.run_script("g1", "migrate", "begin", "-"), (0, b"", ""))
         os.utime(self.state / "g1.coming", (0, 0))
         self.assertEqual(await self.run_script("g1", "prepare", "begin", "-"), (0, b"", ""))
         self.assertEqual((self.node.asked, self.notes()), ([], []))
 
-    async def test_cannot_note_that_it_comes(self) -> None:
-        """Then it is announced at once."""
+    async def test_guest_is_announced_immediately_if_the_state_directory_is_unwritable(self) -> None:
         self.state.parent.mkdir(parents=True, exist_ok=True)
         self.state.write_text("in the way")
         await self.install()
         self.assertEqual((await self.run_script("g1", "migrate", "begin", "-"))[0], 0)
         self.assertEqual(len(self.node.asked), 1)
 
-    async def test_exit_codes(self) -> None:
-        """Whatever happens to the program, only a veto refuses a guest: Python itself ends with 1 when it crashes."""
+    async def test_only_a_veto_rejects_a_guest_and_a_crash_does_not(self) -> None:
+        """Python itself exits with 1 when it crashes."""
         self.node.answer = REFUSED
         program = self.state.parent / "vbcast"
         program.parent.mkdir(parents=True, exist_ok=True)
@@ -370,12 +366,13 @@ class InstallTests(HookCase):
             ):
                 program.write_text(f"#!{sys.executable}\n{broken}\n")
                 program.chmod(0o755)
-                self.path.write_text(script.replace(str(hook._program()), str(program)))
+                self.path.write_text(script.replace(str(hook._executable()), str(program)))
                 self.assertEqual((await self.move_in())[0], 0, broken)
 
-    async def test_older_script(self) -> None:
-        """One that is installed stays as it is when the program is replaced, and goes on working."""
-        words = f"{shlex.quote(hook._program())} hook libvirt --node {self.url} --bound 5s --state {self.state} --veto"
+    async def test_script_installed_by_an_older_version_still_works(self) -> None:
+        words = (
+            f"{shlex.quote(hook._executable())} hook libvirt --node {self.url} --bound 5s --state {self.state} --veto"
+        )
         self.path.parent.mkdir(parents=True)
         self.path.write_text(OLDER_SCRIPT.format(state=self.state, command=words))
         self.path.chmod(0o755)
@@ -385,29 +382,27 @@ class InstallTests(HookCase):
         self.node.answer = REFUSED
         self.assertEqual((await self.run_script("g1", "migrate", "begin", "-"))[0], 1)
 
-    async def test_again(self) -> None:
-        """What it has written it replaces, and nothing else."""
+    async def test_install_overwrites_only_its_own_script(self) -> None:
         await self.install()
         self.assertEqual((await self.install("--veto"))[0], 0)
         self.assertIn("--veto", self.path.read_text())
         self.path.write_text("#!/bin/sh\n# somebody's own\n")
         code, _, err = await self.install()
         self.assertEqual(code, 2)
-        self.assertIn("is there already and was not written by this command", err)
+        self.assertIn("already exists and was not written by this command", err)
 
-    async def test_cannot_write(self) -> None:
+    async def test_unwritable_path_is_a_usage_error(self) -> None:
         self.path.parent.parent.mkdir(parents=True, exist_ok=True)
         self.path.parent.write_text("a file")
         code, _, err = await self.install()
         self.assertEqual(code, 2)
         self.assertIn("--path: cannot write", err)
 
-    async def test_words(self) -> None:
-        """By hand, one may forget some."""
+    async def test_missing_hook_arguments_are_a_usage_error(self) -> None:
         code, _, err = await self.run_here("hook", "libvirt", "g1", "migrate")
         self.assertEqual(code, 2)
-        self.assertIn("the four words of libvirt's hooks", err)
+        self.assertIn("libvirt's four hook arguments", err)
 
-    async def test_json(self) -> None:
+    async def test_install_with_json_prints_the_path(self) -> None:
         _, out, _ = await self.install("--json")
         self.assertEqual(json.loads(out), {"path": str(self.path)})

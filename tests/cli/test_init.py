@@ -1,4 +1,4 @@
-"""``vbcast init``."""
+"""Tests of ``vbcast init``."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from txvbcast.security.identity import NodeIdentity
 
 
 class WriteTests(unittest.TestCase):
-    """What is written, and what is refused."""
+    """Tests of the files that ``write_cluster`` writes, and the arguments that it rejects."""
 
     def setUp(self) -> None:
         self.directory = Path(self.mktemp()) / "my cluster"
@@ -43,7 +43,7 @@ class WriteTests(unittest.TestCase):
     ) -> list[Config]:
         return [load(path) for path in write_cluster(self.directory, nodes, hosts, base_port, name, insecure)]
 
-    def test_three_nodes(self) -> None:
+    def test_each_node_gets_a_configuration_ports_and_a_data_directory(self) -> None:
         configs = self.write()
         names = sorted(path.name for path in self.directory.iterdir())
         self.assertEqual(names, ["node1", "node1.yaml", "node2", "node2.yaml", "node3", "node3.yaml"])
@@ -59,8 +59,7 @@ class WriteTests(unittest.TestCase):
             self.assertEqual((config.cluster_name, config.cluster_id), ("rack", configs[0].cluster_id))
         self.assertEqual([member.peer.port for member in configs[0].members], [8410, 8420, 8430])
 
-    def test_data_elsewhere(self) -> None:
-        """Each node makes its directory there when it starts."""
+    def test_data_option_must_be_absolute_and_creates_no_directory(self) -> None:
         data = Path("/var/lib/some where")
         (path,) = write_cluster(self.directory, 1, ["127.0.0.1"], DEFAULT_PORT, "rack", True, systemd=True, data=data)
         self.assertEqual(load(path).data_dir, data / "node1")
@@ -70,7 +69,7 @@ class WriteTests(unittest.TestCase):
         with self.assertRaisesRegex(ConfigError, "must be an absolute path, such as /var/lib/txvbcast, got data"):
             write_cluster(self.directory / "b", 1, ["127.0.0.1"], DEFAULT_PORT, "rack", True, data=Path("data"))
 
-    def test_a_name_as_it_is_written(self) -> None:
+    def test_non_ascii_name_is_written_unescaped(self) -> None:
         self.assertEqual(self.write(1, name="Büro \U0001f4c8")[0].cluster_name, "Büro \U0001f4c8")
         self.assertIn('  name: "Büro \U0001f4c8"\n', (self.directory / "node1.yaml").read_text())
 
@@ -79,17 +78,17 @@ class WriteTests(unittest.TestCase):
         self.directory = Path(self.mktemp())
         self.assertNotEqual(one.cluster_id, self.write()[0].cluster_id)
 
-    def test_a_host_for_each(self) -> None:
+    def test_each_node_can_have_its_own_host(self) -> None:
         configs = self.write(2, ("Alpha.example.org", "[::1]"), base_port=100)
         self.assertEqual(configs[1].listen.http, Address("::1", 122))
         self.assertEqual(
             [member.peer for member in configs[0].members], [Address("Alpha.example.org", 110), Address("::1", 120)]
         )
 
-    def test_name_that_needs_quotes(self) -> None:
+    def test_name_with_yaml_syntax_is_quoted(self) -> None:
         self.assertEqual(self.write(1, name='a: "b" # é {x}')[0].cluster_name, 'a: "b" # é {x}')
 
-    def test_most_nodes(self) -> None:
+    def test_maximum_number_of_nodes_is_accepted(self) -> None:
         self.assertEqual(len(write_cluster(self.directory, NODES_MAX, ["127.0.0.1"], 1, "rack", True)), NODES_MAX)
 
     def test_the_comments_show_the_defaults(self) -> None:
@@ -107,39 +106,39 @@ class WriteTests(unittest.TestCase):
         path.write_text(path.read_text().replace("#estimates", "estimates").replace("#  migrate_out", "  migrate_out"))
         self.assertEqual(load(path).protocol.estimates_s, {"migrate_out": 5.0})
 
-    def refused(self, said: str, **given: object) -> None:
+    def refused(self, message: str, **given: object) -> None:
         error = self.assertRaises(ConfigError, self.write, **given)
-        self.assertIn(said, str(error))
+        self.assertIn(message, str(error))
 
-    def test_numbers_of_nodes(self) -> None:
+    def test_node_count_out_of_range_is_rejected(self) -> None:
         self.refused("the number of nodes must be from 1 to 1000, got 0", nodes=0)
         self.refused("the number of nodes must be from 1 to 1000, got 1001", nodes=1001)
 
-    def test_numbers_of_hosts(self) -> None:
+    def test_wrong_number_of_hosts_is_rejected(self) -> None:
         self.refused("give one host for all nodes or one for each of the 3, got 2", hosts=("a", "b"))
         self.refused("give one host for all nodes or one for each of the 3, got 0", hosts=())
 
-    def test_hosts(self) -> None:
+    def test_wildcard_or_malformed_host_is_rejected(self) -> None:
         self.refused("the host '0.0.0.0' cannot be used: peers cannot connect to it", hosts=("0.0.0.0",))
         self.refused("the host '[::]' cannot be used: peers cannot connect to it", hosts=("[::]",))
         self.refused("the host 'a b' cannot be used: 'a b' is not a valid host name", hosts=("a b",))
         self.refused("the host 'a:1' cannot be used: 'a:1' is not a valid IP address", hosts=("a:1",))
         self.refused("the host '' cannot be used: the host is missing", hosts=("",))
         self.refused("the host '*' cannot be used: peers cannot connect to it", hosts=("*",))
-        self.refused("give a name or an address alone, and --host once for each node", hosts=("a,b,c",))
+        self.refused("give a single name or address, and repeat --host for each node", hosts=("a,b,c",))
 
-    def test_home_folder(self) -> None:
-        """Quoted, or from a program, it reaches the command as it is."""
+    def test_unexpanded_tilde_is_rejected(self) -> None:
+        """A tilde reaches the command if it is quoted, or if no shell is involved."""
         self.directory = Path("~/cluster")
-        self.refused("~/cluster: ~ is not replaced by your home folder here: write the path out")
+        self.refused("~/cluster: ~ is not expanded here; give the full path")
         self.assertFalse(Path("~").exists())
 
-    def test_ports(self) -> None:
+    def test_ports_out_of_range_are_rejected(self) -> None:
         self.refused("3 nodes need the ports 65513 to 65536", base_port=65503)
         self.refused("3 nodes need the ports 0 to 23", base_port=-10)
 
-    def test_name(self) -> None:
-        self.refused("the cluster's name cannot be used: expected 1 to 64 printable characters", name="")
+    def test_empty_name_is_rejected(self) -> None:
+        self.refused("invalid cluster name: expected 1 to 64 printable characters", name="")
 
     def test_nothing_is_overwritten(self) -> None:
         self.write()
@@ -148,19 +147,19 @@ class WriteTests(unittest.TestCase):
         self.assertEqual((self.directory / "node1.yaml").read_text(), before)
         self.assertFalse((self.directory / "node4.yaml").exists())
 
-    def test_dangling_link(self) -> None:
+    def test_dangling_symlink_counts_as_an_existing_file(self) -> None:
         self.directory.mkdir(parents=True)
         (self.directory / "node2.yaml").symlink_to("nowhere")
-        self.refused(f"{self.directory}/node2.yaml: there already; name another directory")
+        self.refused(f"{self.directory}/node2.yaml: already exists; choose another directory")
 
-    def test_below_a_file(self) -> None:
+    def test_directory_that_is_a_file_is_rejected(self) -> None:
         self.directory.parent.mkdir()
         self.directory.write_text("")
         self.refused(f"{self.directory}: cannot be written: File exists")
 
 
-class ClosedTests(unittest.TestCase):
-    """A cluster with certificates."""
+class TlsOnlyTests(unittest.TestCase):
+    """Tests of a cluster that is written with certificates."""
 
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
@@ -169,8 +168,7 @@ class ClosedTests(unittest.TestCase):
         hosts = ["alpha", "192.0.2.2"]
         return [load(path) for path in write_cluster(self.directory, 2, hosts, DEFAULT_PORT, "rack", False, systemd)]
 
-    def test_written(self) -> None:
-        """Each node can be started as it is, demands certificates, and has a name that other programs can check."""
+    def test_each_node_gets_a_certificate_for_its_host_and_keys_are_private(self) -> None:
         now = datetime.datetime.now(datetime.UTC)
         for number, (config, host) in enumerate(zip(self.write(), ("alpha", "192.0.2.2"), strict=True), 1):
             assert config.security is not None
@@ -182,8 +180,7 @@ class ClosedTests(unittest.TestCase):
         keys = {path.name: path.stat().st_mode & 0o777 for path in (self.directory / "certs").glob("*-key.pem")}
         self.assertEqual(keys, dict.fromkeys(("ca-key.pem", "admin-key.pem", "node1-key.pem", "node2-key.pem"), 0o600))
 
-    def test_systemd(self) -> None:
-        """The user as whom a node runs gets its key, and no other."""
+    def test_unit_gives_the_service_user_only_its_own_key(self) -> None:
         self.write(systemd=True)
         folder = self.directory.absolute()
         unit = (self.directory / "vbcast-node1.service").read_text()
@@ -191,19 +188,19 @@ class ClosedTests(unittest.TestCase):
 
     def test_nothing_is_overwritten(self) -> None:
         (self.directory / "certs").mkdir(parents=True)
-        self.assertIn("certs: there already", str(self.assertRaises(ConfigError, self.write)))
+        self.assertIn("certs: already exists", str(self.assertRaises(ConfigError, self.write)))
         self.assertEqual([path.name for path in self.directory.iterdir()], ["certs"])
 
 
 class SystemdTests(unittest.TestCase):
-    """The units, as systemd itself reads them."""
+    """Tests of the generated systemd units."""
 
     def write(self, folder: str) -> Path:
         directory = Path(self.mktemp()).absolute() / folder
         write_cluster(directory, 2, ["127.0.0.1"], DEFAULT_PORT, "rack", insecure=True, systemd=True)
         return directory
 
-    def test_written(self) -> None:
+    def test_each_node_gets_a_unit(self) -> None:
         directory = self.write("cluster")
         units = {path.name: path.read_text() for path in directory.glob("*.service")}
         self.assertEqual(sorted(units), ["vbcast-node1.service", "vbcast-node2.service"])
@@ -214,8 +211,7 @@ class SystemdTests(unittest.TestCase):
             self.assertRegex(text, rf'\nExecStart="?/.+/twistd"? -n vbcast --config {directory}/node{number}\.yaml\n')
 
     @extended
-    def test_of_a_package(self) -> None:
-        """One for all nodes: the instance is the name of the configuration."""
+    def test_package_unit_takes_the_configuration_name_from_its_instance(self) -> None:
         text = package_unit(Path(sys.executable).with_name("twistd"), Path("/etc/txvbcast"), "txvbcast")
         self.assertIn("/twistd -n vbcast --config /etc/txvbcast/%i.yaml\n", text)
         self.assertIn("\nUser=txvbcast\n", text)
@@ -227,14 +223,13 @@ class SystemdTests(unittest.TestCase):
         verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60)
         self.assertEqual((verified.returncode, verified.stdout + verified.stderr), (0, ""))
 
-    def test_strange_folder(self) -> None:
-        """What systemd would take for a specifier, a variable or the end of a word."""
+    def test_specifiers_variables_and_quotes_in_paths_are_escaped(self) -> None:
         directory = self.write('1%n $HOME "x" \\y')
         text = (directory / "vbcast-node1.service").read_text()
         self.assertIn('/1%%n $$HOME \\"x\\" \\\\y/node1.yaml"\n', text)
 
     @extended
-    def test_verified(self) -> None:
+    def test_systemd_analyze_accepts_the_unit(self) -> None:
         if shutil.which("systemd-analyze") is None:
             raise unittest.SkipTest("systemd-analyze is not installed")
         for folder in ("cluster", "1%n $HOME"):
@@ -243,7 +238,7 @@ class SystemdTests(unittest.TestCase):
             self.assertEqual((verified.returncode, verified.stdout + verified.stderr), (0, ""))
             unit.write_text(unit.read_text().replace("Type=notify", "Typ=notify"))
             verified = subprocess.run(["systemd-analyze", "verify", unit], capture_output=True, text=True, timeout=60)
-            self.assertIn("Typ", verified.stderr)  # it would have told
+            self.assertIn("Typ", verified.stderr)  # proves that the check detects errors
 
     def test_nothing_is_overwritten(self) -> None:
         directory = self.write("cluster")
@@ -258,7 +253,7 @@ class SystemdTests(unittest.TestCase):
 
 
 class CommandTests(unittest.TestCase):
-    """The command line."""
+    """Tests of the command's options and output."""
 
     def setUp(self) -> None:
         self.directory = Path(self.mktemp()) / "my cluster"
@@ -266,48 +261,47 @@ class CommandTests(unittest.TestCase):
     def run_init(self, *words: str) -> Result:
         return CliRunner().invoke(init, [str(self.directory), *words], prog_name="vbcast init")
 
-    def test_done(self) -> None:
+    def test_output_shows_the_start_commands(self) -> None:
         result = self.run_init("--nodes", "2", "--insecure")
         self.assertEqual(result.exit_code, 0, result.output)
         self.assertIn(f"  twistd -n vbcast --config '{self.directory}/node2.yaml'\n", result.stdout)
         self.assertEqual(load(self.directory / "node2.yaml").cluster_name, "vbcast")
 
-    def test_json(self) -> None:
+    def test_json_lists_the_written_files(self) -> None:
         result = self.run_init("--nodes", "2", "--insecure", "--json")
         self.assertEqual(
             json.loads(result.stdout), {"files": [f"{self.directory}/node1.yaml", f"{self.directory}/node2.yaml"]}
         )
 
-    def test_hosts(self) -> None:
+    def test_host_base_port_and_name_options_are_applied(self) -> None:
         self.run_init("--nodes", "2", "--insecure", "--host", "a", "--host", "b", "--base-port", "9000", "--name", "n")
         config = load(self.directory / "node2.yaml")
         self.assertEqual((config.listen.http, config.cluster_name), (Address("b", 9022), "n"))
 
-    def test_closed(self) -> None:
-        """It says what goes where, how to talk to the cluster from afar, and what to keep secret."""
+    def test_tls_output_explains_which_files_to_copy_and_keep_secret(self) -> None:
         result = self.run_init("--nodes", "2", "--host", "a", "--host", "b")
         self.assertEqual(result.exit_code, 0, result.output)
         certs = f"'{self.directory}/certs'"
-        for said in (
+        for message in (
             f"  twistd -n vbcast --config '{self.directory}/node2.yaml'\n",
-            "nodeK.yaml, nodeK, and in certs ca.pem, nodeK.pem and nodeK-key.pem.\n",
+            "nodeK.yaml, nodeK/, certs/ca.pem, certs/nodeK.pem and certs/nodeK-key.pem there.\n",
             f"  vbcast --node a:8412 --cert {certs}/admin.pem status\n",
-            f"Keep secret {certs}/ca-key.pem: ",
+            f"Keep {certs}/ca-key.pem secret: ",
         ):
-            self.assertIn(said, result.stdout)
+            self.assertIn(message, result.stdout)
 
-    def test_data_elsewhere(self) -> None:
+    def test_data_option_omits_the_data_directory_from_the_files_to_copy(self) -> None:
         result = self.run_init("--nodes", "2", "--data", "/var/lib/txvbcast")
-        self.assertIn("needs there nodeK.yaml, and in certs ca.pem", result.stdout)
+        self.assertIn("copy nodeK.yaml, certs/ca.pem", result.stdout)
 
-    def test_refused(self) -> None:
+    def test_existing_cluster_is_a_usage_error(self) -> None:
         self.run_init("--nodes", "1", "--insecure")
         result = self.run_init("--nodes", "1", "--insecure")
         self.assertEqual((result.exit_code, result.stdout), (2, ""))
         self.assertIn("Error: ", result.stderr)
         self.assertIn("node1.yaml, ", result.stderr)
 
-    def test_usage(self) -> None:
+    def test_missing_or_malformed_options_exit_with_2(self) -> None:
         for words in (
             ("--insecure",),
             ("--insecure", "--nodes", "x"),

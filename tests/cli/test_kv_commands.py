@@ -1,4 +1,4 @@
-"""The commands for more than one key at a time."""
+"""Tests of ``vbcast kv watch``, ``txn``, ``lease`` and ``lock``."""
 
 from __future__ import annotations
 
@@ -20,12 +20,10 @@ from txvbcast.wire.kv_operations import DeleteRangeOp, RevokeLease, encode_comma
 
 
 class KeyCase(Revisions, CliCase):
-    """A node whose store has revisions."""
+    """A test case whose node has a key-value store with revisions."""
 
 
-class Watch(KeyCase):
-    """``vbcast kv watch``."""
-
+class WatchTests(KeyCase):
     async def watch(self, *words: str) -> Child:
         child = self.start("kv", "watch", *words)
         await until(lambda: self.node.kv._listeners)
@@ -35,7 +33,7 @@ class Watch(KeyCase):
         child.transport.signalProcess("INT")
         self.assertEqual((await child.done, child.err), (0, b""))
 
-    async def test_for_people(self) -> None:
+    async def test_text_output_shows_changes_under_the_prefix(self) -> None:
         child = await self.watch("--prefix", "a/")
         for key, value in (("a/1", "one\x1b[2J"), ("b", ""), ("a/2", b"\xff")):
             self.put(key, value)
@@ -45,8 +43,7 @@ class Watch(KeyCase):
         lines = ["2  set      a/1  one\\x1b[2J", "4  set      a/2  (bytes)", "5  deleted  a/1"]
         self.assertEqual([line.strip() for line in child.out.decode().splitlines()], lines)
 
-    async def test_for_programs(self) -> None:
-        """From where they say, one document a line."""
+    async def test_json_output_has_one_entry_per_line_from_the_given_seq(self) -> None:
         for key in "abc":
             self.put(key)
         child = await self.watch("--from", "3", "--json")
@@ -56,19 +53,17 @@ class Watch(KeyCase):
         await self.interrupt(child)
         self.assertEqual([json.loads(line)["seq"] for line in child.out.splitlines()], [3, 4, 5])
 
-    async def test_node_stops(self) -> None:
-        """The message says how to miss nothing."""
+    async def test_node_shutdown_prints_the_position_to_resume_from(self) -> None:
         head = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n"
         for events, says in (
-            (b"id: 7\n\n", "it is stopping; go on with --from 8, on any node"),
-            (b"id: 7\n\nid: 8\nevent: ch", "; go on with --from 8, on any node"),
-            (b"", "it is stopping\n"),
+            (b"id: 7\n\n", "the node is shutting down; resume with --from 8 on any node"),
+            (b"id: 7\n\nid: 8\nevent: ch", "; resume with --from 8 on any node"),
+            (b"", "the node is shutting down\n"),
         ):
             code, _, error = await self.run_here("kv", "watch", node=self.canned(head + events))
             self.assertEqual((code, says in error), (3, True), error)
 
-    async def test_another_node(self) -> None:
-        """It goes on where the one in use has ended: nothing is missing, and nothing comes twice."""
+    async def test_failover_neither_loses_nor_repeats_events(self) -> None:
         leaving = HttpApi(self.node, 2, reactor, self.node.kv)
         port = reactor.listenTCP(0, leaving.site, interface="127.0.0.1")
         child = await self.watch("--json", "--node", f"127.0.0.1:{port.getHost().port},{self.url}")
@@ -83,8 +78,7 @@ class Watch(KeyCase):
         await self.interrupt(child)
         self.assertEqual([json.loads(line)["seq"] for line in child.out.splitlines()], [2, 3, 4, 5, 6])
 
-    async def test_large_entry(self) -> None:
-        """It is one document, in how many parts it comes."""
+    async def test_entry_sent_in_parts_is_printed_as_one(self) -> None:
         self.patch(change_feed, "CHANGES_AT_ONCE", 2)
         for key in "abcde":
             self.put(key)
@@ -106,17 +100,15 @@ class Watch(KeyCase):
         self.assertIn("seq 9 is beyond the end of the log", gap)
         self.assertEqual(change.split(), ["2", "set", "a", "1"])
 
-    async def test_gap(self) -> None:
+    async def test_compacted_start_is_reported_as_a_gap(self) -> None:
         data = b'event: gap\ndata: {"kind": "gap", "asked": 4, "oldest": 90}\n\n'
         answer = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n" + data
         _, out, _ = await self.run_here("kv", "watch", "--from", "4", node=self.canned(answer))
-        self.assertEqual(out, b"(entries 4 to 90, that one excluded, are not known any more: list the keys)\n")
+        self.assertEqual(out, b"(entries from 4 to before 90 have been compacted: list the keys)\n")
 
 
-class Txn(KeyCase):
-    """``vbcast kv txn``."""
-
-    async def test_both_ways(self) -> None:
+class TxnTests(KeyCase):
+    async def test_conditions_select_the_branch_and_the_exit_code(self) -> None:
         body = {
             "if": [{"key": "leader", "version": 0}],
             "then": [{"put": "leader", "value": "n1"}, {"list": ""}, {"delete": "x"}],
@@ -129,11 +121,11 @@ class Txn(KeyCase):
         path.write_bytes(text)
         code, printed, error = await self.run_here("kv", "txn", str(path))
         self.assertEqual((code, error), (1, ""))
-        self.assertEqual(printed, b"the conditions do not hold\nleader: version 2  n1\nx: not there\n")
+        self.assertEqual(printed, b"the conditions do not hold\nleader: version 2  n1\nx: not found\n")
         code, printed, _ = await self.run_here("--json", "kv", "txn", "-", stdin=text)
         self.assertEqual((code, json.loads(printed)["results"][0]["value"]), (1, "n1"))
 
-    async def test_failures(self) -> None:
+    async def test_invalid_input_and_unknown_outcome_are_reported(self) -> None:
         await self.fails(2, "kv", "txn", "-", says="then[0]: Expected `str`", stdin=b'{"then": [{"put": 5}]}')
         await self.fails(2, "kv", "txn", "-", says="not JSON", stdin=b"put a 5")
         await self.fails(2, "kv", "txn", "/no/such/file", says="cannot read '/no/such/file'")
@@ -142,39 +134,45 @@ class Txn(KeyCase):
         self.assertIn("--request-id", error)
 
 
-class Lease(KeyCase):
-    """``vbcast kv lease``."""
-
-    async def test_life(self) -> None:
+class LeaseTests(KeyCase):
+    async def test_lease_can_be_granted_renewed_listed_and_revoked(self) -> None:
         lease = (await self.text("kv", "lease", "grant", "30s")).strip()
         await self.text("kv", "put", "a", "1", "--lease", lease)
         self.assertEqual(await self.text("kv", "lease", "show", lease), f"lease {lease}: 30s of 30s left\na\n")
-        self.assertEqual(await self.text("kv", "lease", "keep", lease), f"lease {lease}: 30s of 30s left\n")
+        self.assertEqual(await self.text("kv", "lease", "keep-alive", lease), f"lease {lease}: 30s of 30s left\n")
         self.assertEqual((await self.to_json("kv", "lease", "list"))["leases"][0]["lease"], int(lease))
         await self.text("kv", "lease", "revoke", lease)
         self.assertEqual(await self.text("kv", "lease", "list"), "there are no leases\n")
         await self.fails(1, "kv", "get", "a", says="there is no key")
-        for word in ("show", "keep", "revoke"):
+        for word in ("show", "keep-alive", "keep", "revoke"):
             await self.fails(1, "kv", "lease", word, lease, says="it has run out, was revoked, or never was")
 
-    async def test_own_id(self) -> None:
+    async def test_keep_is_a_listed_alias_of_keep_alive(self) -> None:
+        lease = (await self.text("kv", "lease", "grant", "30s")).strip()
+        listed = await self.text("kv", "lease", "--help")
+        for renewals, name in enumerate(("keep-alive", "keep"), 1):
+            self.assertEqual(await self.text("kv", "lease", name, lease), f"lease {lease}: 30s of 30s left\n")
+            self.assertEqual(len(self.node.leases.kept), renewals)
+            self.assertIn(f"\n  {name} ", listed)
+
+    async def test_chosen_lease_id_must_be_unused(self) -> None:
         self.assertEqual(await self.text("kv", "lease", "grant", "1m", "--id", "7"), "7\n")
         await self.fails(1, "kv", "lease", "grant", "1m", "--id", "7", says="there is a lease of that id")
 
-    async def test_usage(self) -> None:
+    async def test_invalid_ttl_or_id_is_a_usage_error(self) -> None:
         await self.fails(2, "kv", "lease", "grant", "1500ms", says="expected whole seconds, got 1500ms")
         await self.fails(2, "kv", "lease", "grant", "500ms", says="at least 1s")
         await self.fails(2, "kv", "lease", "show", "abc", says="expected the id of a lease, a number that vbcast kv")
 
 
-class Lock(KeyCase):
-    """``vbcast kv lock``, as a process."""
+class LockTests(KeyCase):
+    """Tests of ``vbcast kv lock``, as a process."""
 
     SHOW = ("/bin/sh", "-c", 'echo "$VBCAST_LOCK_KEY $VBCAST_LOCK_TOKEN"; exit 7')
     HOLD = ("/bin/sh", "-c", "trap 'exit 5' TERM; echo held; while kill -0 $PPID; do sleep 0.05; done")
 
     def keys(self) -> list[str]:
-        """Who has the lock, or waits for it."""
+        """Return the keys of the lock's holder and waiters."""
         return [key for key, _, _ in self.node.kv.items("backup/")]
 
     async def hold(self, *words: str) -> Child:
@@ -186,28 +184,25 @@ class Lock(KeyCase):
         holder.transport.signalProcess("TERM")
         self.assertEqual(await holder.done, 5)
 
-    async def test_done(self) -> None:
-        """The command has the key and the token, its exit code counts, and the lock is free at once."""
+    async def test_command_gets_key_and_token_and_the_lock_is_released_on_exit(self) -> None:
         child = self.start("kv", "lock", "backup", *self.SHOW)
         self.assertEqual((await child.done, child.err), (7, b""))
         key, token = child.out.split()
         self.assertEqual((key[:7], token), (b"backup/", b"2"))
         self.assertEqual((self.keys(), self.node.kv.lease_times()), ([], {}))
 
-    async def test_usage(self) -> None:
-        """The command goes behind two dashes, and options before the name."""
+    async def test_options_must_precede_the_name_and_a_command_is_required(self) -> None:
         child = self.start("kv", "lock", "--wait", "1s", "backup", "--", *self.SHOW)
         self.assertEqual((await child.done, child.err), (7, b""))
         for words, says in (
             (("backup",), "Missing argument"),
             (("", "--", "true"), "the name of the lock is empty"),
-            (("backup", "--"), "the command is missing behind --"),
-            (("backup", "--wait", "1s", "--", "true"), "--wait stands behind the name of the lock: options go before"),
+            (("backup", "--"), "the command is missing after --"),
+            (("backup", "--wait", "1s", "--", "true"), "--wait follows the lock name: put options before"),
         ):
             await self.fails(2, "kv", "lock", *words, says=says)
 
-    async def test_condition(self) -> None:
-        """What a holder changes can depend on its key, as the page shows it."""
+    async def test_documented_transaction_can_depend_on_the_lock_key(self) -> None:
         page = (ROOT / "docs" / "development/key-value-store.md").read_text()
         (example,) = re.findall(r"^(echo .*?)vbcast kv txn -$", page, re.DOTALL | re.MULTILINE)
         command = f"{example}{sys.executable} -m txvbcast.cli.main kv txn -"
@@ -215,8 +210,7 @@ class Lock(KeyCase):
         self.assertEqual((await child.done, child.err), (0, b""))
         self.assertEqual(self.node.kv.get("backup-of"), (b"tuesday", 4))
 
-    async def test_one_after_the_other(self) -> None:
-        """In the order in which they came, with tokens that rise."""
+    async def test_waiters_acquire_in_order_with_rising_tokens(self) -> None:
         first = await self.hold()
         waiting = []
         for count in (2, 3):
@@ -230,36 +224,33 @@ class Lock(KeyCase):
         self.assertEqual(tokens, sorted(tokens))
         self.assertEqual((len(set(tokens)), self.keys()), (2, []))
 
-    async def test_taken(self) -> None:
-        """Whoever does not want to wait hears who has it, and leaves nothing behind."""
+    async def test_wait_timeout_names_the_holder_and_leaves_no_key(self) -> None:
         holder = await self.hold()
         for wait in ("0s", "50ms"):
             child = self.start("kv", "lock", "--wait", wait, "backup", "true")
             self.assertEqual(await child.done, 1)
             self.assertIn(b"the lock 'backup' is not free", child.err)
-            self.assertIn(f"process {holder.transport.pid} is before".encode(), child.err)
+            self.assertIn(f"process {holder.transport.pid} is ahead in the queue".encode(), child.err)
         self.assertEqual(len(self.keys()), 1)
         await self.end(holder)
 
-    async def test_lost(self) -> None:
-        """The command is told to end when the lease is gone."""
+    async def test_lost_lease_terminates_the_command(self) -> None:
         child = await self.hold("--ttl", "1s")
         (lease,) = self.node.kv.lease_times()
         self.node.submit("kv", encode_command(RevokeLease(lease)))
         self.assertEqual(await child.done, 5)
         self.assertIn(b"the lock backup was lost while the command ran: there is no lease", child.err)
 
-    async def test_lost_while_waiting(self) -> None:
+    async def test_lease_lost_while_waiting_fails_the_lock(self) -> None:
         holder = await self.hold()
         child = self.start("kv", "lock", "--ttl", "1s", "backup", "true")
         await until(lambda: len(self.keys()) == 2)
         self.node.submit("kv", encode_command(RevokeLease(list(self.node.kv.lease_times())[-1])))
         self.assertEqual(await child.done, 1)
-        self.assertIn(b"the lock 'backup' was not got: there is no lease", child.err)
+        self.assertIn(b"cannot acquire lock 'backup': there is no lease", child.err)
         await self.end(holder)
 
-    async def test_interrupted(self) -> None:
-        """Nobody has to wait for one who has given up."""
+    async def test_interrupted_waiter_leaves_the_queue(self) -> None:
         holder = await self.hold()
         for signal, code in (("INT", 130), ("TERM", 143)):
             child = self.start("kv", "lock", "backup", "true")
@@ -270,8 +261,7 @@ class Lock(KeyCase):
             await until(lambda: not self.node.kv._listeners)
         await self.end(holder)
 
-    async def test_another_node(self) -> None:
-        """The lock is held through whichever node answers."""
+    async def test_lease_renewal_fails_over_to_another_node(self) -> None:
         other = HttpApi(self.node, 2, reactor, self.node.kv, leases=self.node.leases)
         port = reactor.listenTCP(0, other.site, interface="127.0.0.1")
         self.addCleanup(other.close)
@@ -282,10 +272,10 @@ class Lock(KeyCase):
         await self.end(child)
 
 
-class Early(CliCase):
-    """While a member may run an earlier program."""
+class OldFeatureLevelTests(CliCase):
+    """Tests on a cluster in which a member may still run an older version."""
 
-    async def test_refused(self) -> None:
+    async def test_lease_lock_txn_and_watch_are_rejected(self) -> None:
         await self.fails(1, "kv", "lease", "grant", "5s", says="start every node with the version")
         await self.fails(1, "kv", "lock", "x", "true", says="start every node with the version")
         await self.fails(1, "kv", "txn", "-", says="start every node with the version", stdin=b"{}")

@@ -1,4 +1,4 @@
-"""``vbcast kv export`` and ``vbcast kv import``: what they write, what they read, and what is left when they fail."""
+"""Tests of ``vbcast kv export`` and ``vbcast kv import``, including the state left after a failure."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from txvbcast.cli.kv import bulk_writer
 from txvbcast.errors import Committed, NoQuorum, OutcomeUnknown
 from txvbcast.wire.kv import encode_result, encode_snapshot, put_payload
 
-#: Keys and values as people and programs have them.
+#: Keys and values with awkward characters, encodings and sizes.
 VALUES = {
     "/a b/ü%?#": b"hello",
     '"quoted"\\': b'{"json": [1]}',
@@ -34,9 +34,7 @@ VALUES = {
 }
 
 
-class Export(CliCase):
-    """What comes out."""
-
+class ExportTests(CliCase):
     def put(self, **values: bytes) -> None:
         for key, value in values.items():
             self.node.submit("kv", put_payload(key, value))
@@ -47,8 +45,7 @@ class Export(CliCase):
         path.write_bytes(content)
         return path
 
-    async def test_lines(self) -> None:
-        """One for each key, in order; the names of the fields are those of kv get --json."""
+    async def test_each_key_is_one_line_in_order_with_the_fields_of_kv_get(self) -> None:
         self.put(b="grün".encode(), a=b"\xff")
         expected = '{"key": "a", "value_b64": "/w==", "version": 2}\n{"key": "b", "value": "grün", "version": 1}\n'
         for words in ((), ("-",), ("--json",), ("--consistency", "local")):
@@ -59,15 +56,14 @@ class Export(CliCase):
             item = json.loads(line)
             self.assertEqual(await self.to_json("kv", "get", item["key"]), {**item, "applied": 2})
 
-    async def test_consistency(self) -> None:
+    async def test_only_linearizable_export_uses_a_read_barrier(self) -> None:
         self.node.asked.clear()
         await self.text("kv", "export", "--consistency", "local")
         self.assertEqual(self.node.asked, [])
         await self.text("kv", "export", "--timeout", "2s")
         self.assertEqual(self.node.asked, [("barrier", 2.0)])
 
-    async def test_file(self) -> None:
-        """It takes the place of what was there, under the same permissions, also behind a symbolic link."""
+    async def test_existing_file_is_replaced_through_a_symlink(self) -> None:
         self.put(a=b"1", b=b"2")
         path = self.file(b"before")
         path.chmod(0o600)
@@ -80,8 +76,7 @@ class Export(CliCase):
         self.assertEqual(await self.to_json("kv", "export", str(path)), {"file": str(path), "keys": 2})
         self.assertEqual(sorted(path.parent.iterdir()), sorted([path, link]))
 
-    async def test_what_is_no_file(self) -> None:
-        """Nothing takes the place of a device."""
+    async def test_device_is_not_replaced_and_write_errors_are_reported(self) -> None:
         self.put(a=b"1")
         await self.text("kv", "export", os.devnull)
         self.assertFalse(Path(os.devnull).is_file())
@@ -90,21 +85,19 @@ class Export(CliCase):
         await self.fails(74, "kv", "export", str(folder), says="Is a directory")
         await self.fails(74, "kv", "export", str(folder / "no" / "file"), says="No such file or directory")
 
-    async def test_cut_short(self) -> None:
-        """The file stays as it was; on stdout it is told that there should be more."""
+    async def test_truncated_listing_is_reported_and_keeps_the_old_file(self) -> None:
         line = b'{"key":"a","value":"1","version":1}'
         path = self.file(b"before")
         chunk = b'{"items":[\n%b,\n%b,\n' % (line, line)
         head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(chunk), chunk)
-        for end in (b"", b"0\r\n\r\n"):  # the connection is lost; the answer ends as if it were all
+        for end in (b"", b"0\r\n\r\n"):  # a lost connection, and a response that ends cleanly but too early
             code, out, err = await self.run_here("kv", "export", node=self.canned(head + end))
             self.assertEqual((code, out.count(b"\n")), (3, 2))
-            self.assertIn("the output is not complete, it has 2 keys", err)
+            self.assertIn("the output is incomplete, with only 2 keys", err)
             await self.fails(3, "kv", "export", str(path), node=self.canned(head + end))
             self.assertEqual((path.read_bytes(), list(path.parent.iterdir())), (b"before", [path]))
 
-    async def test_as_it_comes(self) -> None:
-        """A long listing is written before its end is there; Ctrl-C leaves the file that was there."""
+    async def test_listing_is_streamed_and_ctrl_c_keeps_the_old_file(self) -> None:
         line = b'{"key":"a","value":"%b","version":1}' % (b"v" * 10_000)
         chunk = b'{"items":[\n' + b",\n".join([line] * 10) + b",\n"
         head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n%x\r\n%b\r\n" % (len(chunk), chunk)
@@ -119,21 +112,18 @@ class Export(CliCase):
         self.assertEqual(await child.done, 130)
         self.assertEqual((path.read_bytes(), list(path.parent.iterdir())), (b"before", [path]))
 
-    async def test_not_a_listing(self) -> None:
+    async def test_response_that_is_not_a_listing_is_reported(self) -> None:
         for document in ("hello", "{}", '{"items":[\n7x\n]}', '{"items":[]}'):
-            await self.fails(3, "kv", "export", says="is not understood", node=self.answering(document))
+            await self.fails(3, "kv", "export", says="unexpected response from", node=self.answering(document))
         self.node.failure = NoQuorum("alone")
         self.assertEqual((await self.run_here("kv", "export"))[:2], (3, b""))
 
 
-class Import(CliCase):
-    """What goes in."""
-
+class ImportTests(CliCase):
     def held(self) -> dict[str, bytes]:
         return {key: value for key, value, _ in self.node.kv.items()}
 
-    async def test_forms(self) -> None:
-        """Files as editors, Windows and other programs write them."""
+    async def test_crlf_blank_lines_bom_and_utf16_are_accepted(self) -> None:
         text = (
             '{"key": "a", "value": "grün", "version": 7}\r\n\r\n  \n{"value_b64": "/w==", "value": null, "key": "b"}\n'
             '\ufeff{"key": "c", "value": "", "more": {"x": [1]}}'
@@ -148,22 +138,21 @@ class Import(CliCase):
                     await self.text("kv", "delete", key)
         self.assertEqual(await self.text("kv", "import", "-"), "keys set: 0\n")
 
-    async def test_bad_lines(self) -> None:
-        """Each is named, and nothing is written."""
+    async def test_bad_lines_are_listed_and_nothing_is_written(self) -> None:
         cases = {
-            b"{": "it is not JSON: Expecting property name enclosed in double quotes at character 2",
+            b"{": "invalid JSON: Expecting property name enclosed in double quotes at character 2",
             b'["key", "value"]': 'expected a JSON object, got ["key", "value"]',
-            b'{"value": "v"}': 'there is no "key"',
-            b'{"key": 5, "value": "v"}': '"key" must be text, got 5',
+            b'{"value": "v"}': '"key" is missing',
+            b'{"key": 5, "value": "v"}': '"key" must be a string, got 5',
             b'{"key": "", "value": "v"}': "a key has 1 to 512 characters, this one has 0",
             b'{"key": "k"}': 'expected exactly one of "value" (text) and "value_b64" (base64)',
             b'{"key": "k", "value": "v", "value_b64": "dg=="}': "expected exactly one of",
-            b'{"key": "k", "value": 5}': '"value" must be text, got 5',
+            b'{"key": "k", "value": 5}': '"value" must be a string, got 5',
             b'{"key": "k", "value_b64": "v"}': '"value_b64" is not base64',
             b'{"key": "k", "value": "\\ud800"}': "half a surrogate pair",
             b'{"key": "\\ud800", "value": "v"}': "line 2: ",
             b'{"key": "k", "key": "l", "value": "v"}': '"key" is given twice',
-            b'{"key": "k", "value": "\xff"}': "it is not UTF-8: byte 24 is 0xff",
+            b'{"key": "k", "value": "\xff"}': "invalid UTF-8: byte 24 is 0xff",
             b"[" * 99999: "nested too deeply",
             b'{"key": "k", "value": "v", "n": ' + b"1" * 5000 + b"}": "line 2: ",
         }
@@ -180,30 +169,28 @@ class Import(CliCase):
         await self.fails(2, "kv", "import", "-", stdin=codecs.BOM_UTF16_LE + b"x", says="save it as UTF-8")
         self.assertEqual(self.node.asked, [])
 
-    async def test_the_last_line_counts(self) -> None:
+    async def test_last_line_for_a_key_wins(self) -> None:
         content = b"".join(b'{"key": "%c", "value": "%d"}\n' % (97 + n % 2, n) for n in range(40))
         out = await self.text("kv", "import", "-", stdin=content)
-        self.assertEqual(out, "keys set: 2; lines passed over, because a later one has the same key: 38\n")
+        self.assertEqual(out, "keys set: 2; lines overridden by a later line with the same key: 38\n")
         self.assertEqual(self.held(), {"a": b"38", "b": b"39"})
 
-    async def test_if_absent(self) -> None:
+    async def test_if_absent_skips_existing_keys(self) -> None:
         await self.text("kv", "put", "a", "mine")
         content = b'{"key": "a", "value": "1"}\n{"key": "b", "value": "2"}'
         out = await self.text("kv", "import", "-", "--if-absent", stdin=content)
-        self.assertEqual(out, "keys set: 1; left alone, because they were there: 1\n")
+        self.assertEqual(out, "keys set: 1; existing keys skipped: 1\n")
         self.assertEqual(self.held(), {"a": b"mine", "b": b"2"})
         expected = {"set": 0, "left_alone": 2, "repeated": 0}
         self.assertEqual(await self.to_json("kv", "import", "-", "--if-absent", stdin=content), expected)
 
-    async def test_too_large(self) -> None:
-        """The limit is the cluster's, and nothing is written if a value is beyond it."""
+    async def test_value_over_the_cluster_limit_fails_before_any_write(self) -> None:
         content = b'{"key": "a", "value": "1"}\n{"key": "b", "value": "%b"}' % (b"x" * 5000)
         message = await self.fails(2, "kv", "import", "-", stdin=content, says="line 2, key b: value: the payload has")
         self.assertIn("the limit is 4096; 0 of 2 keys are set", message)
         self.assertEqual(self.held(), {})
 
-    async def test_failure_on_the_way(self) -> None:
-        """It says how far it has come, and how sure that is."""
+    async def test_partial_failure_reports_progress_and_can_be_repeated(self) -> None:
         content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(100))
         submit = self.node.submit
         for failure, code in ((NoQuorum("alone"), 3), (OutcomeUnknown("no answer"), 4)):
@@ -220,8 +207,7 @@ class Import(CliCase):
             self.assertEqual(len(self.held()), 100)
             self.node.kv.restore(encode_snapshot(()), 0)
 
-    async def test_connections(self) -> None:
-        """There are as many as writers, and not one for each key."""
+    async def test_connections_are_reused_across_keys(self) -> None:
         opened: list[Any] = []
         made = ApiChannel.connectionMade
 
@@ -234,8 +220,7 @@ class Import(CliCase):
         await self.text("kv", "import", "-", stdin=content)
         self.assertLessEqual(len(opened), bulk_writer.WRITERS + 1)
 
-    async def test_another_node(self) -> None:
-        """The node in use goes away: another one takes the rest, and what was under way takes effect once."""
+    async def test_failover_applies_outstanding_writes_only_once(self) -> None:
         opened: list[Any] = []
         made = ApiChannel.connectionMade
         self.patch(ApiChannel, "connectionMade", lambda channel: (opened.append(channel), made(channel)))
@@ -256,16 +241,15 @@ class Import(CliCase):
         content = b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(100))
         nodes = f"127.0.0.1:{port.getHost().port},{self.url}"
         out = await self.text("kv", "import", "-", "--if-absent", stdin=content, node=nodes)
-        self.assertEqual(out, "keys set: 100; left alone, because they were there: 0\n")
+        self.assertEqual(out, "keys set: 100; existing keys skipped: 0\n")
 
-    async def test_interrupted(self) -> None:
-        """Several are under way at a time; Ctrl-C waits for those, and it is told how many keys are set."""
+    async def test_ctrl_c_waits_for_outstanding_writes_and_reports_progress(self) -> None:
         path = Path(self.mktemp()).absolute()
         path.write_bytes(b"".join(b'{"key": "%d", "value": "v"}\n' % n for n in range(1000)))
         submit = self.node.submit
 
         def holding(*given: Any) -> Any:
-            """The first one is performed."""
+            """Apply the first write, and hold back all later ones."""
             submitted = submit(*given)
             self.node.holding = self.node.holding or []
             return submitted
@@ -284,11 +268,10 @@ class Import(CliCase):
             await deferLater(reactor, 0.005)
         self.assertEqual(await child.done, 130)
         self.assertLess(answered, 1000)
-        said = f"vbcast: interrupted; {answered} of 1000 keys are set; the same import can be run again\n"
-        self.assertEqual(child.err.decode(), said)
+        expected_error = f"vbcast: interrupted; {answered} of 1000 keys are set; the same import can be run again\n"
+        self.assertEqual(child.err.decode(), expected_error)
 
-    async def test_interrupted_while_a_writer_starts(self) -> None:
-        """No key is set that is not counted."""
+    async def test_ctrl_c_during_thread_start_sets_no_uncounted_key(self) -> None:
         started = []
 
         class Interrupted(threading.Thread):
@@ -306,8 +289,8 @@ class Import(CliCase):
         self.assertIn("interrupted; 1 of 100 keys are set", err)
 
 
-class Cluster(EmbeddedCase):
-    """A real cluster."""
+class ClusterTests(EmbeddedCase):
+    """Tests against a real embedded cluster."""
 
     run_here = CliCase.run_here
     text = CliCase.text
@@ -315,8 +298,7 @@ class Cluster(EmbeddedCase):
     async def vbcast(self, node: int, *words: str) -> None:
         await self.text(*words, node=str(self.configs[node].listen.http))
 
-    async def test_there_and_back(self) -> None:
-        """An import of an export gives the same keys and values, through any node."""
+    async def test_export_and_import_round_trip_through_any_node(self) -> None:
         await self.start()
         largest = self.configs[0].protocol.limits.payload - len(put_payload("large", b"x" * 70_000)) + 70_000
         values = {**VALUES, "large": os.urandom(largest)}

@@ -1,4 +1,4 @@
-"""``vbcast`` and a node that speaks HTTP with TLS alone."""
+"""Tests of ``vbcast`` with a TLS-only node."""
 
 from __future__ import annotations
 
@@ -17,92 +17,91 @@ from txvbcast.cli.http_client import Api
 from txvbcast.config import Address
 
 
-class Tls(CliCase):
-    """A closed node, and one that knows no TLS."""
+class TlsTests(CliCase):
+    """Tests with one TLS-only listener and one plaintext listener."""
 
     def setUp(self) -> None:
         super().setUp()
-        self.there = directory(Path(self.mktemp()).absolute(), CLUSTER)
-        self.admin = str(self.there.files("admin").certificate)
+        self.certs = directory(Path(self.mktemp()).absolute(), CLUSTER)
+        self.admin = str(self.certs.files("admin").certificate)
         http = HttpApi(self.node, 1, reactor, self.node.kv, leases=self.node.leases)
         self.addCleanup(http.close)
         self.site = http.site
         self.site.by_authorization = Authenticator(Users(), reactor).by_field
-        self.listeners = ListenerSet(reactor, shown(self.there), False, "127.0.0.1", lambda node_id: True)
+        self.listeners = ListenerSet(reactor, shown(self.certs), False, "127.0.0.1", lambda node_id: True)
         plain = ListenerSet(reactor, None, True, "127.0.0.1", lambda node_id: True)
         self.plain = f"127.0.0.1:{self.listen(plain.of_http(self.site))}"
-        self.closed = f"127.0.0.1:{self.listen(self.listeners.of_http(self.site))}"
+        self.tls_only = f"127.0.0.1:{self.listen(self.listeners.of_http(self.site))}"
 
-    async def test_with_files(self) -> None:
-        """The others are found beside the certificate; options may stand before or behind the command."""
-        self.assertIn("node 1", await self.text("--node", f"https://{self.closed}", "--cert", self.admin, "status"))
-        self.assertIn("node 1", await self.text("status", "--cert", self.admin, "--node", self.closed))
-        files = self.there.files("admin")
+    async def test_credential_options_work_in_any_position_and_default_to_sibling_files(self) -> None:
+        self.assertIn("node 1", await self.text("--node", f"https://{self.tls_only}", "--cert", self.admin, "status"))
+        self.assertIn("node 1", await self.text("status", "--cert", self.admin, "--node", self.tls_only))
+        files = self.certs.files("admin")
         words = ("--ca", str(files.ca), "--cert", self.admin, "--key", str(files.key))
-        self.assertEqual(await self.text("kv", "put", "k", "v", *words, node=self.closed), "k: version 1\n")
+        self.assertEqual(await self.text("kv", "put", "k", "v", *words, node=self.tls_only), "k: version 1\n")
 
-    async def test_with_the_environment(self) -> None:
-        """Also of one that the command starts."""
-        for known in ({"VBCAST_CERT": self.admin}, {"VBCAST_CA": str(self.there.ca), "VBCAST_TOKEN": TOKEN}):
-            child = self.start("status", VBCAST_NODE=self.closed, **known)
+    async def test_credentials_come_from_the_environment_and_reach_child_commands(self) -> None:
+        for known in ({"VBCAST_CERT": self.admin}, {"VBCAST_CA": str(self.certs.ca), "VBCAST_TOKEN": TOKEN}):
+            child = self.start("status", VBCAST_NODE=self.tls_only, **known)
             self.assertEqual(await child.done, 0, child.err)
         child = self.start(
-            "--cert", self.admin, "inactive", "run", "--kind", "custom", "--", "env", VBCAST_NODE=self.closed
+            "--cert", self.admin, "inactive", "run", "--kind", "custom", "--", "env", VBCAST_NODE=self.tls_only
         )
         await child.done
         self.assertIn(f"VBCAST_CERT={self.admin}", child.out.decode())
 
-    async def test_mistakes(self) -> None:
-        """One line for each."""
+    async def test_each_tls_mistake_gets_a_one_line_error(self) -> None:
         other = str(directory(Path(self.mktemp()).absolute(), CLUSTER).files("admin").certificate)
-        https = f"https://{self.closed}"
+        https = f"https://{self.tls_only}"
         for code, node, words, says in (
-            (2, f"http://{self.closed}", (), f"speaks HTTP with TLS alone: use {https}"),
+            (2, f"http://{self.tls_only}", (), f"speaks HTTP with TLS alone: use {https}"),
             (3, https, (), "give it with --ca FILE or $VBCAST_CA"),
             (3, https, ("--cert", other), "not of an authority that this end believes"),
-            (2, https, ("--cert", other, "--ca", str(self.there.ca)), "no authority in"),
+            (2, https, ("--cert", other, "--ca", str(self.certs.ca)), "no authority in"),
             (3, self.plain, ("--cert", self.admin), "the other end does not speak TLS"),
             (2, https, ("--cert", "nowhere.pem"), "ca.pem: is not there"),
         ):
             message = await self.fails(code, "status", *words, says=says, node=node)
             self.assertEqual(len(message.splitlines()), 1, message)
 
-    async def test_the_node_does_not_believe(self) -> None:
-        """TLS 1.3 tells that late, when a request is under way already."""
+    async def test_rejected_client_certificate_is_not_an_unknown_outcome(self) -> None:
+        """TLS 1.3 reports the rejection only after the request has been sent."""
         other = directory(Path(self.mktemp()).absolute(), CLUSTER)
-        other.ca.write_bytes(other.ca.read_bytes() + self.there.ca.read_bytes())
+        other.ca.write_bytes(other.ca.read_bytes() + self.certs.ca.read_bytes())
         words = ("kv", "put", "k", "v", "--cert", str(other.files("admin").certificate))
-        await self.fails(3, *words, says="the other end does not believe this end's authority", node=self.closed)
+        await self.fails(3, *words, says="the other end does not believe this end's authority", node=self.tls_only)
 
-    async def test_on_the_machine_of_the_node(self) -> None:
-        """Nothing has to be said there."""
-        port = int(self.closed.rpartition(":")[2])
+    async def test_local_socket_needs_no_credentials(self) -> None:
+        port = int(self.tls_only.rpartition(":")[2])
         local: Any = listen_on_machine(reactor, Address("127.0.0.1", port), self.listeners.of_machine(self.site), 5)
         self.addCleanup(local.stopListening)
-        for node in (self.closed, f"http://{self.closed}", f"https://{self.closed}", f"{self.closed},127.0.0.1:1"):
+        for node in (
+            self.tls_only,
+            f"http://{self.tls_only}",
+            f"https://{self.tls_only}",
+            f"{self.tls_only},127.0.0.1:1",
+        ):
             self.assertIn("node 1", await self.text("status", node=node))
 
-    async def test_who_comes_plain(self) -> None:
-        """The status names programs that have still to turn to TLS."""
+    async def test_status_names_plaintext_clients(self) -> None:
         found = [{"address": "192.0.2.7", "port": "client", "since_ms": 2500}]
         status = {**self.node.status(), "plain_programs": found}
         self.patch(self.node, "status", lambda: status)
         out = await self.text("status", node=self.plain)
-        self.assertIn("a program at 192.0.2.7 came without TLS, to listen.client, 2.5s ago\n", out)
+        self.assertIn("a client at 192.0.2.7 connected to listen.client without TLS 2.5s ago\n", out)
 
-    async def test_who_may_come_plain(self) -> None:
-        """The status of a node says that it is insecure, and which members come without TLS."""
+    async def test_status_warns_of_insecure_mode_and_names_plaintext_members(self) -> None:
         shown = []
         for mode, members in (("tls", []), ("plain", [2, 3]), ("both", [3]), ("both", [])):
             status = {**self.node.status(), "security": {"mode": mode, "plain_members": members}}
             self.patch(self.node, "status", lambda status=status: status)
             lines = (await self.text("status", node=self.plain)).splitlines()
             shown.append([line for line in lines if "insecure" in line or "without TLS" in line])
-        still = "insecure still: whoever comes without TLS may do everything"
-        everybody = ["insecure: whoever can connect may do everything"]
-        self.assertEqual(shown, [[], everybody, [still, "node 3 comes without TLS"], [still]])
+        still = "still insecure: anyone who connects without TLS has full access"
+        everybody = ["insecure: anyone who can connect has full access"]
+        self.assertEqual(shown, [[], everybody, [still, "node 3 connects without TLS"], [still]])
 
-    def test_a_token_is_for_tls_alone(self) -> None:
-        credentials = program(self.there, None, TOKEN)
+    def test_token_is_sent_only_over_tls(self) -> None:
+        credentials = program(self.certs, None, TOKEN)
         self.assertEqual(Api("http://192.0.2.1:1", credentials)._headers(), {})
         self.assertEqual(Api("https://192.0.2.1:1", credentials)._headers(), {"Authorization": f"Bearer {TOKEN}"})

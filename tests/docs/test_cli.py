@@ -18,7 +18,7 @@ HELP_COLUMNS = 100
 
 
 def commands(page: str) -> Iterator[list[str]]:
-    """The command lines of ``vbcast`` on a page, as words; what the command itself runs is left out."""
+    """Yield the arguments of each ``vbcast`` command line on a page, omitting anything after ``--``."""
     lines = [line for block in blocks(page) for line in block.splitlines()]
     for line in [*code(page), *lines]:
         if re.match(r"vbcast( |$)", line):
@@ -27,19 +27,19 @@ def commands(page: str) -> Iterator[list[str]]:
 
 
 def resolve(words: list[str]) -> None:
-    """Walk from ``vbcast`` to the command that ``words`` name.
+    """Resolve ``words`` to a ``vbcast`` command and its options.
 
-    :raises AssertionError: there is no such command, or it has no such option.
+    :raises AssertionError: if the command or one of the options does not exist.
     """
     command: click.Command = root
-    place = 0
+    index = 0
     options = _options(command)
-    while place < len(words):
-        word = words[place]
-        place += 1
+    while index < len(words):
+        word = words[index]
+        index += 1
         if word.startswith("--"):
             assert word in options, f"{command.name} has no option {word}: {words}"
-            place += 0 if options[word].is_flag else 1
+            index += 0 if options[word].is_flag else 1
         elif isinstance(command, click.Group):
             found = command.get_command(click.Context(command), word)
             assert found is not None, f"{command.name} has no command {word}: {words}"
@@ -53,14 +53,14 @@ def _options(command: click.Command) -> dict[str, click.Option]:
 
 
 def cli_page() -> str:
-    """``docs/reference/cli.md`` as the commands are now."""
+    """Generate ``docs/reference/cli.md`` from the current help texts."""
     lines = [
-        "# The commands",
+        "# Command reference",
         "",
         "<!-- Generated from the commands: TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_cli -->",
         "",
-        "What each command says with `--help`. `--node` and `--json` may stand before or behind a command's name. Exit",
-        "codes are told in [running.md](../operations/running.md#exit-codes).",
+        "This page lists the `--help` text of every command. `--node` and `--json` may come before or after the",
+        "command name. For exit codes, see [running.md](../operations/running.md#exit-codes).",
     ]
     context = click.Context(root, info_name="vbcast", terminal_width=HELP_COLUMNS, **root.context_settings)
     for name, command, inner in _walk("vbcast", root, context):
@@ -79,33 +79,28 @@ def _walk(
                 yield from _walk(f"{name} {inner}", found, click.Context(found, parent=context, info_name=inner))
 
 
-#: Made here, before a test changes a constant that a help text tells of.
+#: Generated at import time, before any test patches a constant that a help text mentions.
 CLI_NOW = cli_page()
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
     CLI_PAGE.write_text(CLI_NOW)
 
 
 class CommandTests(unittest.TestCase):
-    """What pages tell to type can be typed."""
+    def test_reference_matches_the_help_texts(self) -> None:
+        self.assertEqual(CLI_PAGE.read_text(), CLI_NOW, "regenerate the page with TXVBCAST_REWRITE_DOCS=1")
 
-    def test_cli_page(self) -> None:
-        """It is what the commands say of themselves."""
-        self.assertEqual(CLI_PAGE.read_text(), CLI_NOW, "TXVBCAST_REWRITE_DOCS=1 writes it anew")
-
-    def test_every_command_is_there(self) -> None:
-        """None is missing because its module is."""
+    def test_reference_lists_every_command(self) -> None:
+        """A command whose module is missing would silently drop out of the help."""
         text = CLI_PAGE.read_text()
         self.assertEqual([name for name in COMMANDS if f"\n## vbcast {name}\n" not in text], [])
 
-    def test_commands(self) -> None:
-        """Commands and options exist."""
+    def test_commands_and_options_in_the_manual_exist(self) -> None:
         found = [words for page in PAGES if page != CLI_PAGE for words in commands(page.read_text())]
         self.assertGreater(len(found), 20)
         for words in found:
             resolve(words)
 
-    def test_resolve(self) -> None:
-        """What does not exist is found."""
+    def test_resolve_rejects_unknown_commands_and_options(self) -> None:
         for words in (
             ["keys"],
             ["kv", "fetch"],

@@ -1,4 +1,4 @@
-"""What ``vbcast user`` and ``vbcast role`` share: both ask for things that have names, and have them changed."""
+"""Shared code for ``vbcast user`` and ``vbcast role``, which both list and modify named objects."""
 
 from __future__ import annotations
 
@@ -19,13 +19,14 @@ Document = Mapping[str, Any]
 
 @attrs.frozen
 class Accounts:
-    """The users of a cluster, or its roles.
+    """A client for either the users or the roles of a cluster.
 
-    :ivar kind: what one of them is called; told: how one is, for people, behind its name.
+    :ivar kind: ``"user"`` or ``"role"``.
+    :ivar describe: returns the text that is printed after the name of a user or role.
     """
 
     kind: str
-    told: Callable[[Document], str]
+    describe: Callable[[Document], str]
 
     @property
     def _path(self) -> str:
@@ -38,38 +39,38 @@ class Accounts:
         row: Callable[[Document], tuple[Any, ...]],
         timeout_s: float,
     ) -> None:
-        """Print all, each as a row."""
-        answer = session.api.get(self._path, {"timeout_ms": to_ms(timeout_s)}, timeout_s)
-        found = answer.objects(f"{self.kind}s")
+        """Print a table of all users or roles."""
+        response = session.api.get(self._path, {"timeout_ms": to_ms(timeout_s)}, timeout_s)
+        found = response.objects(f"{self.kind}s")
         if session.json:
-            session.emit(answer.to_json(), "")
+            session.emit(response.to_json(), "")
             return
-        from txvbcast.cli.tables import console, table  # not at the top: it takes long to load, and only lists need it
+        from txvbcast.cli.tables import console, table  # imported late: slow to load, and only listings need it
 
         console().print(table(headings, map(row, found)))
 
     def add(self, session: CommandSession, body: Document, timeout_s: float) -> None:
-        """Have one added."""
-        self._tell(session, session.api.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s))
+        """Add a user or role, and print it."""
+        self._print(session, session.api.send("POST", self._path, {"timeout_ms": to_ms(timeout_s)}, body, timeout_s))
 
     def change(
         self, session: CommandSession, name: str, body: Document, timeout_s: float, api: Api | None = None
     ) -> None:
-        """Have one changed.
+        """Modify a user or role, and print it.
 
-        :param api: who asks; None: the one of the session.
+        :param api: the client that sends the request. Defaults to the session's.
         """
         query = {"timeout_ms": to_ms(timeout_s)}
-        self._tell(session, (api or session.api).send("PUT", self._one(name), query, body, timeout_s))
+        self._print(session, (api or session.api).send("PUT", self._path_of(name), query, body, timeout_s))
 
     def remove(self, session: CommandSession, name: str, timeout_s: float) -> None:
-        """Have one removed."""
-        answer = session.api.send("DELETE", self._one(name), {"timeout_ms": to_ms(timeout_s)}, wait_s=timeout_s)
-        session.emit(answer.to_json(), f"{self.kind} {printable(name)} is removed")
+        """Remove a user or role."""
+        response = session.api.send("DELETE", self._path_of(name), {"timeout_ms": to_ms(timeout_s)}, wait_s=timeout_s)
+        session.emit(response.to_json(), f"{self.kind} {printable(name)} removed")
 
-    def _one(self, name: str) -> str:
+    def _path_of(self, name: str) -> str:
         return f"{self._path}/{quote(text_argument(name, 'name'), safe='')}"
 
-    def _tell(self, session: CommandSession, answer: ApiResponse) -> None:
-        document = answer.to_json()
-        session.emit(document, printable(f"{self.kind} {document.get('name')} {self.told(document)}"))
+    def _print(self, session: CommandSession, response: ApiResponse) -> None:
+        document = response.to_json()
+        session.emit(document, printable(f"{self.kind} {document.get('name')} {self.describe(document)}"))

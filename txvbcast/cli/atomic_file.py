@@ -1,4 +1,4 @@
-"""Files that are there as a whole or not at all."""
+"""Atomic file replacement."""
 
 from __future__ import annotations
 
@@ -16,17 +16,19 @@ from txvbcast.store.private_files import open_private
 
 
 @contextmanager
-def whole_file(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
-    """A file to write to, which takes the name when the block has ended well; until then that stays what it is.
+def atomic_write(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
+    """Open a temporary file that replaces the file ``name`` if the block exits without an exception.
 
-    :param keep_mode: copy the mode of the existing file.  Otherwise the mode is 0600, whatever the umask.
-    :raises OSError: it cannot be written.
+    Devices and pipes are written directly.
+
+    :param keep_mode: copy the mode of the existing file. Otherwise the mode is 0600, whatever the umask.
+    :raises OSError: if the file cannot be written.
     """
     if os.path.exists(name) and not os.path.isfile(name):
-        with open(name, "wb") as device:  # or a pipe: nothing may take its place
+        with open(name, "wb") as device:  # a device or pipe must not be replaced
             yield device
         return
-    path = Path(name).resolve()  # a symbolic link goes on leading to it
+    path = Path(name).resolve()  # replace the target of a symbolic link, not the link
     draft = path.with_name(f"vbcast-{uuid.uuid4().hex}.part")
     try:
         with open(draft, "xb", opener=open_private) as file:
@@ -36,14 +38,14 @@ def whole_file(name: str, keep_mode: bool = False) -> Iterator[IO[bytes]]:
             file.flush()
             os.fsync(file.fileno())
         draft.replace(path)
-        _keep_name(path.parent)
+        _sync_rename(path.parent)
     except BaseException:
         draft.unlink(missing_ok=True)
         raise
 
 
-def _keep_name(directory: Path) -> None:
-    """Make the new name durable, too, if the file system can do that and this user may read the directory."""
+def _sync_rename(directory: Path) -> None:
+    """Make the rename durable, if the file system supports that and this user can read the directory."""
     try:
         sync_directory(directory)
     except OSError as error:

@@ -19,7 +19,7 @@ _READ_TIMEOUT_MS = 3000
 class BackupSource:
     """A node that can be asked for a backup.
 
-    :ivar applied: the last seq that the node has applied, or 0 if it did not say.
+    :ivar applied: the last seq that the node has applied, or 0 if it did not report it.
     :ivar is_current: whether a quorum has confirmed that the node has every acknowledged write.
     :ivar checks_quorum: whether the node itself marks a backup that it takes without a quorum.
     """

@@ -1,4 +1,4 @@
-"""``vbcast cert``: the certificates in a cluster's directory."""
+"""``vbcast cert``: manage the certificates in a cluster's directory."""
 
 from __future__ import annotations
 
@@ -22,16 +22,18 @@ from txvbcast.security.credentials import WARNED, load, read_authorities, subjec
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 _DAYS: Final = click.option(
-    "--days", metavar="N", type=click.IntRange(1, 36500), help="Valid for so long. Default: a node 730, a user 365."
+    "--days", metavar="N", type=click.IntRange(1, 36500), help="Days valid. Default: 730 for nodes, 365 for users."
 )
+#: Display text for the values of ``state`` whose JSON form is not meant for people.
+_STATE_TEXTS: Final = {"in order": "valid"}
 
 
 @click.group(short_help="Show, renew and issue certificates.")
 def cert() -> None:
-    """The certificates in a cluster's directory, as vbcast init has made them.
+    """Manage the certificates that vbcast init created for a cluster.
 
-    These commands talk to no node. Copy what they write to where it is needed; a node reads it at its next start, or
-    when it is told to read its files again.
+    These commands work on local files and do not contact any node. Copy the files that they write to the machines that
+    need them. A node reads them when it starts, or on vbcast reload.
     """
 
 
@@ -43,25 +45,28 @@ def _refusing() -> Iterator[None]:
         raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
 
 
-@cert.command(short_help="Show whose certificates there are, and how long they are valid.")
+@cert.command(short_help="List certificates with their owners and expiry dates.")
 @_DIRECTORY
 @json_command
 @_refusing()
 def show(directory: Path, as_json: bool) -> None:
-    """Show whose certificates are in DIR, how long they are valid, and what is wrong with them.
+    """List the certificates in DIR with their owners, expiry dates and any problems.
 
-    The exit code is 1 if one of them cannot be used.
+    Exits with 1 if a certificate is unusable.
     """
     now = _now()
-    there = CertDirectory(directory)
-    found = [_authority(certificate, now) for certificate in read_authorities(there.ca)]
-    found += [_certificate(there, name, now) for name in there.names()]
+    certs = CertDirectory(directory)
+    found = [_authority(certificate, now) for certificate in read_authorities(certs.ca)]
+    found += [_certificate(certs, name, now) for name in certs.names()]
     problems = [each["problem"] for each in found if each["problem"]]
     if as_json:
         click.echo(json.dumps({"certificates": found}))
     else:
-        rows = [(each["file"], each["whose"], each["until"], each["state"]) for each in found]
-        console().print(table(("file", "of", "valid until", "state"), rows))
+        rows = [
+            (each["file"], each["whose"], each["until"], _STATE_TEXTS.get(each["state"], each["state"]))
+            for each in found
+        ]
+        console().print(table(("file", "owner", "valid until", "state"), rows))
         for problem in problems:
             click.echo(printable(problem))
     if problems:
@@ -72,43 +77,45 @@ def show(directory: Path, as_json: bool) -> None:
 @_DIRECTORY
 @click.argument("names", metavar="[NAME]...", nargs=-1)
 @_DAYS
-@click.option("--host", "hosts", metavar="H", multiple=True, help="A name or address by which the node is reached now.")
-@click.option("--new-key", "with_new_key", is_flag=True, help="Make a new key, too. Default: the one that is there.")
+@click.option("--host", "hosts", metavar="H", multiple=True, help="The node's new host name or address; repeatable.")
+@click.option("--new-key", "with_new_key", is_flag=True, help="Also generate a new key. Default: keep the key.")
 @json_command
 @_refusing()
 def renew(
     directory: Path, names: tuple[str, ...], days: int | None, hosts: tuple[str, ...], with_new_key: bool, as_json: bool
 ) -> None:
-    """Renew the certificates in DIR: those of the nodes and users named, such as node1 or admin, or all.
+    """Renew the named certificates in DIR, such as node1 or admin, or all of them.
 
-    Each is for whom it was, and the one before stays valid until it expires. DIR must have the key of the authority.
+    Each certificate keeps its identity, and the old one stays valid until it expires. DIR must contain the CA's key.
     """
-    there = CertDirectory(directory)
+    certs = CertDirectory(directory)
     if hosts and len(names) != 1:
-        raise click.UsageError("--host is for one node: name it")
-    if there.ca.stem in names:
-        raise click.UsageError("the authority is replaced in steps: see vbcast cert rotate --help")
+        raise click.UsageError("--host applies to a single node: give exactly one NAME")
+    if certs.ca.stem in names:
+        raise click.UsageError("the CA cannot be renewed, only rotated: see vbcast cert rotate --help")
     written = []
-    for name in names or there.names():
-        there.renew(name, _now(), _lifetime(days), hosts, with_new_key)
-        files = there.files(name)
+    for name in names or certs.names():
+        certs.renew(name, _now(), _lifetime(days), hosts, with_new_key)
+        files = certs.files(name)
         written += [files.certificate, files.key] if with_new_key else [files.certificate]
-    _tell(written, "Renewed. Copy to the machines of their nodes and users:", as_json)
+    _print_files(written, "Renewed. Copy these files to the machines of their nodes and users:", as_json)
 
 
-@cert.command("add-client", short_help="Issue a certificate for an operator or a program.")
+@cert.command("add-client", short_help="Issue a certificate for an operator or an application.")
 @_DIRECTORY
 @click.argument("name", metavar="NAME")
 @_DAYS
 @json_command
 @_refusing()
 def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> None:
-    """Issue a certificate for the user NAME, an operator or a program.
+    """Issue a certificate for the user NAME, an operator or an application.
 
-    DIR gets NAME.pem and NAME-key.pem, and must have the key of the authority.
+    Writes NAME.pem and NAME-key.pem to DIR, which must contain the CA's key.
     """
     files = CertDirectory(directory).add_user(text_argument(name, "name"), _now(), _lifetime(days))
-    _tell([files.certificate, files.key, files.ca], "Give these to the user, the second in secret:", as_json)
+    _print_files(
+        [files.certificate, files.key, files.ca], "Give these files to the user, and keep the key secret:", as_json
+    )
 
 
 @cert.command("add-nodes", short_help="Issue certificates for the nodes that have none.")
@@ -119,41 +126,41 @@ def add_client(directory: Path, name: str, days: int | None, as_json: bool) -> N
 def add_nodes(directory: Path, config: Path, as_json: bool) -> None:
     """Issue certificates for the nodes of a cluster that have none in DIR yet.
 
-    CONFIG is the YAML file of any node, which names the others. DIR gets nodeK.pem and nodeK-key.pem for node K. If DIR
-    has no authority yet, as when a cluster that runs is to be closed, it gets one, and a certificate for the user
-    admin.
+    CONFIG is the configuration file of any node; it lists the other members. Writes nodeK.pem and nodeK-key.pem to DIR
+    for node K. If DIR has no CA yet, for example when you enable TLS on a running cluster, this also creates a CA and a
+    certificate for the user admin.
     """
     known = load_config(config)
     hosts = {member.id: member.peer.host for member in known.members}
     written = CertDirectory(directory).provide(known.cluster_name, known.cluster_id, hosts, _now())
-    _tell(written, "Written. Give each node its own files and ca.pem, and nobody ca-key.pem:", as_json)
+    _print_files(written, "Written. Give each node its own files and ca.pem, and keep ca-key.pem secret:", as_json)
 
 
-@cert.command(short_help="Replace the authority, in steps.")
+@cert.command(short_help="Replace the certificate authority (CA) without downtime.")
 @_DIRECTORY
-@click.option("--finish", is_flag=True, help="Believe the old authority no longer.")
+@click.option("--finish", is_flag=True, help="Stop trusting the old CA.")
 @json_command
 @_refusing()
 def rotate(directory: Path, finish: bool, as_json: bool) -> None:
-    """Replace the authority in DIR by a new one, while the cluster goes on.
+    """Replace the certificate authority (CA) in DIR while the cluster keeps running.
 
     \b
-    1. vbcast cert rotate DIR: ca.pem has the old and the new authority.
-       Copy it to all machines, and have all nodes read it.
-    2. vbcast cert renew DIR: everybody gets a certificate of the new one.
-       Copy them, and have all nodes read them.
-    3. vbcast cert rotate DIR --finish: ca.pem has the new authority alone.
-       Copy it to all machines, and have all nodes read it.
+    1. vbcast cert rotate DIR: adds a new CA to ca.pem, next to the old one.
+       Copy ca.pem to all machines, and reload all nodes.
+    2. vbcast cert renew DIR: reissues every certificate with the new CA.
+       Copy the certificates, and reload all nodes.
+    3. vbcast cert rotate DIR --finish: removes the old CA from ca.pem.
+       Copy ca.pem to all machines, and reload all nodes.
     """
-    there = CertDirectory(directory)
+    certs = CertDirectory(directory)
     if finish:
-        there.retire()
+        certs.retire()
     else:
-        there.succeed(_now())
-    _tell([there.ca], "Written. Copy to all machines, and have all nodes read it:", as_json)
+        certs.succeed(_now())
+    _print_files([certs.ca], "Written. Copy this file to all machines, and reload all nodes:", as_json)
 
 
-def _tell(written: Sequence[Path], heading: str, as_json: bool) -> None:
+def _print_files(written: Sequence[Path], heading: str, as_json: bool) -> None:
     if as_json:
         click.echo(json.dumps({"files": [str(path) for path in written]}))
         return
@@ -166,8 +173,8 @@ def _authority(certificate: x509.Certificate, now: datetime.datetime) -> dict[st
     return _described("ca.pem", f"authority {subject_of(certificate)}", certificate, now)
 
 
-def _certificate(there: CertDirectory, name: str, now: datetime.datetime) -> dict[str, Any]:
-    files = there.files(name)
+def _certificate(certs: CertDirectory, name: str, now: datetime.datetime) -> dict[str, Any]:
+    files = certs.files(name)
     try:
         credentials = load(files, now)
     except ConfigError as error:
@@ -181,10 +188,10 @@ def _certificate(there: CertDirectory, name: str, now: datetime.datetime) -> dic
     return _described(files.certificate.name, str(credentials.principal), credentials.chain[0], now)
 
 
-def _described(file: str, whose: str, certificate: x509.Certificate, now: datetime.datetime) -> dict[str, Any]:
+def _described(file: str, owner: str, certificate: x509.Certificate, now: datetime.datetime) -> dict[str, Any]:
     end = certificate.not_valid_after_utc
     state = "expired" if end < now else "expires soon" if end <= now + WARNED else "in order"
-    return {"file": file, "whose": whose, "until": told(end), "state": state, "problem": None}
+    return {"file": file, "whose": owner, "until": told(end), "state": state, "problem": None}
 
 
 def _lifetime(days: int | None) -> datetime.timedelta | None:

@@ -1,4 +1,4 @@
-"""``vbcast check-config``: what a node would say to its configuration."""
+"""``vbcast check-config``: validate a node's configuration file."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from txvbcast.node.hooks import flaws
 from txvbcast.service import Service
 
 
-@click.command("check-config", short_help="Say whether a node could start with a configuration.")
+@click.command("check-config", short_help="Validate a configuration file.")
 @click.argument("file", metavar="FILE", type=click.Path(path_type=Path))
 @json_command
 def check_config(file: Path, as_json: bool) -> None:
-    """Say whether a node could start with the configuration in FILE.
+    """Check whether a node could start with the configuration in FILE.
 
-    Everything that is wrong is told as at a start, with file, line and key, plugins and their options included. The
-    exit code is then 1. A hook's program that is not there is told too, as a warning: the node starts without it.
-    Nothing is started or changed, and the node may be running.
+    Reports the same errors as a node's startup, with file, line and key, including errors in plugins and their options.
+    Exits with 1 if there are any. A missing hook executable is only a warning, because the node starts without it.
+    Nothing is started or modified, and the node may be running.
     """
     try:
         config = Service.from_config(file).config
@@ -30,10 +30,10 @@ def check_config(file: Path, as_json: bool) -> None:
         raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
     warnings = flaws(config.hooks)
     if as_json:
-        facts = {"node_id": config.node_id, "cluster": config.cluster_name, "warnings": warnings}
-        click.echo(json.dumps({"file": str(file), **facts}))
+        details = {"node_id": config.node_id, "cluster": config.cluster_name, "warnings": warnings}
+        click.echo(json.dumps({"file": str(file), **details}))
         return
     for warning in warnings:
         click.echo(printable(f"{file}: warning: {warning}"), err=True)
-    whom = f"node {config.node_id} ({config.node_name}) of cluster {config.cluster_name}"
-    click.echo(printable(f"{file} is in order: {whom}"))
+    identity = f"node {config.node_id} ({config.node_name}) of cluster {config.cluster_name}"
+    click.echo(printable(f"{file} is valid: {identity}"))

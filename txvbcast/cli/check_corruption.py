@@ -1,4 +1,4 @@
-"""``vbcast check-corruption``."""
+"""``vbcast check-corruption``: compare the checksums of all nodes' data on demand."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import click
 from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import CommandSession, Duration, node_command, printable
 
-#: The node answers when the timeout is over; the command waits this much longer for that answer.
+#: The node responds when the timeout expires; the command waits this much longer for that response.
 MARGIN_S = 5.0
 
 _EXITS = {"ok": ExitCode.DONE, "outvoted": ExitCode.REFUSED, "undecided": ExitCode.REFUSED}
@@ -37,10 +37,12 @@ def check_corruption(session: CommandSession, timeout: float) -> int:
     with 4 if no difference was found but not every node could be compared.
     """
     query = {"timeout_ms": str(round(timeout * 1000))}
-    answer = session.api.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
-    result = answer.field("result", str)
-    lines = [_line(node) for node in answer.objects("nodes")]
-    session.emit(answer.to_json(), "\n".join([*lines, f"check at seq {answer.field('seq', int)}: {printable(result)}"]))
+    response = session.api.send("POST", "/v1/corruption-check", query, wait_s=timeout + MARGIN_S)
+    result = response.field("result", str)
+    lines = [_line(node) for node in response.objects("nodes")]
+    session.emit(
+        response.to_json(), "\n".join([*lines, f"check at seq {response.field('seq', int)}: {printable(result)}"])
+    )
     return _EXITS.get(result, ExitCode.UNKNOWN)
 
 

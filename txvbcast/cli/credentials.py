@@ -1,6 +1,6 @@
-"""Whom ``vbcast`` believes, and what it shows of itself: ``--ca``, ``--cert``, ``--key``, or the environment.
+"""TLS credentials for ``vbcast``, from ``--ca``, ``--cert`` and ``--key`` or from the environment.
 
-What an option says goes into the environment, so that commands which this one starts know it, too.
+Option values are copied into the environment, so that child processes inherit them.
 """
 
 from __future__ import annotations
@@ -20,45 +20,47 @@ if TYPE_CHECKING:
 _CA: Final = "VBCAST_CA"
 _CERT: Final = "VBCAST_CERT"
 _KEY: Final = "VBCAST_KEY"
-#: A token is never an argument: everybody on a machine can read those.
+#: There is no option for the token, because every user of a machine can read command lines.
 _TOKEN: Final = "VBCAST_TOKEN"
 
 _OPTIONS: Final = (
-    ("--key", _KEY, f"Its key. Default ${_KEY}, else NAME-key.pem beside NAME.pem."),
-    ("--cert", _CERT, f"Your certificate, such as admin.pem. Default ${_CERT}; or set ${_TOKEN}."),
-    ("--ca", _CA, f"The cluster's authority, for https. Default ${_CA}, else ca.pem beside your certificate."),
+    ("--key", _KEY, f"Private key of your certificate. Default: ${_KEY}, or NAME-key.pem next to NAME.pem."),
+    ("--cert", _CERT, f"Your certificate, such as admin.pem. Default: ${_CERT}. To use a token, set ${_TOKEN}."),
+    ("--ca", _CA, f"The cluster's CA certificate, for HTTPS. Default: ${_CA}, or ca.pem next to your certificate."),
 )
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def credential_options(command: Command, hidden: bool) -> Command:
-    """Add ``--ca``, ``--cert`` and ``--key``; they are no arguments of the command.
+    """Add ``--ca``, ``--cert`` and ``--key`` to a command. Their values are not passed to its function.
 
-    :param hidden: they work, and its help does not tell of them.
+    :param hidden: accept the options, but omit them from the command's help.
     """
     for option, variable, text in _OPTIONS:
 
-        def keep(context: click.Context, parameter: click.Parameter, value: str | None, kept: str = variable) -> None:
+        def export(
+            context: click.Context, parameter: click.Parameter, value: str | None, target: str = variable
+        ) -> None:
             if value is not None:
-                os.environ[kept] = value
+                os.environ[target] = value
 
         name = f"tls_{option.removeprefix('--')}"  # a command may have an argument KEY
-        add = click.option(option, name, metavar="FILE", help=text, hidden=hidden, expose_value=False, callback=keep)
+        add = click.option(option, name, metavar="FILE", help=text, hidden=hidden, expose_value=False, callback=export)
         command = add(command)
     return command
 
 
 def given_credentials() -> ClientCredentials | None:
-    """Those that the user has named; None: he has named none.
+    """Return the credentials from the options or the environment, or None if there are none.
 
-    :raises CommandError: they cannot be used.
+    :raises CommandError: if the credentials are unusable.
     """
     ca, cert, key, token = (os.environ.get(name) or None for name in (_CA, _CERT, _KEY, _TOKEN))
     if ca is None and cert is None and key is None and token is None:
         return None
     from txvbcast.security.client_credentials import (
-        ClientCredentials,  # takes a while to load, which others need not wait for
+        ClientCredentials,  # imported late: slow to load, and often not needed
     )
 
     try:

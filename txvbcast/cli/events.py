@@ -1,4 +1,4 @@
-"""``vbcast events``."""
+"""``vbcast events``: print or follow a node's cluster events."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ _NAMED = ("id", "kind", "node_id", "reason", "time_s")
 
 
 @click.command()
-@click.option("--follow", is_flag=True, help="Go on with what happens from now on, until Ctrl-C.")
-@click.option("--from", "first", type=click.IntRange(0), metavar="N", help="Begin with event N; 0: the oldest kept.")
+@click.option("--follow", is_flag=True, help="Print new events as they happen, until Ctrl-C.")
+@click.option("--from", "first", type=click.IntRange(0), metavar="N", help="Start at event N (0 for the oldest).")
 @node_command
 def events(session: CommandSession, follow: bool, first: int | None) -> None:
-    """Show what happened in the cluster, as one node saw it.
+    """Show the cluster's events, as one node saw them.
 
-    Without --follow: what the node remembers. With --json each event is one line.
+    Without --follow, prints the events that the node has retained. With --json, prints one event per line.
     """
     if follow:
         query: dict[str, Any] = {"from": first}
@@ -32,16 +32,16 @@ def events(session: CommandSession, follow: bool, first: int | None) -> None:
     except KeyboardInterrupt:
         return
     if follow:
-        raise CommandError("unreachable", f"{session.api.url} ended the stream of events: it is stopping")
+        raise CommandError("unreachable", f"{session.api.url} ended the event stream: the node is shutting down")
 
 
 def line(event: dict[str, Any]) -> str:
-    """An event for people, on one line."""
+    """Format an event as one line of text."""
     if event.get("kind") == "gap":
-        return f"(events {event.get('asked')} to {event.get('oldest')}, that one excluded, are not kept any more)"
+        return f"(events from {event.get('asked')} to before {event.get('oldest')} are no longer retained)"
     time_s = event.get("time_s")
     when = datetime.fromtimestamp(time_s).isoformat(" ", "milliseconds") if isinstance(time_s, int | float) else ""
     node = f"node {event['node_id']}" if event.get("node_id") else "cluster"
-    facts = " ".join(f"{name}={value}" for name, value in event.items() if name not in _NAMED)
-    said = f"{event.get('id', ''):>5}  {when}  {event.get('kind', ''):16} {node:8} {event.get('reason', '')}  {facts}"
-    return printable(said.rstrip())
+    details = " ".join(f"{name}={value}" for name, value in event.items() if name not in _NAMED)
+    text = f"{event.get('id', ''):>5}  {when}  {event.get('kind', ''):16} {node:8} {event.get('reason', '')}  {details}"
+    return printable(text.rstrip())

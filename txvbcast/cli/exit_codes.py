@@ -1,4 +1,4 @@
-"""How a command ends when it cannot do what it was asked: one message on stderr and one exit code."""
+"""Exit codes and errors of ``vbcast``. A failed command prints one message on stderr and exits with one code."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ class ExitCode(enum.IntEnum):
     USAGE = 2
     UNREACHABLE = 3
     UNKNOWN = 4
-    #: The output could not be written; what the command did is done.
+    #: The command took effect, but its output could not be written.
     OUTPUT_FAILED = 74
     INTERRUPTED = 130
-    #: Whoever read the output has closed it, as ``head`` does; the number that shells show for SIGPIPE.
+    #: The reader closed the output pipe, as ``head`` does. Shells report this code for SIGPIPE.
     OUTPUT_CLOSED = 141
 
 
-#: The kinds of problem document and what they mean for the exit code.
+#: The exit code for each kind of problem document.
 CODES: dict[str, ExitCode] = {
     "bad-request": ExitCode.USAGE,
     "unauthenticated": ExitCode.REFUSED,
@@ -44,24 +44,25 @@ CODES: dict[str, ExitCode] = {
 
 
 class CommandError(click.ClickException):
-    """A command's end that is not the good one.
+    """The failure of a command.
 
+    :ivar kind: the kind of problem, such as ``unreachable``.
     :ivar code: the exit code.
-    :ivar document: what ``--json`` prints: a problem document.
+    :ivar document: the problem document that ``--json`` prints.
     """
 
     def __init__(
-        self, kind: str, detail: str, facts: Mapping[str, Any] | None = None, code: ExitCode | None = None
+        self, kind: str, detail: str, fields: Mapping[str, Any] | None = None, code: ExitCode | None = None
     ) -> None:
         super().__init__(detail)
         self.kind = kind
         self.code = CODES[kind] if code is None else code
-        self.document: dict[str, Any] = {"type": TYPE_PREFIX + kind, "detail": detail, **(facts or {})}
+        self.document: dict[str, Any] = {"type": TYPE_PREFIX + kind, "detail": detail, **(fields or {})}
 
-    def saying(self, detail: str, **facts: Any) -> CommandError:
-        """The same failure in other words, and with more facts."""
+    def with_detail(self, detail: str, **fields: Any) -> CommandError:
+        """Return a copy of this error with a new message, and with ``fields`` added to its problem document."""
         known = {name: value for name, value in self.document.items() if name not in ("type", "detail")}
-        return CommandError(self.kind, detail, {**known, **facts}, self.code)
+        return CommandError(self.kind, detail, {**known, **fields}, self.code)
 
     def show(self, file: IO[Any] | None = None) -> None:
         """Write the message to stderr."""
@@ -69,11 +70,13 @@ class CommandError(click.ClickException):
 
 
 class Interrupted(CommandError):
-    """Ctrl-C came when a request had left and its answer had not come."""
+    """Ctrl-C arrived after a request was sent but before its response, so the outcome is unknown."""
 
     def __init__(self) -> None:
-        super().__init__("outcome-unknown", "interrupted before the answer came; it may have happened")
+        super().__init__(
+            "outcome-unknown", "interrupted before the response arrived; the request may have taken effect"
+        )
 
 
 class OutputClosed(Exception):
-    """Whoever read the standard output does not read it any more."""
+    """The reader of standard output has closed the pipe."""

@@ -1,4 +1,4 @@
-"""Which node a command talks to: the first of those that it is given that answers."""
+"""Failover between the nodes given with ``--node``: a command uses the first one that responds."""
 
 from __future__ import annotations
 
@@ -11,73 +11,75 @@ from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.config.addresses import parse_address
 
-#: How long a node may take to show that it is there, while others are left to ask.
-ANSWER_S = 1.0
+#: Time that a node gets to respond to a health check when there are other nodes to try.
+HEALTH_TIMEOUT_S = 1.0
 
-Answered = TypeVar("Answered")
+Result = TypeVar("Result")
 
 
 class Failover:
-    """Asks one node after the other, and stays with the one that has answered.
+    """A list of nodes that are tried in order. The node that responds is tried first from then on.
 
-    Only for requests that may be made twice.
+    Use it only for requests that are safe to send twice.
     """
 
     def __init__(self, nodes: Sequence[Api]) -> None:
         self._nodes = nodes
-        self.api = nodes[0]  #: the one that is asked first
+        self.api = nodes[0]  #: the node that is tried first
 
     @property
     def has_others(self) -> bool:
-        """Whether there is more than one."""
+        """Whether there is more than one node to try."""
         return len(self._nodes) > 1
 
     @property
     def all(self) -> Sequence[Api]:
-        """Every one, beginning with the one that is asked first."""
-        return self._in_turn()
+        """All nodes, in the order in which they are tried."""
+        return self._in_order()
 
-    def turn_to(self, api: Api) -> None:
-        """Have that node be asked first from now on, which may be a new one."""
+    def prefer(self, api: Api) -> None:
+        """Try ``api`` first from now on, adding it to the list if it is new."""
         known = {each.url: each for each in self._nodes}
         self.api = known.setdefault(api.url, api)
         self._nodes = list(known.values())
 
     @contextmanager
     def keeping(self) -> Iterator[Failover]:
-        """The same nodes, each over one connection for many requests; only one thread may use them."""
+        """Yield a copy that keeps one persistent connection per node. The copy is not thread-safe."""
         with ExitStack() as stack:
-            yield Failover([stack.enter_context(api.keeping()) for api in self._in_turn()])
+            yield Failover([stack.enter_context(api.keeping()) for api in self._in_order()])
 
-    def _in_turn(self) -> Sequence[Api]:
+    def _in_order(self) -> Sequence[Api]:
         begin = self._nodes.index(self.api)
         return (*self._nodes[begin:], *self._nodes[:begin])
 
-    def ask(self, request: Callable[[Api], Answered]) -> Answered:
-        """What ``request`` gives for the first node that can say.
+    def call(self, request: Callable[[Api], Result]) -> Result:
+        """Call ``request`` with each node in turn, and return the first result.
 
-        :raises CommandError: the cluster says no, or no node can say.
+        The next node is tried only if one is unreachable or the outcome is unknown.
+
+        :raises CommandError: if the cluster rejects the request, or if it fails on every node.
         """
-        for api in self._in_turn():
+        for api in self._in_order():
             try:
-                answer = request(api)
+                result = request(api)
             except CommandError as failed:
                 if failed.code not in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN):
                     raise
                 reason = failed
             else:
                 self.api = api
-                return answer
+                return result
         raise reason
 
 
 def apis(given: str) -> list[Api]:
-    """The nodes in ``given``, ``HOST:PORT`` or a URL each, with commas or blanks between them.
+    """Parse a list of ``HOST:PORT`` addresses or URLs, separated by commas or spaces, into a client for each.
 
-    Without http:// or https:// it is https if the user has named credentials.
+    An address without a scheme uses HTTPS if the user gave credentials, and HTTP otherwise.
 
-    :raises ValueError: one is not of that form, or there is none.
-    :raises CommandError: the credentials cannot be used.
+    :raises ValueError: if an address is malformed or the list is empty.
+    :raises CommandError: if the credentials are unusable.
     """
     addresses = given.replace(",", " ").split()
     if not addresses:
@@ -93,13 +95,13 @@ def _url(scheme: str, address: str) -> str:
     return f"{scheme}://{parse_address(address.rstrip('/'))}"
 
 
-def first_that_answers(found: Iterable[Api]) -> Api:
-    """The first node that answers a request; a single one is not asked before it has to do something.
+def first_responsive(found: Iterable[Api]) -> Api:
+    """Return the first node that responds to a health check. A single node is returned without a check.
 
-    :raises CommandError: none does.
+    :raises CommandError: if none responds.
     """
     known = list(found)
-    chosen = known[0] if len(known) == 1 else next((api for api in known if api.answers(ANSWER_S)), None)
+    chosen = known[0] if len(known) == 1 else next((api for api in known if api.is_responsive(HEALTH_TIMEOUT_S)), None)
     if chosen is None:
-        raise CommandError("unreachable", f"none of these nodes answers: {', '.join(api.url for api in known)}")
+        raise CommandError("unreachable", f"none of these nodes responds: {', '.join(api.url for api in known)}")
     return chosen

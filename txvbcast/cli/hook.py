@@ -1,4 +1,4 @@
-"""``vbcast hook``: what hypervisors run at certain moments, and wait for."""
+"""``vbcast hook``: hook scripts that a hypervisor runs, and waits for, at points in a guest's life cycle."""
 
 from __future__ import annotations
 
@@ -25,22 +25,22 @@ from txvbcast.cli.session import DURATION, CommandSession, node_command, printab
 from txvbcast.cli.subprocesses import end_change
 from txvbcast.config.units import format_duration
 
-#: Where libvirt, from 6.5.0 on, looks for more than one script.
+#: Default script path. libvirt 6.5.0 and later run every script in this directory.
 INSTALL_AT = "/etc/libvirt/hooks/qemu.d/vbcast"
-#: The part of the bound that is kept for all but the node's own waiting.
+#: Fraction of ``--bound`` reserved for overhead. The node may wait for a confirmation for the rest.
 _OVERHEAD = 0.2
-#: How long the end of an announcement may take.
+#: Timeout for ending an announcement.
 END_S = 2.0
-#: So long the node's own adapter may take to hear of the guest, before the hook's announcement is left to its time.
+#: Time that the node's libvirt adapter gets to take over. After it, the hook's announcement is left to expire.
 HANDOVER_S = 30.0
 HANDOVER_PAUSE_S = 0.2
-#: A domain's description that is larger is not looked at.
+#: Maximum number of bytes of domain XML that are read.
 XML_BYTES_MAX = 4 * 1024 * 1024
-#: A note that is older is of a daemon, or a node, that has lost its way.
+#: An older note is stale: the daemon or the node has lost track of the change.
 NOTE_S_MAX = 600.0
-#: A guest that comes is prepared at once, or as soon as other hook scripts have ended.
+#: Maximum age of a ``.coming`` file. libvirt prepares an incoming guest as soon as all hook scripts have exited.
 COMING_S_MAX = 30.0
-#: How the installed script hears that the cluster refuses a guest: 1 is also how Python ends when it crashes.
+#: Exit status that reports a veto to the installed script. It cannot be 1, which Python also returns on a crash.
 REFUSED_STATUS = 99
 _BEGINS = ("migrate begin", "restore begin")
 _ENDS = ("stopped end", "release end")
@@ -50,7 +50,7 @@ Result = TypeVar("Result")
 
 @click.group()
 def hook() -> None:
-    """What hypervisors run at certain moments, and wait for."""
+    """Hook scripts that announce VM changes for a hypervisor."""
 
 
 @hook.command()
@@ -60,19 +60,17 @@ def hook() -> None:
     default="5s",
     show_default=True,
     envvar="VBCAST_HOOK_BOUND",
-    help="How long a guest may be held; default $VBCAST_HOOK_BOUND.",
+    help="Maximum time to delay a guest. Also read from $VBCAST_HOOK_BOUND.",
 )
+@click.option("--expect", type=DURATION, metavar="DURATION", help="Expected duration. Default: the node's estimate.")
+@click.option("--veto", is_flag=True, help="Reject the guest if the cluster reports that the absence is unsafe.")
+@click.option("--veto-status", type=int, default=int(ExitCode.REFUSED), hidden=True, help="Exit status for a veto.")
+@click.option("--state", type=click.Path(path_type=Path), metavar="DIR", help="Directory for the hook's state files.")
+@click.option("--install", is_flag=True, help="Install a hook script with these options, instead of running.")
 @click.option(
-    "--expect", type=DURATION, metavar="DURATION", help="How long it will take; default: the node's estimate."
+    "--path", type=click.Path(path_type=Path), default=INSTALL_AT, show_default=True, help="Script path for --install."
 )
-@click.option("--veto", is_flag=True, help="Refuse a guest if the cluster says that the absence is unsafe now.")
-@click.option("--veto-status", type=int, default=int(ExitCode.REFUSED), hidden=True, help="For the installed script.")
-@click.option("--state", type=click.Path(path_type=Path), metavar="DIR", help="Where announcements are noted.")
-@click.option("--install", is_flag=True, help="Write the hook script with these options, instead of being it.")
-@click.option(
-    "--path", type=click.Path(path_type=Path), default=INSTALL_AT, show_default=True, help="Where --install writes it."
-)
-@click.argument("words", nargs=-1, metavar="[GUEST OPERATION SUBOPERATION EXTRA]")
+@click.argument("arguments", nargs=-1, metavar="[GUEST OPERATION SUBOPERATION EXTRA]")
 @node_command
 def libvirt(
     session: CommandSession,
@@ -83,30 +81,28 @@ def libvirt(
     state: Path | None,
     install: bool,
     path: Path,
-    words: tuple[str, ...],
+    arguments: tuple[str, ...],
 ) -> int:
-    """Be libvirt's hook script for QEMU: hold an incoming guest until the cluster knows.
+    """Act as libvirt's QEMU hook: announce an incoming guest before it starts.
 
-    \b
-    libvirt runs it with its four words and the guest's description on stdin. At `migrate begin` (on
-    the destination) and at `restore begin` it announces to the node that a guest moves in, and waits
-    for the cluster's word, for --bound at most. It ends with 0 whatever happens, unless --veto says
-    otherwise; what went wrong is said on stderr and to syslog. It never calls libvirt.
+    libvirt passes four arguments, and the guest's domain XML on stdin. At `migrate begin` (on the destination) and at
+    `restore begin`, the hook announces the incoming guest to the node and waits up to --bound for the cluster to
+    confirm. It always exits with 0, unless --veto rejects the guest. Errors go to stderr and syslog. The hook never
+    calls libvirt.
 
-    \b
-    --install writes the script, which libvirt sees after the next start of its daemon. It notes those
-    two moments and announces the guest at `prepare begin`: an offline migration never gets there.
+    --install writes the hook script, which libvirt picks up when its daemon next starts. The script only records those
+    two operations, and announces the guest at `prepare begin`, which an offline migration never reaches.
     """
     hook = LibvirtHook(session, bound, expect, veto_status if veto else None, _state(state))
     if install:
         return _install(hook, path)
-    if len(words) != 4:
-        raise click.UsageError("expected the four words of libvirt's hooks: GUEST OPERATION SUBOPERATION EXTRA")
-    guest, operation, suboperation, _ = words
+    if len(arguments) != 4:
+        raise click.UsageError("expected libvirt's four hook arguments: GUEST OPERATION SUBOPERATION EXTRA")
+    guest, operation, suboperation, _ = arguments
     try:
-        return hook.on_moment(guest, f"{operation} {suboperation}")
+        return hook.on_operation(guest, f"{operation} {suboperation}")
     except OSError as error:
-        say(f"{guest}: what was announced cannot be noted: {error}")
+        warn(f"{guest}: cannot save the announcement: {error}")
         return ExitCode.DONE
 
 
@@ -115,12 +111,12 @@ def libvirt(
 @click.argument("guest")
 @node_command
 def hand_over(session: CommandSession, state: Path, guest: str) -> None:
-    """Wait until the node's own adapter has announced the guest too, then end the hook's announcement."""
+    """Wait until the node's libvirt adapter has also announced the guest, then end the hook's announcement."""
     LibvirtHook(session, END_S, None, None, state).hand_over(guest)
 
 
-def say(text: str) -> None:
-    """For people: libvirt forgets what a hook that succeeds writes to stderr."""
+def warn(text: str) -> None:
+    """Write a warning to stderr and to syslog, because libvirt discards the stderr of a hook that succeeds."""
     click.echo(f"vbcast: {printable(text)}", err=True)
     syslog.syslog(syslog.LOG_WARNING, f"vbcast hook libvirt: {printable(text)}")
 
@@ -135,17 +131,21 @@ def _state(chosen: Path | None) -> Path:
 
 @attrs.frozen
 class Note:
-    """What is kept between two calls of the hook: the change that was announced, and at which moment."""
+    """The state saved between two runs of the hook: the announced change, and the operation that triggered it.
+
+    :ivar moment: libvirt's operation and suboperation, such as ``migrate begin``.
+    """
 
     change_id: int
     moment: str
 
 
 @attrs.frozen
-class Word:
-    """What the cluster says of an announcement.
+class Verdict:
+    """The cluster's response to an announcement.
 
-    :ivar unsafe: why it cannot afford it, else empty; a node without a cluster has its own reasons, and no veto.
+    :ivar unsafe: why the absence is unsafe, or an empty string.
+    :ivar is_veto: whether to reject the guest. A node without a quorum may report "unsafe", but cannot veto.
     """
 
     change_id: int
@@ -156,10 +156,10 @@ class Word:
 
 @attrs.frozen
 class LibvirtHook:
-    """One run of the hook.
+    """One run of the libvirt hook.
 
-    :ivar veto_status: how it ends for a guest that the cluster refuses; None if nobody is refused.
-    :ivar state: holds a note for each guest whose move is announced, and the script's own for each that is coming.
+    :ivar veto_status: the exit status for a rejected guest, or None if guests are never rejected.
+    :ivar state: the directory with a :class:`Note` for each announced guest, and the script's ``.coming`` files.
     """
 
     session: CommandSession
@@ -168,16 +168,16 @@ class LibvirtHook:
     veto_status: int | None
     state: Path
 
-    def on_moment(self, guest: str, moment: str) -> int:
-        """What libvirt says; the exit code.
+    def on_operation(self, guest: str, moment: str) -> int:
+        """Handle one libvirt operation, such as ``migrate begin``, and return the exit code.
 
-        :raises OSError: the note cannot be kept.
+        :raises OSError: if the note cannot be saved.
         """
         if moment == "prepare begin":
             moment = self._coming(guest)
         if moment in _BEGINS:
             return self._begin(guest, moment)
-        note = self._noted(guest)
+        note = self._load_note(guest)
         if note is not None and moment in _ENDS:
             self._end(guest, note, "failed")
         elif note is not None and moment == "started begin":
@@ -187,40 +187,40 @@ class LibvirtHook:
     # --- begin ---
 
     def _begin(self, guest: str, moment: str) -> int:
-        before = self._noted(guest)
+        before = self._load_note(guest)
         try:
-            word = within(self.bound_s, lambda: self._announce(guest, before))
+            verdict = within(self.bound_s, lambda: self._announce(guest, before))
         except CommandError as failed:
-            say(f"{guest} moves in without the cluster's word: {failed.message}")
+            warn(f"{guest} is starting without confirmation: {failed.message}")
             return ExitCode.DONE
-        why = f"the cluster cannot afford it: {word.unsafe}" if word.unsafe else "the cluster did not confirm in time"
-        if word.is_veto and self.veto_status is not None:
-            say(f"{guest} is refused: {why}")
-            self._send_end(guest, word.change_id, "cancelled")
+        why = f"the absence is unsafe: {verdict.unsafe}" if verdict.unsafe else "the cluster did not confirm in time"
+        if verdict.is_veto and self.veto_status is not None:
+            warn(f"{guest} was rejected: {why}")
+            self._send_end(guest, verdict.change_id, "cancelled")
             return self.veto_status
-        if not word.confirmed:
-            say(f"{guest} moves in all the same: {why}")
+        if not verdict.confirmed:
+            warn(f"{guest} is starting anyway: {why}")
         self.state.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._path(guest).write_text(json.dumps(attrs.asdict(Note(word.change_id, moment))))
+        self._path(guest).write_text(json.dumps(attrs.asdict(Note(verdict.change_id, moment))))
         return ExitCode.DONE
 
-    def _announce(self, guest: str, before: Note | None) -> Word:
-        """Have the node say that the guest moves in, and wait for the cluster's word.
+    def _announce(self, guest: str, before: Note | None) -> Verdict:
+        """Announce the incoming guest, and wait for the cluster's response.
 
-        :param before: what was announced for it already.
-        :raises CommandError: the node does not know.
+        :param before: the note of an earlier announcement for this guest, if any.
+        :raises CommandError: if the request to the node fails.
         """
-        if before is not None and self._goes_on(before):
-            return Word(before.change_id, confirmed=True)
-        answer = self.session.api.send("POST", "/v1/inactive", body=self._body(guest))
-        unsafe = str(answer.to_json().get("unsafe") or "")
+        if before is not None and self._reuse(before):
+            return Verdict(before.change_id, confirmed=True)
+        response = self.session.api.send("POST", "/v1/inactive", body=self._body(guest))
+        unsafe = str(response.to_json().get("unsafe") or "")
         is_veto = bool(unsafe) and self.veto_status is not None and self._has_quorum()
-        return Word(answer.field("change_id", int), answer.field("confirmed", bool), unsafe, is_veto)
+        return Verdict(response.field("change_id", int), response.field("confirmed", bool), unsafe, is_veto)
 
-    def _goes_on(self, note: Note) -> bool:
-        """Whether what was announced for the guest before, and is not over, will do: libvirt has begun again.
+    def _reuse(self, note: Note) -> bool:
+        """Try to reuse an open announcement after libvirt has restarted the operation. Return whether that worked.
 
-        It gets its full time again.  One that the cluster has not confirmed is taken back.
+        A confirmed announcement is extended to its full duration. An unconfirmed one is cancelled.
         """
         changes = self.session.api.get("/v1/inactive").objects("changes")
         wanted = {"change_id": note.change_id, "source": "hook", "outcome": None}
@@ -234,7 +234,7 @@ class LibvirtHook:
         return False
 
     def _has_quorum(self) -> bool:
-        """Whether it is the cluster that speaks, not a node that has lost it."""
+        """Return whether the node has a master and a quorum, so that its response reflects the cluster's state."""
         status = self.session.api.get("/v1/status")
         return status.to_json().get("master") is not None and status.field("quorum", dict).get("ok") is True
 
@@ -243,46 +243,51 @@ class LibvirtHook:
         body = {"kind": "migrate_in", "source": "hook", "facts": _facts(guest), "wait_ms": wait_ms}
         return body if self.expect_s is None else {**body, "expected_ms": to_ms(self.expect_s)}
 
-    # --- between ---
+    # --- in progress ---
 
     def _path(self, guest: str) -> Path:
         return self.state / f"{guest}.json"
 
-    def _noted(self, guest: str) -> Note | None:
-        """What was announced for a guest."""
+    def _load_note(self, guest: str) -> Note | None:
+        """Return the saved note for a guest, or None if it is missing, stale or malformed."""
         try:
             return Note(**json.loads(_recent(self._path(guest), NOTE_S_MAX)))
         except (ValueError, TypeError):
             return None
 
     def _coming(self, guest: str) -> str:
-        """At which moment the script has heard that a guest is coming, if it was just now; else empty."""
+        """Consume the guest's ``.coming`` file.
+
+        Return the operation in it, or an empty string if it is stale or missing.
+        """
         path = self.state / f"{guest}.coming"
         moment = _recent(path, COMING_S_MAX).strip()
         path.unlink(missing_ok=True)
         return moment
 
     def _on_started(self, guest: str, note: Note) -> None:
-        """The guest's process runs here.  A restored guest is complete; of one that migrates all is still to come."""
+        """Handle the start of the guest's process. A restore is complete by now, but a migration is only beginning."""
         if note.moment == "restore begin":
             self._end(guest, note, "done")
             return
-        if not _receives_memory():  # it was migrated offline, and started at once
+        if not _receives_memory():  # migrated offline, and then started immediately
             self._end(guest, note, "cancelled")
             return
-        # No hook tells the end of a migration that ends well.  If the node listens to libvirt itself, its own
-        # announcement takes over; a process that libvirt does not wait for waits for that.
-        words = [_program(), "hook", "hand-over", "--node", self.session.api.url, "--state", str(self.state)]
+        # libvirt calls no hook when a migration succeeds. If the node has a libvirt adapter, that adapter's
+        # announcement takes over. Wait for it in a detached process, so that libvirt is not blocked.
+        arguments = [_executable(), "hook", "hand-over", "--node", self.session.api.url, "--state", str(self.state)]
         nothing = subprocess.DEVNULL
-        subprocess.Popen([*words, "--", guest], stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True)
+        subprocess.Popen(
+            [*arguments, "--", guest], stdin=nothing, stdout=nothing, stderr=nothing, start_new_session=True
+        )
 
     def hand_over(self, guest: str) -> None:
-        """End the hook's announcement once the node has one of its own; without that it is left to its time.
+        """End the hook's announcement once the node's adapter has made its own. Otherwise leave it to expire.
 
-        :raises OSError: the note cannot be read.
+        :raises OSError: if the note cannot be read.
         """
         until_s = time.monotonic() + HANDOVER_S
-        while (note := self._noted(guest)) is not None:
+        while (note := self._load_note(guest)) is not None:
             if self._is_taken_over(note):
                 self._end(guest, note, "done")
             elif time.monotonic() > until_s:
@@ -313,12 +318,12 @@ class LibvirtHook:
         try:
             within(END_S, lambda: end_change(self.session, change_id, outcome))
         except CommandError as failed:
-            if failed.kind != "not-found":  # its time limit was quicker
-                say(f"{guest}: the node does not know that change {change_id} is over: {failed.message}")
+            if failed.kind != "not-found":  # not-found: the change has already timed out
+                warn(f"{guest}: cannot report the end of change {change_id} to the node: {failed.message}")
 
 
 def _recent(path: Path, age_s_max: float) -> str:
-    """The text of a file that was written so lately; of any other, or none, it is empty."""
+    """Return a file's text, or an empty string if the file is missing or older than ``age_s_max``."""
     try:
         with path.open(errors="replace") as file:
             age_s = time.time() - os.fstat(file.fileno()).st_mtime
@@ -328,47 +333,47 @@ def _recent(path: Path, age_s_max: float) -> str:
 
 
 def _receives_memory() -> bool:
-    """Whether the guest's QEMU waits for a migration, by its command line; also if that cannot be found."""
-    uuid = (_description().findtext("uuid") or "no UUID").encode()
+    """Return whether the guest's QEMU process was started with ``-incoming``. Assume so if it cannot be found."""
+    uuid = (_domain_xml().findtext("uuid") or "no UUID").encode()
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):  # it has ended meanwhile
-            words = path.read_bytes().split(b"\0")
-            if uuid in words:
-                found.append(b"-incoming" in words)
+        with suppress(OSError):  # the process has exited
+            arguments = path.read_bytes().split(b"\0")
+            if uuid in arguments:
+                found.append(b"-incoming" in arguments)
     return not found or any(found)
 
 
-def within(bound_s: float, ask: Callable[[], Result]) -> Result:
-    """What ``ask`` returns or raises, if it does so in time: in a thread, because nothing else bounds it as a whole.
+def within(bound_s: float, function: Callable[[], Result]) -> Result:
+    """Call ``function`` in a thread, to enforce an overall deadline, and return its result.
 
-    :raises CommandError: it does not.
+    :raises CommandError: if ``function`` raises it, or does not return within ``bound_s``.
     """
-    answers: SimpleQueue[Callable[[], Result]] = SimpleQueue()
+    results: SimpleQueue[Callable[[], Result]] = SimpleQueue()
 
     def run() -> None:
         try:
-            result = ask()
+            result = function()
         except CommandError as failed:
             failure = failed
-            answers.put(lambda: _raise(failure))
+            results.put(lambda: _raise(failure))
         else:
-            answers.put(lambda: result)
+            results.put(lambda: result)
 
     threading.Thread(target=run, daemon=True).start()
     try:
-        answer = answers.get(timeout=bound_s)
+        response = results.get(timeout=bound_s)
     except Empty:
-        raise CommandError("unreachable", f"the node did not answer within {format_duration(bound_s)}") from None
-    return answer()
+        raise CommandError("unreachable", f"the node did not respond within {format_duration(bound_s)}") from None
+    return response()
 
 
 def _raise(failed: CommandError) -> Any:
     raise failed
 
 
-def _description() -> ElementTree.Element:
-    """The guest's description on stdin; an empty one if it makes no sense."""
+def _domain_xml() -> ElementTree.Element:
+    """Parse the guest's domain XML from stdin. Return an empty element if it is malformed."""
     try:
         return ElementTree.fromstring(sys.stdin.buffer.read(XML_BYTES_MAX))
     except (ElementTree.ParseError, ValueError):
@@ -376,8 +381,8 @@ def _description() -> ElementTree.Element:
 
 
 def _facts(guest: str) -> dict[str, object]:
-    """What is known of the guest; its memory makes the estimate better."""
-    memory_kib = _description().findtext("memory[@unit='KiB']") or ""
+    """Return the guest's name and, if known, its memory size, which improves the duration estimate."""
+    memory_kib = _domain_xml().findtext("memory[@unit='KiB']") or ""
     memory = {"memory_bytes": int(memory_kib) * 1024} if memory_kib.isdecimal() else {}
     return {"guest": printable(guest), **memory}
 
@@ -385,7 +390,7 @@ def _facts(guest: str) -> dict[str, object]:
 # --- the script -------------------------------------------------------------------------------
 
 
-def _program() -> str:
+def _executable() -> str:
     return str(Path(sys.executable).with_name("vbcast"))
 
 
@@ -398,18 +403,18 @@ def _install(hook: LibvirtHook, path: Path) -> int:
         options += ["--veto", "--veto-status", str(REFUSED_STATUS)]
     script = _SCRIPT.format(
         state=shlex.quote(str(hook.state)),
-        command=shlex.join([_program(), "hook", "libvirt", *options]),
+        command=shlex.join([_executable(), "hook", "libvirt", *options]),
         last="exit 0" if hook.veto_status is None else f'[ "$?" -ne {REFUSED_STATUS} ]',
     )
     if path.exists() and _MARK not in path.read_text(errors="replace"):
-        raise click.UsageError(f"--path: {str(path)!r} is there already and was not written by this command")
+        raise click.UsageError(f"--path: {str(path)!r} already exists and was not written by this command")
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(script)
         path.chmod(0o755)
     except OSError as error:
         raise click.UsageError(f"--path: cannot write {str(path)!r}: {error.strerror}") from error
-    text = f"{path} is written; restart libvirt's daemon (virtqemud or libvirtd) if it knew of no hooks before"
+    text = f"wrote {path}; restart libvirt's daemon (virtqemud or libvirtd) if it had no hooks before"
     hook.session.emit({"path": str(path)}, text)
     return ExitCode.DONE
 
@@ -419,10 +424,10 @@ _MARK = "vbcast hook libvirt --install"
 _SCRIPT = f"""\
 #!/bin/sh
 # Written by: {_MARK}
-# libvirt runs this for every guest, and waits: GUEST OPERATION SUBOPERATION EXTRA, its description on stdin.
+# libvirt runs this for every guest and waits. Arguments: GUEST OPERATION SUBOPERATION EXTRA; domain XML on stdin.
 case "$2 $3" in
     "migrate begin" | "restore begin")
-        # It is announced when it is prepared to run: a guest that is migrated offline is not.
+        # Defer the announcement to "prepare begin", which an offline migration never reaches.
         mkdir -p -m 700 {{state}} && echo "$2 $3" >{{state}}/"$1".coming && exit 0 ;;
     "prepare begin") [ -e {{state}}/"$1".coming ] || exit 0 ;;
     "started begin" | "stopped end" | "release end") [ -e {{state}}/"$1".json ] || exit 0 ;;

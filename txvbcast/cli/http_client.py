@@ -1,5 +1,4 @@
-"""A plain blocking client of a node's HTTP interface; every failure becomes a :class:`CommandError` with its exit
-code."""
+"""A blocking client for a node's HTTP API. Every failure is raised as a :class:`CommandError`."""
 
 from __future__ import annotations
 
@@ -26,20 +25,20 @@ if TYPE_CHECKING:
     from txvbcast.security.client_credentials import ClientCredentials
 
 DEFAULT_NODE = "http://127.0.0.1:8412"
-#: Waiting for a connection, and for an answer that needs no other node.
+#: Timeout for connecting, and for requests that a node can serve without other nodes.
 SHORT_S = 5.0
-#: What an answer may be late beyond the time that the node was given for it.
+#: Extra time allowed for a response, beyond the timeout that the node was given.
 GRACE_S = 0.2
-#: The least that is waited for an answer, when the request has taken all the time.
-MOMENT_S = 0.01
-#: A stream of events shows a sign of life every 15 s.
+#: Minimum wait for a response, when sending the request has used up the timeout.
+MIN_WAIT_S = 0.01
+#: Read timeout for event streams, on which the node sends a keep-alive every 15 s.
 STREAM_SILENCE_S = 40.0
-#: So much is read at once of what is no text.
+#: Number of bytes read at a time from a binary response.
 CHUNK_BYTES = 1 << 18
 DEFAULT_PORT = 80
 _DEFAULT_PORTS = {"http": DEFAULT_PORT, "https": 443}
 
-_RIGHT_PORT = "--node needs the address of a node's port for HTTP (listen.http)"
+_RIGHT_PORT = "--node needs a node's HTTP address (listen.http)"
 _QUOTED_CHARS_MAX = 60
 _CUT_SHORT = (http.client.RemoteDisconnected, http.client.IncompleteRead)
 
@@ -48,7 +47,11 @@ Value = TypeVar("Value")
 
 @attrs.frozen
 class ApiResponse:
-    """A successful answer: its headers (names in lower case) and its body."""
+    """A successful HTTP response.
+
+    :ivar headers: the response headers, with names in lower case.
+    :ivar changes: whether the request may have modified the cluster.
+    """
 
     url: str
     headers: Mapping[str, str]
@@ -56,9 +59,9 @@ class ApiResponse:
     changes: bool
 
     def to_json(self) -> dict[str, Any]:
-        """The JSON object in the body.
+        """Parse the body as a JSON object.
 
-        :raises CommandError: there is none.
+        :raises CommandError: if the body is not a JSON object.
         """
         try:
             document = json.loads(self.content)
@@ -69,51 +72,51 @@ class ApiResponse:
         return document
 
     def field(self, name: str, kind: type[Value]) -> Value:
-        """A member of the JSON object.
+        """Return a field of the JSON body.
 
-        :raises CommandError: it is missing or of another type.
+        :raises CommandError: if the field is missing or not of type ``kind``.
         """
         value = self.to_json().get(name)
         if not isinstance(value, kind):
-            raise self.not_understood(f"its field {name!r} is missing or not of the type {kind.__name__}")
+            raise self.not_understood(f"its field {name!r} is missing or not of type {kind.__name__}")
         return value
 
     def objects(self, name: str) -> list[dict[str, Any]]:
-        """A member of the JSON object that is a list of objects.
+        """Return a field of the JSON body that is a list of objects.
 
-        :raises CommandError: it is missing or something else.
+        :raises CommandError: if the field is missing or has another type.
         """
         values = self.field(name, list)
         if not all(isinstance(value, dict) for value in values):
-            raise self.not_understood(f"its field {name!r} holds what is not a JSON object")
+            raise self.not_understood(f"its field {name!r} contains an item that is not a JSON object")
         return values
 
     def header_number(self, name: str) -> int:
-        """The number in a header.
+        """Return the value of a header as an integer.
 
-        :raises CommandError: it is missing or no number.
+        :raises CommandError: if the header is missing or not a number.
         """
         text = self.headers.get(name.lower(), "")
         if not (text.isascii() and text.isdigit()):
-            raise self.not_understood(f"its header {name} is missing or no number")
+            raise self.not_understood(f"its header {name} is missing or not a number")
         return int(text)
 
     def not_understood(self, why: str) -> CommandError:
-        """The failure for an answer that is not what it should be."""
+        """Return the error for a response that does not have the expected form."""
         return CommandError(
             "not-understood",
-            f"the answer of {self.url} is not understood: {why}; is it a node of this version of txvbcast?",
+            f"unexpected response from {self.url}: {why}; is it a node of this version of txvbcast?",
             code=ExitCode.UNKNOWN if self.changes else None,
         )
 
 
 class Api:
-    """One node's HTTP interface.
+    """A client for one node's HTTP API.
 
-    A node on this machine is reached by its own socket, unless the user says who he is.
+    A node on this machine is reached through its local socket, unless the user gave a certificate, token or password.
 
-    :param credentials: for https: whom to believe, and what to show.
-    :raises ValueError: ``url`` is not of the form http://HOST[:PORT] or https://HOST[:PORT].
+    :param credentials: the trusted CAs and the client's identity, for HTTPS.
+    :raises ValueError: if ``url`` is not of the form http://HOST[:PORT] or https://HOST[:PORT].
     """
 
     def __init__(self, url: str, credentials: ClientCredentials | None = None) -> None:
@@ -130,48 +133,47 @@ class Api:
         self._credentials = credentials if self._has_tls else None
         self._host = host
         self._port = _DEFAULT_PORTS[parts.scheme] if port is None else port
-        self._keeps = False
-        self._kept: http.client.HTTPConnection | None = None
+        self._is_persistent = False
+        self._connection: http.client.HTTPConnection | None = None
         self._login = ""
 
     def logged_in(self, name: str, password: str) -> Api:
-        """The same node, which is told with each request that a user with this password asks.
+        """Return a client for the same node that authenticates each request with a user name and password.
 
-        :raises CommandError: the password would not be encrypted.
+        :raises CommandError: if the connection does not use TLS.
         """
         if not self._has_tls:
             raise CommandError(
                 "bad-request",
-                "a password is sent with TLS alone: give the certificate of the cluster's authority with --ca FILE or "
-                "$VBCAST_CA",
+                "a password can only be sent over TLS: give the cluster's CA certificate with --ca FILE or $VBCAST_CA",
             )
         api = Api(self.url, self._credentials)
         api._login = f"Basic {base64.b64encode(f'{name}:{password}'.encode()).decode()}"
         return api
 
-    def beside(self, address: str) -> Api:
-        """Another node of the same cluster, with the same credentials.
+    def for_address(self, address: str) -> Api:
+        """Return a client for another node of the same cluster, with the same scheme and credentials.
 
-        :raises ValueError: ``address`` is not HOST:PORT.
+        :raises ValueError: if ``address`` is not HOST:PORT.
         """
         return Api(f"http{'s' * self._has_tls}://{address}", self._credentials)
 
     @contextmanager
     def keeping(self) -> Iterator[Api]:
-        """The same node over one connection for many requests: one for each would use up the ports of this machine.
+        """Yield a client for the same node that reuses one connection. It is not thread-safe.
 
-        Only one thread may use it.
+        Use it for many requests, where a connection for each would exhaust this machine's ephemeral ports.
         """
         api = Api(self.url, self._credentials)
-        api._keeps = True
+        api._is_persistent = True
         try:
             yield api
         finally:
-            if api._kept is not None:
-                api._kept.close()
+            if api._connection is not None:
+                api._connection.close()
 
-    def answers(self, wait_s: float) -> bool:
-        """Whether it says anything within so many seconds."""
+    def is_responsive(self, wait_s: float) -> bool:
+        """Return whether the node responds to a health check within ``wait_s`` seconds, with any status."""
         try:
             connection = self.connect(wait_s)
         except CommandError:
@@ -186,9 +188,10 @@ class Api:
         return True
 
     def get(self, path: str, query: Mapping[str, Any] | None = None, wait_s: float | None = None) -> ApiResponse:
-        """Read something; ``wait_s`` is how long the node may take over it, None for what needs no other node.
+        """Send a GET request and return the response.
 
-        :raises CommandError: the node cannot be reached, or says no.
+        :param wait_s: time that the node may take. Use None for requests that it can serve without other nodes.
+        :raises CommandError: if the node is unreachable or rejects the request.
         """
         return self._call("GET", path, query, None, wait_s, changes=False)
 
@@ -201,32 +204,33 @@ class Api:
         wait_s: float | None = None,
         changes: bool = True,
     ) -> ApiResponse:
-        """Have something done; once the request has left, a lost connection is an unknown outcome.
+        """Send a request and return the response. Losing the connection after sending makes the outcome unknown.
 
-        :param changes: False if it only asks: then nothing can have happened.
-        :raises CommandError: the node cannot be reached, says no, or cannot say.
+        :param changes: pass False for a read-only request, whose failure never has an unknown outcome.
+        :raises CommandError: if the node is unreachable or rejects the request, or the outcome is unknown.
         """
         content = json.dumps(body).encode() if isinstance(body, Mapping) else body
         return self._call(method, path, query, content, wait_s, changes)
 
     def events(self, query: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
-        """The events of the node, until the node ends the stream.
+        """Yield the node's events until it ends the stream.
 
-        :raises CommandError: the node cannot be reached or does not give a sign of life any more.
+        :raises CommandError: if the node is unreachable or stops sending keep-alives.
         """
         for line in self.lines("/v1/events", query, STREAM_SILENCE_S):
             if line.startswith(b"data: "):
                 yield ApiResponse(self.url, {}, line[6:], changes=False).to_json()
 
     def lines(self, path: str, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
-        """Read something line by line, as it comes; ``silence_s`` is how long nothing may come.
+        """Stream a response line by line.
 
-        :raises CommandError: the node cannot be reached, says no, or does not go on.
+        :param silence_s: maximum time to wait for more data.
+        :raises CommandError: if the node is unreachable, rejects the request or stops sending.
         """
         return self._stream(path, query, silence_s, iter)
 
-    def pieces(self, path: str, silence_s: float) -> Iterator[bytes]:
-        """The same in pieces, as they come."""
+    def chunks(self, path: str, silence_s: float) -> Iterator[bytes]:
+        """Stream a response in chunks of bytes. Arguments and errors are as for :meth:`lines`."""
         return self._stream(path, {}, silence_s, lambda response: iter(partial(response.read1, CHUNK_BYTES), b""))
 
     def _stream(
@@ -259,17 +263,17 @@ class Api:
         changes: bool,
     ) -> ApiResponse:
         until_s = time.monotonic() + (SHORT_S if wait_s is None else wait_s) + GRACE_S
-        connection = self._kept or self.connect(min(SHORT_S, until_s - time.monotonic()))
-        self._kept = None
+        connection = self._connection or self.connect(min(SHORT_S, until_s - time.monotonic()))
+        self._connection = None
         try:
             with suppress(BrokenPipeError, ConnectionResetError):
-                # a node that will not have the body answers before it has read it
+                # A node that rejects the body responds without reading all of it.
                 connection.request(method, _target(path, query), body, self._headers())
-            _wait(connection, max(MOMENT_S, until_s - time.monotonic()))
+            _wait(connection, max(MIN_WAIT_S, until_s - time.monotonic()))
             response = connection.getresponse()
             content = response.read()
-            if self._keeps and connection.sock is not None:
-                self._kept = connection
+            if self._is_persistent and connection.sock is not None:
+                self._connection = connection
         except (OSError, http.client.HTTPException) as error:
             raise self._lost(error, changes) from error
         except KeyboardInterrupt:
@@ -277,7 +281,7 @@ class Api:
                 raise
             raise Interrupted from None
         finally:
-            if self._kept is None:
+            if self._connection is None:
                 connection.close()
         if not 200 <= response.status < 300:
             raise self._problem(response.status, content, changes)
@@ -291,9 +295,9 @@ class Api:
         return {"Authorization": f"Bearer {token}"} if token else {}
 
     def connect(self, timeout_s: float) -> http.client.HTTPConnection:
-        """A new connection, whose other end is known to be a node if there are credentials.
+        """Open a new connection. Over TLS, verify that the server is a node.
 
-        :raises CommandError: there can be none.
+        :raises CommandError: if the connection or the verification fails.
         """
         if not self._login and (self._credentials is None or not self._credentials.names_somebody):
             own = dial(self._host, self._port, timeout_s)
@@ -308,8 +312,8 @@ class Api:
         if self._has_tls and credentials is None:
             raise CommandError(
                 "unreachable",
-                f"{self.url} cannot be believed without the certificate of the cluster's authority: give it with --ca "
-                "FILE or $VBCAST_CA, and yours with --cert FILE or $VBCAST_CERT",
+                f"cannot verify {self.url} without the cluster's CA certificate: give it with --ca FILE or "
+                "$VBCAST_CA, and your own certificate with --cert FILE or $VBCAST_CERT",
             )
         connection = http.client.HTTPConnection(self._host, self._port, timeout=timeout_s)
         if credentials is not None:
@@ -330,25 +334,25 @@ class Api:
         return connection
 
     def _lost(self, error: Exception, changes: bool) -> CommandError:
-        """The failure for a connection that was there and brought no answer."""
+        """Return the error for a connection that was established but delivered no valid response."""
         if isinstance(error, http.client.HTTPException) and not isinstance(error, _CUT_SHORT):
             return CommandError(
-                "not-understood", f"what answers at {self.url} does not speak HTTP: {_spoken(str(error))}"
+                "not-understood", f"the server at {self.url} does not speak HTTP: {_describe_server(str(error))}"
             )
-        if isinstance(error, ssl.SSLError):  # TLS 1.3 tells a client so late that its certificate is refused
-            return CommandError("unreachable", f"{self.url} has ended the connection: {_reason(error)}")
+        if isinstance(error, ssl.SSLError):  # TLS 1.3 reports a rejected client certificate after the handshake
+            return CommandError("unreachable", f"{self.url} closed the connection: {_reason(error)}")
         if isinstance(error, TimeoutError):
-            why = f"{self.url} took the request and did not answer in time; is the node frozen?"
+            why = f"{self.url} accepted the request but did not respond in time; is the node frozen?"
         else:
-            why = f"{self.url} took the request and closed the connection: {_reason(error)}"
+            why = f"{self.url} accepted the request but closed the connection: {_reason(error)}"
         return (
-            CommandError("outcome-unknown", f"{why}; it may have happened")
+            CommandError("outcome-unknown", f"{why}; the request may have taken effect")
             if changes
             else CommandError("unreachable", why)
         )
 
     def _problem(self, status: int, content: bytes, changes: bool) -> CommandError:
-        """The failure that a problem document speaks of."""
+        """Convert an error response, normally a problem document, to a :class:`CommandError`."""
         try:
             document = json.loads(content)
             kind = str(document["type"]).removeprefix(TYPE_PREFIX)
@@ -357,42 +361,42 @@ class Api:
             if CLIENTS.port.encode() in content:
                 return CommandError("not-understood", f"{self.url} is {CLIENTS.port}; {_RIGHT_PORT}")
             return CommandError(
-                "not-understood", f"{self.url} answered with HTTP status {status}, not as a node does; is it one?"
+                "not-understood", f"{self.url} responded with unexpected HTTP status {status}; is it a txvbcast node?"
             )
         code = CODES.get(kind, _code_of(status, changes))
-        facts = {name: value for name, value in document.items() if name != "detail"}
-        return CommandError(kind, detail, facts, code)
+        fields = {name: value for name, value in document.items() if name != "detail"}
+        return CommandError(kind, detail, fields, code)
 
 
 def _look_up(host: str, timeout_s: float) -> None:
-    """Find the address of a name, in a thread: nothing else bounds how long name servers may take.
+    """Resolve a host name in a thread, because ``getaddrinfo`` has no timeout.
 
-    :raises TimeoutError: none has answered.
+    :raises TimeoutError: if no name server responds in time.
     """
     with suppress(OSError):
         socket.getaddrinfo(host, None, flags=socket.AI_NUMERICHOST)
         return
     found = threading.Event()
 
-    def look() -> None:
-        with suppress(OSError, UnicodeError):  # whoever connects is told
+    def resolve() -> None:
+        with suppress(OSError, UnicodeError):  # the subsequent connect reports the error
             socket.getaddrinfo(host, None)
         found.set()
 
-    threading.Thread(target=look, daemon=True).start()
+    threading.Thread(target=resolve, daemon=True).start()
     if not found.wait(timeout_s):
-        raise TimeoutError(f"no name server has said in time where {host} is")
+        raise TimeoutError(f"DNS lookup of {host} timed out")
 
 
-def _spoken(beginning: str) -> str:
-    """What port it is that has answered with ``beginning``, in Latin-1, to a request over HTTP."""
-    if beginning.startswith("\0"):  # the length of a frame; a node says Hello to whoever connects
+def _describe_server(beginning: str) -> str:
+    """Describe a server that sent ``beginning``, decoded as Latin-1, instead of an HTTP response."""
+    if beginning.startswith("\0"):  # a frame's length prefix: the peer port sends Hello on every connection
         return f"it is {PEERS.port}; {_RIGHT_PORT}"
-    return f"it says {ascii(beginning[:_QUOTED_CHARS_MAX])}; {_RIGHT_PORT}"
+    return f"it sent {ascii(beginning[:_QUOTED_CHARS_MAX])}; {_RIGHT_PORT}"
 
 
 def _code_of(status: int, changes: bool) -> ExitCode:
-    """The exit code for a kind of problem that this version does not know."""
+    """Return the exit code for a kind of problem that this version does not know."""
     if status < 500:
         return ExitCode.REFUSED
     return ExitCode.UNKNOWN if changes else ExitCode.UNREACHABLE
@@ -410,7 +414,7 @@ def _wait(connection: http.client.HTTPConnection, timeout_s: float) -> None:
 
 def _reason(error: Exception) -> str:
     if isinstance(error, ssl.SSLError):
-        from txvbcast.security.tls_errors import explain  # is loaded already where TLS is used
+        from txvbcast.security.tls_errors import explain  # already loaded wherever TLS is used
 
         return explain(error)
     if isinstance(error, OSError) and error.strerror:

@@ -1,4 +1,4 @@
-"""``vbcast inactive``: absences that are announced by hand or by a script."""
+"""``vbcast inactive``: announce and inspect absences, by hand or from a script."""
 
 from __future__ import annotations
 
@@ -16,26 +16,26 @@ from txvbcast.cli.tables import console, percent, short_duration, table
 from txvbcast.config import CHANGE_KINDS, CHANGE_OUTCOMES
 from txvbcast.config.units import format_duration
 
-PAST_HEADINGS = ("began", ">node", "kind", "source", ">announced", ">took", "basis", "word", "outcome")
-PREDICTION_HEADINGS = ("kind", "source", ">absences", ">overdue", ">median", ">in time", ">believed", ">needed")
+PAST_HEADINGS = ("began", ">node", "kind", "source", ">announced", ">took", "basis", "verdict", "outcome")
+PREDICTION_HEADINGS = ("kind", "source", ">absences", ">overdue", ">median", ">on time", ">in margin", ">needed")
 
 kind_option = click.option(
-    "--kind", required=True, help=f"What is done to the node: {', '.join(CHANGE_KINDS)}.", metavar="KIND"
+    "--kind", required=True, help=f"Kind of VM change: {', '.join(CHANGE_KINDS)}.", metavar="KIND"
 )
 expect_option = click.option(
-    "--expect", type=DURATION, metavar="DURATION", help="How long it will take, as 30s; default: the node's estimate."
+    "--expect", type=DURATION, metavar="DURATION", help="Expected duration, such as 30s. Default: estimated."
 )
 fact_option = click.option(
-    "--fact", "facts", multiple=True, metavar="NAME=VALUE", help="Something that the estimate may use; repeatable."
+    "--fact", "facts", multiple=True, metavar="NAME=VALUE", help="Input for the duration estimate; repeatable."
 )
 wait_option = click.option(
-    "--wait", type=DURATION, default="5s", show_default=True, help="How long to wait for the cluster's word."
+    "--wait", type=DURATION, default="5s", show_default=True, help="Time to wait for the cluster to confirm."
 )
 
 
 @click.group()
 def inactive() -> None:
-    """Absences: announce, estimate anew, end; what they took."""
+    """Announce, update, end and list absences."""
 
 
 @inactive.command()
@@ -43,9 +43,9 @@ def inactive() -> None:
 @expect_option
 @fact_option
 @wait_option
-@click.option("--member", type=NODE_ID, help="Speak for another member: a third party's word.")
-@click.option("--force", is_flag=True, help="Stay announced although it is unsafe or not confirmed.")
-@click.option("--dry-run", is_flag=True, help="Only ask whether the cluster could afford it now.")
+@click.option("--member", type=NODE_ID, help="Announce on behalf of another member (a proxy announcement).")
+@click.option("--force", is_flag=True, help="Keep the announcement even if it is unsafe or not confirmed.")
+@click.option("--dry-run", is_flag=True, help="Only check whether the absence would be safe now.")
 @node_command
 def begin(
     session: CommandSession,
@@ -57,73 +57,78 @@ def begin(
     force: bool,
     dry_run: bool,
 ) -> None:
-    """Announce that the node is about to be away, and wait for the cluster's word.
+    """Announce an absence of the node, and wait for the cluster to confirm it.
 
-    It is announced in its turn: while others are away it waits, as long as --wait says.
-    Unless it is confirmed the announcement is taken back: exit code 1 if it is unsafe, 3 if nobody answered.
+    While other members are absent, the announcement is queued for up to --wait. An announcement that is not confirmed
+    is cancelled: the exit code is then 1 if the absence is unsafe, and 3 if the cluster did not respond.
     """
     if dry_run:
-        _ask(session, kind, expect, member)
+        _dry_run(session, kind, expect, member)
         return
     change = announce(session, kind, expect, facts, wait, force, member)
     expected = format_duration(change["expected_ms"] / 1000)
-    word = "confirmed" if change["confirmed"] else "NOT confirmed"
+    verdict = "confirmed" if change["confirmed"] else "NOT confirmed"
     who = "" if member is None else f" of node {member}"
-    session.emit(change, f"change {change['change_id']}{who} is announced and {word}, expected to take {expected}")
+    session.emit(change, f"change {change['change_id']}{who} is announced and {verdict}, expected to take {expected}")
 
 
 @inactive.command()
 @click.argument("change_id", type=click.IntRange(1))
-@click.option("--outcome", type=click.Choice(CHANGE_OUTCOMES), default="done", show_default=True, help="How it ended.")
+@click.option(
+    "--outcome", type=click.Choice(CHANGE_OUTCOMES), default="done", show_default=True, help="How the change ended."
+)
 @node_command
 def end(session: CommandSession, change_id: int, outcome: str) -> None:
-    """The change is over; the node catches up and takes part again."""
-    session.emit(end_change(session, change_id, outcome), f"change {change_id} is over: {outcome}")
+    """End an absence, so that the node catches up and rejoins."""
+    session.emit(end_change(session, change_id, outcome), f"change {change_id} ended: {outcome}")
 
 
 @inactive.command()
 @click.argument("change_id", type=click.IntRange(1))
-@click.option("--expect", type=DURATION, metavar="DURATION", required=True, help="How long yet, from now on.")
+@click.option("--expect", type=DURATION, metavar="DURATION", required=True, help="Expected remaining time.")
 @node_command
 def update(session: CommandSession, change_id: int, expect: float) -> None:
-    """Estimate anew how long the change will take."""
-    answer = session.api.send("PATCH", f"/v1/inactive/{change_id}", body={"expected_ms": to_ms(expect)})
-    expected = format_duration(answer.field("expected_ms", int) / 1000)
-    session.emit(answer.to_json(), f"change {change_id} is expected to take {expected} more")
+    """Update the expected duration of an absence."""
+    response = session.api.send("PATCH", f"/v1/inactive/{change_id}", body={"expected_ms": to_ms(expect)})
+    expected = format_duration(response.field("expected_ms", int) / 1000)
+    session.emit(response.to_json(), f"change {change_id} is expected to take {expected} more")
 
 
 @inactive.command(name="list")
 @node_command
 def list_changes(session: CommandSession) -> None:
-    """List the absences announced on the node, its own and those of others, newest last."""
-    answer = session.api.get("/v1/inactive")
-    changes = answer.field("changes", list)
+    """List the absences announced on the node, newest last.
+
+    The list includes announcements made on behalf of other members.
+    """
+    response = session.api.get("/v1/inactive")
+    changes = response.field("changes", list)
     if session.json:
-        session.emit(answer.to_json(), "")
+        session.emit(response.to_json(), "")
         return
-    headings = (">id", ">node", "kind", "source", "began", ">expected", ">took", "word", "outcome")
+    headings = (">id", ">node", "kind", "source", "began", ">expected", ">took", "verdict", "outcome")
     console().print(table(headings, [_row(change) for change in changes if isinstance(change, dict)]))
 
 
 @inactive.command()
 @click.option(
-    "--last", type=click.IntRange(0), default=20, show_default=True, help="How many of the absences to list; 0: all."
+    "--last", type=click.IntRange(0), default=20, show_default=True, help="Number of absences to list; 0 for all."
 )
 @node_command
 def history(session: CommandSession, last: int) -> None:
-    """Compare what was announced with what it took, for absences that are over.
+    """Compare the announced and actual durations of past absences.
 
     \b
-    First the absences, newest last; then, for each kind and source:
-      median    of what it took, in parts of what was announced first
-      in time   the share that was over within the announced time
-      believed  the share that was over before the others would have taken the node for failed
-      needed    what would have been long enough for nine of ten
+    Lists the absences, newest last, and then for each kind and source:
+      median     actual duration, as a percentage of the duration first announced
+      on time    percentage that ended within the announced duration
+      in margin  percentage that ended before the node would have been marked as failed
+      needed     duration that would have covered 90% of the absences
     """
-    answer = session.api.get("/v1/inactive/history")
-    absences, predictions = answer.objects("absences"), answer.objects("predictions")
+    response = session.api.get("/v1/inactive/history")
+    absences, predictions = response.objects("absences"), response.objects("predictions")
     if session.json:
-        session.emit(answer.to_json(), "")
+        session.emit(response.to_json(), "")
         return
     console().print(table(PAST_HEADINGS, [_past_row(absence) for absence in absences[-last:]]))
     if predictions:
@@ -135,7 +140,7 @@ def history(session: CommandSession, last: int) -> None:
 @expect_option
 @fact_option
 @wait_option
-@click.option("--force", is_flag=True, help="Run the command although it is unsafe or not confirmed.")
+@click.option("--force", is_flag=True, help="Run the command even if the absence is unsafe or not confirmed.")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @node_command
 def run(
@@ -147,11 +152,12 @@ def run(
     force: bool,
     command: tuple[str, ...],
 ) -> int:
-    """Announce, wait for the cluster's confirmation, run CMD, and say that the change is over.
+    """Run CMD during an announced absence.
 
-    \b
-    Exits with CMD's own code if it ran. CMD is not run if the cluster says that the absence is
-    unsafe (exit code 1) or does not answer (3), unless --force. With --json CMD's output goes to stderr.
+    Announces the absence, waits for the cluster to confirm it, runs CMD, and ends the absence.
+
+    Exits with CMD's exit code if CMD ran. Without --force, CMD is not run if the absence is unsafe (exit code 1) or the
+    cluster does not respond (3). With --json, CMD's output goes to stderr.
     """
     change = announce(session, kind, expect, facts, wait, force)
     code = run_command(session, change["change_id"], command)
@@ -169,34 +175,34 @@ def announce(
     force: bool,
     member: int | None = None,
 ) -> dict[str, Any]:
-    """Announce a change; what the cluster does not confirm is taken back, unless ``force``.
+    """Announce a VM change. Cancel it if the cluster does not confirm it, unless ``force`` is set.
 
-    :returns: the answer of the node, complete: ``change_id``, ``confirmed``, ``expected_ms``, perhaps ``unsafe``.
-    :raises CommandError: it is unsafe, or not confirmed within ``wait_s``.
+    :returns: the node's full response, with ``change_id``, ``confirmed``, ``expected_ms`` and possibly ``unsafe``.
+    :raises CommandError: if the absence is unsafe, or not confirmed within ``wait_s``.
     """
     body: dict[str, Any] = {"kind": kind, "facts": dict(map(_fact, facts)), "wait_ms": max(to_ms(wait_s), 1)}
-    body |= _whose(expect_s, member)
+    body |= _optional_fields(expect_s, member)
     try:
-        answer = session.api.send("POST", "/v1/inactive", body=body, wait_s=wait_s)
+        response = session.api.send("POST", "/v1/inactive", body=body, wait_s=wait_s)
     except CommandError as failed:
         if failed.code is not ExitCode.UNKNOWN:
             raise
         raise CommandError(failed.kind, f"{failed.message}; see: vbcast inactive list", code=failed.code) from failed
-    change_id, confirmed = answer.field("change_id", int), answer.field("confirmed", bool)
-    change = {**answer.to_json(), "expected_ms": answer.field("expected_ms", int)}
+    change_id, confirmed = response.field("change_id", int), response.field("confirmed", bool)
+    change = {**response.to_json(), "expected_ms": response.field("expected_ms", int)}
     if confirmed or force:
         return change
-    _take_back(session, change_id)
+    _cancel(session, change_id)
     unsafe = change.get("unsafe")
     if unsafe:
-        detail = f"the cluster cannot afford this absence: {unsafe}; nothing was done (--force overrides)"
+        detail = f"the absence is unsafe: {unsafe}; nothing was done (--force overrides)"
         raise CommandError("unsafe", detail, {"change_id": change_id}, ExitCode.REFUSED)
     detail = f"the cluster did not confirm within {format_duration(wait_s)}; nothing was done (--force overrides)"
     raise CommandError("no-quorum", detail, {"change_id": change_id})
 
 
-def _take_back(session: CommandSession, change_id: int) -> None:
-    """End what was not confirmed, unless its own time limit was quicker."""
+def _cancel(session: CommandSession, change_id: int) -> None:
+    """Cancel an unconfirmed change, unless it has already timed out."""
     try:
         end_change(session, change_id, "cancelled")
     except CommandError as failed:
@@ -204,21 +210,21 @@ def _take_back(session: CommandSession, change_id: int) -> None:
             raise
 
 
-def _whose(expect_s: float | None, member: int | None) -> dict[str, Any]:
+def _optional_fields(expect_s: float | None, member: int | None) -> dict[str, Any]:
     expected = {} if expect_s is None else {"expected_ms": to_ms(expect_s)}
     return expected if member is None else {**expected, "member": member}
 
 
-def _ask(session: CommandSession, kind: str, expect_s: float | None, member: int | None) -> None:
-    body = {"kind": kind, "dry_run": True, **_whose(expect_s, member)}
-    answer = session.api.send("POST", "/v1/inactive", body=body, changes=False)
-    if not answer.field("safe", bool):
-        raise CommandError("unsafe", str(answer.to_json().get("unsafe")), answer.to_json(), ExitCode.REFUSED)
-    session.emit(answer.to_json(), "the cluster can afford it")
+def _dry_run(session: CommandSession, kind: str, expect_s: float | None, member: int | None) -> None:
+    body = {"kind": kind, "dry_run": True, **_optional_fields(expect_s, member)}
+    response = session.api.send("POST", "/v1/inactive", body=body, changes=False)
+    if not response.field("safe", bool):
+        raise CommandError("unsafe", str(response.to_json().get("unsafe")), response.to_json(), ExitCode.REFUSED)
+    session.emit(response.to_json(), "the absence would be safe")
 
 
 def _fact(text: str) -> tuple[str, object]:
-    """``NAME=VALUE``; a value that is a number, true or false is taken as one."""
+    """Parse ``NAME=VALUE``. Numbers, ``true`` and ``false`` are converted; any other value stays a string."""
     name, equals, value = text.partition("=")
     if not name or not equals:
         raise click.BadParameter(f"expected NAME=VALUE, got {text!r}", param_hint="--fact")
@@ -244,8 +250,8 @@ def _row(change: dict[str, Any]) -> list[object]:
         _when(change.get("began")),
         format_duration((change.get("expected_ms") or 0) / 1000),
         format_duration((took_ms or 0) / 1000),
-        _word(change, "none yet"),
-        change.get("outcome") or "under way",
+        _verdict(change, "none yet"),
+        change.get("outcome") or "in progress",
     ]
 
 
@@ -258,7 +264,7 @@ def _past_row(absence: dict[str, Any]) -> list[object]:
         short_duration(absence.get("announced_ms")),
         short_duration(absence.get("actual_ms")),
         absence.get("basis"),
-        _word(absence, "none"),
+        _verdict(absence, "none"),
         absence.get("outcome"),
     ]
 
@@ -280,5 +286,5 @@ def _when(unix_s: object) -> str:
     return datetime.fromtimestamp(unix_s).isoformat(" ", "seconds") if isinstance(unix_s, int | float) else ""
 
 
-def _word(change: dict[str, Any], nothing: str) -> str:
+def _verdict(change: dict[str, Any], nothing: str) -> str:
     return "confirmed" if change.get("confirmed") else "unsafe" if change.get("unsafe") else nothing

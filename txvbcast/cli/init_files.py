@@ -23,13 +23,13 @@ DEFAULT_HOST: Final = "127.0.0.1"
 DEFAULT_NAME: Final = "vbcast"
 DEFAULT_PORT: Final = 8400
 
-#: The numbers of one node's ports are this far from those of the next.
+#: Distance between the first ports of two consecutive nodes.
 PORTS_PER_NODE: Final = 10
 
-#: The most nodes: as many as have ports above the lowest base port.
+#: Maximum number of nodes in a generated cluster.
 NODES_MAX: Final = 1000
 
-#: The folder with the certificates, beside the configurations.
+#: Name of the certificate directory, next to the configuration files.
 CERTS: Final = "certs"
 
 #: The bootstrap permit in a data directory, and its text.
@@ -42,22 +42,22 @@ _PERMIT_KEY: Final = """\
   bootstrap_permit: {path}
 """
 
-#: Who may connect to a node, by the ``mode`` that its status shows, and what its configuration says of that.
+#: The security section of a configuration, for each ``mode`` that a node's status can report.
 _MODES: Final[Mapping[str, str]] = {
     "tls": """\
-# The authority that this node believes, its certificate, and the key of that. Relative to this file.
-# Whoever connects needs a certificate, a token or a password; commands on this machine need nothing.
+# The trusted CA, this node's certificate and its private key. Paths are relative to this file.
+# Clients need a certificate, a token or a password. Commands on this machine need no credentials.
 {security}
 """,
     "both": """\
-# The authority that this node believes, its certificate, and the key of that. Relative to this file.
+# The trusted CA, this node's certificate and its private key. Paths are relative to this file.
 {security}
 
-# Whoever comes without TLS is let in, and may do everything: only while the cluster changes over.
+# Also accept plaintext connections, with full access. Use this only while migrating the cluster to TLS.
 insecure: true
 """,
     "plain": """\
-# Neither TLS nor any authentication: only for a network where every machine is trusted.
+# No TLS and no authentication. Use this only on a network where every machine is trusted.
 insecure: true
 """,
 }
@@ -65,9 +65,10 @@ insecure: true
 
 @attrs.frozen
 class NodeSpec:
-    """What differs between the files of one cluster.
+    """The settings that differ between the nodes of a generated cluster.
 
-    :ivar number: 1 for the first; also its node id; witness: it has a vote, and no data.
+    :ivar number: the node id, starting at 1.
+    :ivar witness: whether the node is a witness, which votes but serves no data.
     """
 
     number: int
@@ -77,16 +78,16 @@ class NodeSpec:
 
     @property
     def name(self) -> str:
-        """Of the node, its file and its data directory."""
+        """The name of the node, which is also that of its configuration file and data directory."""
         return f"node{self.number}"
 
-    def address(self, place: int) -> str:
-        """HOST:PORT; the places are 0 peer, 1 client, 2 http, 3 etcd."""
-        return str(Address(self.host, self.base_port + PORTS_PER_NODE * self.number + place))
+    def address(self, offset: int) -> str:
+        """Return HOST:PORT for one of the node's ports. The offsets are 0 for peer, 1 client, 2 http and 3 etcd."""
+        return str(Address(self.host, self.base_port + PORTS_PER_NODE * self.number + offset))
 
 
 class MemberSpec(NamedTuple):
-    """A line of ``members``."""
+    """An entry in a configuration's ``members`` list."""
 
     node_id: int
     name: str
@@ -103,9 +104,10 @@ DEFAULT_HEARTBEAT: Final = """\
 
 @attrs.frozen
 class ClusterSpec:
-    """What the files of all nodes of one cluster say alike.
+    """The settings that all nodes of a generated cluster share.
 
-    :ivar mode: one of :data:`_MODES`; heartbeat: that part of the files.
+    :ivar mode: the security mode, a key of :data:`_MODES`.
+    :ivar heartbeat: the YAML text of the ``heartbeat`` section.
     :ivar is_new: whether the cluster has yet to be bootstrapped.
     """
 
@@ -128,41 +130,42 @@ def write_cluster(
     witness: bool = False,
     data: Path | None = None,
 ) -> list[Path]:
-    """Write ``node1.yaml`` ... and a data directory for each node into ``directory``, which is made if need be.
+    """Write a configuration file and a data directory for each node of a new cluster. Create ``directory`` if needed.
 
-    Node k listens on ports ``base_port + 10 k`` (peers, TCP and UDP), ``+ 1`` (clients) and ``+ 2`` (HTTP).  The folder
-    ``certs`` gets the cluster's authority, and certificates for the nodes and the user ``admin``.
+    Node k listens on ports ``base_port + 10 k`` (peers, TCP and UDP), ``+ 1`` (clients), ``+ 2`` (HTTP) and ``+ 3``
+    (etcd API). The ``certs`` subdirectory gets the cluster's CA, and certificates for the nodes and the user ``admin``.
 
-    :param hosts: one for all nodes or one for each: names, or IPv4 or IPv6 addresses.
-    :param insecure: without TLS and authentication, and so without certificates.
-    :param systemd: write a unit for each node, too.
-    :param witness: the last node is one.
-    :param data: each node makes its data directory there when it starts; None: they are made now, in ``directory``.
-    :return: the configurations, in the order of the nodes.
-    :raises ConfigError: something given cannot be used, a file is there already, or cannot be written; nothing that
-        was there is changed.
+    :param hosts: host names or IP addresses, either one for all nodes or one per node.
+    :param insecure: disable TLS and authentication, and create no certificates.
+    :param systemd: also write a systemd unit for each node.
+    :param witness: make the last node a witness.
+    :param data: the directory in which each node creates its data directory on startup. If None, the data directories
+        are created now, in ``directory``.
+    :return: the paths of the configuration files, in node order.
+    :raises ConfigError: if an argument is invalid, or a file already exists or cannot be written. Existing files are
+        never changed.
     """
     try:
         check_name(name)
     except ValueError as error:
-        raise ConfigError(f"the cluster's name cannot be used: {error}") from error
+        raise ConfigError(f"invalid cluster name: {error}") from error
     if directory.parts[:1] == ("~",):
-        raise ConfigError(f"{directory}: ~ is not replaced by your home folder here: write the path out")
-    placed = _nodes(nodes, [bare(host) for host in hosts], base_port, witness)
-    members = [MemberSpec(node.number, node.name, node.address(0)) for node in placed]
+        raise ConfigError(f"{directory}: ~ is not expanded here; give the full path")
+    specs = _nodes(nodes, [bare(host) for host in hosts], base_port, witness)
+    members = [MemberSpec(node.number, node.name, node.address(0)) for node in specs]
     cluster = ClusterSpec(name, secrets.token_hex(16), members, "plain" if insecure else "tls", is_new=True)
     if insecure:
-        return write_nodes(directory, placed, cluster, systemd, data)
-    _refuse_what_is_there([directory / CERTS])
-    paths = write_nodes(directory, placed, cluster, systemd, data)
-    certify(directory, placed, cluster)
+        return write_nodes(directory, specs, cluster, systemd, data)
+    _reject_existing([directory / CERTS])
+    paths = write_nodes(directory, specs, cluster, systemd, data)
+    certify(directory, specs, cluster)
     return paths
 
 
 def certify(directory: Path, nodes: Iterable[NodeSpec], cluster: ClusterSpec) -> None:
-    """Make certificates for those nodes that have none; the first time the cluster's authority, too.
+    """Issue certificates for the nodes that have none, and create the cluster's CA if there is none yet.
 
-    :raises ConfigError: a file cannot be written, or is of another cluster.
+    :raises ConfigError: if a file cannot be written or belongs to another cluster.
     """
     hosts = {node.number: node.host for node in nodes}
     now = datetime.datetime.now(datetime.UTC)
@@ -172,20 +175,20 @@ def certify(directory: Path, nodes: Iterable[NodeSpec], cluster: ClusterSpec) ->
 def write_nodes(
     directory: Path, nodes: Sequence[NodeSpec], cluster: ClusterSpec, systemd: bool = False, data: Path | None = None
 ) -> list[Path]:
-    """Write the configurations and data directories of some nodes.
+    """Write the configuration files and data directories of the given nodes.
 
     :param data: as for :func:`write_cluster`.
-    :return: the configurations.
-    :raises ConfigError: as :func:`write_cluster`.
+    :return: the paths of the configuration files.
+    :raises ConfigError: as for :func:`write_cluster`.
     """
     if data is not None and not data.is_absolute():
-        raise ConfigError(f"the folder for data must be an absolute path, such as /var/lib/txvbcast, got {data}")
+        raise ConfigError(f"--data must be an absolute path, such as /var/lib/txvbcast, got {data}")
     configs = {directory / f"{node.name}.yaml": _yaml(node, cluster, data) for node in nodes}
     units = _units(directory.absolute(), nodes, cluster.mode, data) if systemd else {}
     folders = [directory / node.name for node in nodes] if data is None else []
     permits = {folder / PERMIT: _PERMIT_TEXT for folder in folders if cluster.is_new}
     try:
-        _refuse_what_is_there([*configs, *folders, *units])
+        _reject_existing([*configs, *folders, *units])
         directory.mkdir(parents=True, exist_ok=True)
         for folder in folders:
             folder.mkdir(mode=0o700)
@@ -214,36 +217,39 @@ def _nodes(nodes: int, hosts: Sequence[str], base_port: int, witness: bool) -> l
     if not 1 <= nodes <= NODES_MAX:
         raise ConfigError(f"the number of nodes must be from 1 to {NODES_MAX}, got {nodes}")
     if witness and nodes < 3:
-        raise ConfigError(f"a witness stands by two other nodes at least: give --nodes 3 or more, got {nodes}")
+        raise ConfigError(f"a witness needs at least two other nodes: give --nodes 3 or more, got {nodes}")
     if len(hosts) not in (1, nodes):
         raise ConfigError(f"give one host for all nodes or one for each of the {nodes}, got {len(hosts)}")
     last_port = base_port + PORTS_PER_NODE * nodes + 3
     if base_port + PORTS_PER_NODE < 1 or last_port > 65535:
         raise ConfigError(
-            f"from base port {base_port} on, {nodes} nodes need the ports {base_port + PORTS_PER_NODE} to {last_port}: "
-            "choose it so that they are from 1 to 65535"
+            f"with base port {base_port}, {nodes} nodes need the ports {base_port + PORTS_PER_NODE} to {last_port}: "
+            "choose a base port that keeps them between 1 and 65535"
         )
     each = list(hosts) * (nodes if len(hosts) == 1 else 1)
     return [NodeSpec(number, host, base_port, witness and number == nodes) for number, host in enumerate(each, 1)]
 
 
 def bare(host: str) -> str:
-    """``host`` without the brackets that an IPv6 address may have, if peers could connect to it."""
+    """Validate a host that peers will connect to, and return it without the brackets of an IPv6 address.
+
+    :raises ConfigError: if ``host`` is malformed or a wildcard address.
+    """
     bare = host[1:-1] if host.startswith("[") and host.endswith("]") and ":" in host else host
     if bare == "*" or is_wildcard(bare):
-        raise ConfigError(f"the host {host!r} cannot be used: peers cannot connect to it; name the node's own address")
+        raise ConfigError(f"the host {host!r} cannot be used: peers cannot connect to it; give the node's own address")
     try:
         check_host(bare)
     except ValueError as error:
-        advice = "give a name or an address alone, and --host once for each node"
+        advice = "give a single name or address, and repeat --host for each node"
         raise ConfigError(f"the host {host!r} cannot be used: {error}; {advice}") from error
     return bare
 
 
-def _refuse_what_is_there(paths: Sequence[Path]) -> None:
-    there = [str(path) for path in paths if path.exists() or path.is_symlink()]
-    if there:
-        raise ConfigError(f"{', '.join(there)}: there already; name another directory, or remove what is not needed")
+def _reject_existing(paths: Sequence[Path]) -> None:
+    existing = [str(path) for path in paths if path.exists() or path.is_symlink()]
+    if existing:
+        raise ConfigError(f"{', '.join(existing)}: already exists; choose another directory, or remove the old files")
 
 
 def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
@@ -272,7 +278,7 @@ def _yaml(node: NodeSpec, cluster: ClusterSpec, data: Path | None) -> str:
 
 
 def _text(name: str) -> str:
-    """A name as YAML; in quotes unless it is a plain word."""
+    """Format a node name for YAML, quoting it unless it has the form ``nodeN``."""
     return name if re.fullmatch("node[0-9]+", name) else json.dumps(name, ensure_ascii=False)
 
 
@@ -280,7 +286,7 @@ _TEMPLATE: Final = """\
 # Node {node.number} of a txvbcast cluster. Start it with: twistd -n vbcast --config {node.name}.yaml
 # Lines that begin with '#key: value' show the defaults.
 
-# Name and id are the same on every node; nodes with another id are refused.
+# The name and id are the same on every node. Nodes with a different id are rejected.
 cluster:
   name: {cluster_name}
   id: {cluster_id}
@@ -288,83 +294,84 @@ cluster:
 node:
   id: {node.number}
   name: {node.name}
-  #vms: []    # the virtual machines on this host, by name
-  {witness}    # a witness has a vote and keeps the log; it has no data for clients, and is never master
+  #vms: []    # names of the virtual machines on this host
+  {witness}    # a witness votes and stores the log, but serves no data and is never master
 
-# Where this node listens; 0.0.0.0 or "[::]" means all addresses of the machine.
+# Listen addresses. Use 0.0.0.0 or "[::]" to listen on all interfaces.
 listen:
-  peer: {peer}      # the other nodes, TCP and UDP
-  client: {client}    # programs
+  peer: {peer}      # other nodes, TCP and UDP
+  client: {client}    # clients of the native protocol
   http: {http}      # status, transactions, key-value store
-  {is_served}etcd: {etcd}      # programs that speak etcd's protocol
+  {is_served}etcd: {etcd}      # etcd clients
 
-# With which nodes the cluster begins, this one too, and where the others reach it. The same on every node.
-# The lowest id is the preferred master. Once the cluster is there, 'vbcast members' changes its members.
+# The initial members, including this node, and their peer addresses. The same on every node.
+# The lowest id is the preferred master. After bootstrap, change the membership with 'vbcast members'.
 members:
 {members}
 
-# Relative to this file, or absolute.
+# The data directory: an absolute path, or relative to this file.
 data_dir: {data_dir}
 
 {access}
-# How fast a silent member is noticed. Presets: lan (50ms, 400ms), wan (500ms, 5s), test (50ms, 400ms).
+# Failure detection. Presets (interval, timeout): lan (50ms, 400ms), wan (500ms, 5s), test (50ms, 400ms).
 {heartbeat}
-# How long a member's vote is waited for: one that is normal, one that has announced an absence.
+# Time to wait for the vote of a normal member, and of a member that has announced an absence.
 #response_timeout:
 #  normal: 1s
 #  inactive: 0s
 
-# An announced absence is believed for its expected time x margin, and never longer than max.
+# An announced absence may last its expected duration x margin, up to max. After that the member is marked as failed.
 #inactivity:
 #  margin: 1.5
 #  max: 1h
 
-# Announced absences never leave fewer voters than planned_floor. last_man_standing lets unannounced ones shrink
-# the voters too.
+# Announced absences never reduce the number of voters below planned_floor. With last_man_standing, unannounced
+# absences also shrink the set of voters.
 #quorum:
 #  planned_floor: 1
 #  last_man_standing: false
 
-# Whether the lowest id becomes master again when it is back, and how long after.
+# Whether the node with the lowest id becomes master again when it returns, and after what delay.
 #master:
 #  handback: true
 #  handback_delay: 1s
 
-# What is kept for absent members.
+# Limits on the log entries that are retained for absent members.
 #queue:
 #  max_bytes: 1GiB
 #  max_age: 24h
 
-# After so much in the log the state goes to disk; the same on all nodes.
-#state_every: 64MiB
+# Take a snapshot each time the log has grown by this much. The same on every node.
+#snapshot_every: 64MiB
 
 # Time between two comparisons of all nodes' data; off disables them.
 #corruption_check_interval: 1h
 
-# So long leases stand still, at most, while a member is away by announcement.
+# Maximum time for which lease expiry is suspended during a member's announced absence.
 #leases:
 #  hold_max: 1m
 
-# The applications that perform transactions.
+# The resource managers: the applications that apply transactions.
 #resource_managers:
 #  - name: kv
 #    plugin: kv
 
-# Commands that this node runs when something happens, such as
+# Commands that this node runs on cluster events, for example:
 # - {{event: node_inactive, command: [/usr/local/bin/pause-jobs]}}
 #hooks: []
 
-# How long a change of a kind takes, where nothing better is known.
+# Expected duration of each kind of VM change, used when there is no better estimate.
 #estimates:
 #  migrate_out: 5s
 #  snapshot: 2s
 
-# How grave a line of the log must be: debug, info, warn or error. 'file: PATH' says where the log goes; without it, it
-# is beside this file, or on the terminal in the foreground.
+# Minimum log level: debug, info, warn or error. Add 'file: PATH' to choose the log file. By default a daemon logs
+# next to this file, and a node in the foreground logs to the terminal.
 #log:
 #  level: info
 
-# Transactions that wait here, bytes of those, how long; bytes of one, bytes of a batch, batches under way; clients.
+# Limits on pending transactions (number, total size, queueing time), on the size of one transaction, on flights, which
+# are batches of transactions (size, number outstanding), and on client connections.
 #limits:
 #  pending: 10000
 #  pending_bytes: 64MiB

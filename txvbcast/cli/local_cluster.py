@@ -1,4 +1,4 @@
-"""A cluster of real ``twistd`` processes on this machine's loopback, for the demo, the tests and the benchmark."""
+"""A cluster of real ``twistd`` processes on the loopback interface, for the demo, the tests and the benchmarks."""
 
 from __future__ import annotations
 
@@ -25,22 +25,21 @@ from txvbcast.security.client_credentials import ClientCredentials
 from txvbcast.store.sqlite import dump
 from txvbcast.wire.messages import Entry
 
-#: Signals that end a program besides Ctrl-C.
+#: Signals other than SIGINT that terminate the process.
 ENDS = (signal.SIGTERM, signal.SIGHUP)
-#: How long anything of a local cluster may take before it is given up.
+#: Default timeout for operations on a local cluster.
 TIMEOUT_S = 30.0
-#: How often a condition is looked at.
+#: Interval between two checks of a condition.
 POLL_INTERVAL_S = 0.02
-#: Where base ports are looked for: below the range that the kernel gives to outgoing connections.
+#: Candidate base ports, all below the kernel's ephemeral port range.
 _BASE_PORTS = range(20_000, 30_000, 100)
 
 
 def claim_base_port(nodes: int, host: str = DEFAULT_HOST) -> tuple[int, socket.socket]:
-    """A base port of which no port that ``nodes`` nodes would use is taken now at ``host``, and a socket.
+    """Find a base port for which all ports of ``nodes`` nodes are free on ``host``.
 
-    While that is open, no other process is given this base port here.
-
-    :raises OSError: there is none.
+    :return: the base port, and a socket that reserves it against other callers until it is closed.
+    :raises OSError: if no base port is free.
     """
     start = os.getpid() * 7 % len(_BASE_PORTS)
     for step in range(len(_BASE_PORTS)):
@@ -58,7 +57,7 @@ def claim_base_port(nodes: int, host: str = DEFAULT_HOST) -> tuple[int, socket.s
 
 
 def _is_free(host: str, port: int) -> bool:
-    """Whether both kinds of port can be bound, at every address of ``host``."""
+    """Return whether ``port`` can be bound for both TCP and UDP on every address of ``host``."""
     for family, kind, protocol, _, address in socket.getaddrinfo(host, port):
         if kind not in (socket.SOCK_STREAM, socket.SOCK_DGRAM):
             continue
@@ -72,9 +71,9 @@ def _is_free(host: str, port: int) -> bool:
 
 @contextlib.contextmanager
 def ended_like_interrupted() -> Iterator[None]:
-    """Take SIGTERM and the end of the terminal for Ctrl-C: whatever ends a block with nodes must end the nodes too."""
-    heeded = [number for number in ENDS if signal.getsignal(number) is not signal.SIG_IGN]  # as nohup has it
-    before = {number: signal.signal(number, signal.default_int_handler) for number in heeded}
+    """Raise KeyboardInterrupt on SIGTERM and SIGHUP within the block, so that cleanup runs as it does on Ctrl-C."""
+    handled = [number for number in ENDS if signal.getsignal(number) is not signal.SIG_IGN]  # respect nohup
+    before = {number: signal.signal(number, signal.default_int_handler) for number in handled}
     try:
         yield
     finally:
@@ -83,32 +82,32 @@ def ended_like_interrupted() -> Iterator[None]:
 
 
 def _environment(program: Path | None) -> dict[str, str] | None:
-    """Of a process that runs another version of the package, which is in ``program``; None: this one runs."""
-    # Without the second one a checkout in which the command is run would come first.
+    """Return the environment for running the txvbcast version in the directory ``program``, or None for this one."""
+    # Without PYTHONSAFEPATH, a checkout in the working directory would take precedence.
     other = {"PYTHONPATH": str(program), "PYTHONSAFEPATH": "1"}
     return {**os.environ, **other} if program else None
 
 
 def _write_by(program: Path, directory: Path, nodes: int, host: str, base_port: int, name: str) -> list[Path]:
-    """Have another version write the configurations that it understands.
+    """Run ``vbcast init`` of the version in ``program``, so that the configurations are valid for that version.
 
-    :raises RuntimeError: it does not.
+    :raises RuntimeError: if the command fails.
     """
     begin = "from txvbcast.cli.main import main; main()"
     words = ["init", str(directory), "--nodes", str(nodes), "--host", host, "--base-port", str(base_port)]
     command = [sys.executable, "-c", begin, *words, "--name", name, "--insecure"]
     done = subprocess.run(command, env=_environment(program), capture_output=True, text=True)
     if done.returncode:
-        raise RuntimeError(f"the version in {program} writes no configurations: {done.stderr.strip()}")
+        raise RuntimeError(f"vbcast init of the version in {program} failed: {done.stderr.strip()}")
     return [directory / f"node{number}.yaml" for number in range(1, nodes + 1)]
 
 
 @attrs.define(eq=False)
 class LocalNode:
-    """One node: its files and, while it runs, its process.
+    """One node of a local cluster: its files and, while it runs, its process.
 
-    :ivar detached: the process gets a session of its own: neither Ctrl-C nor the end of the terminal reaches it.
-    :ivar program: the directory that holds another version of the package txvbcast; None: this one runs.
+    :ivar detached: whether to start the process in its own session, out of reach of Ctrl-C and terminal hangups.
+    :ivar program: the directory of another txvbcast version to run, or None to run this one.
     """
 
     node_id: int
@@ -122,16 +121,16 @@ class LocalNode:
 
     @property
     def pid(self) -> int:
-        """The id of its process.
+        """The id of the node's process.
 
-        :raises RuntimeError: it does not run.
+        :raises RuntimeError: if the node is not running.
         """
         if self.process is None or self.process.poll() is not None:
-            raise RuntimeError(f"node {self.node_id} does not run; see {self.log}")
+            raise RuntimeError(f"node {self.node_id} is not running; see {self.log}")
         return self.process.pid
 
     def start(self) -> None:
-        """Start the process; :meth:`LocalCluster.wait_ready` waits until it serves."""
+        """Start the node's process, without waiting for it to be ready. See :meth:`LocalCluster.wait_settled`."""
         command = [sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(self.config)]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -148,40 +147,40 @@ class LocalNode:
         os.kill(self.pid, number)
 
     def freeze(self) -> None:
-        """Stop the process where it is; returns when the kernel has stopped it."""
+        """Send SIGSTOP, and wait until the kernel has stopped the process."""
         self.signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.pid, os.WSTOPPED | os.WNOWAIT)
 
     def thaw(self) -> None:
-        """Let a frozen process go on."""
+        """Resume a frozen process with SIGCONT."""
         self.signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """End the process at once."""
+        """Kill the process with SIGKILL, and wait for it to exit."""
         self.signal(signal.SIGKILL)
         self.reap()
 
     def stop(self) -> None:
-        """Ask the process to end, as an operator would, and wait for it."""
+        """Shut the node down cleanly with SIGTERM, and wait for it to exit."""
         self.ask_to_stop()
         self.reap()
 
     def ask_to_stop(self) -> None:
-        """Ask the process to end, thawed if need be."""
+        """Thaw the process and send it SIGTERM, without waiting. Do nothing if it is not running."""
         if self.process is not None and self.process.poll() is None:
             self.thaw()
             self.signal(signal.SIGTERM)
 
     def reap(self) -> None:
-        """Wait until the process has ended."""
+        """Wait for the process to exit."""
         if self.process is not None:
             self.process.wait(TIMEOUT_S)
             self.process = None
 
     def status(self) -> dict[str, Any] | None:
-        """What it says of itself; None while it cannot be reached, and when it has no process."""
+        """Return the node's status, or None if it is not running or not reachable."""
         if self.process is None or self.process.poll() is not None:
-            return None  # whoever answers there is another
+            return None  # any response on that port would come from another process
         try:
             return self.api.get("/v1/status").to_json()
         except CommandError:
@@ -189,9 +188,9 @@ class LocalNode:
 
 
 def is_settled(documents: Sequence[dict[str, Any] | None]) -> bool:
-    """Whether every node is normal in every node's eyes, under one master, with one log applied.
+    """Return whether all nodes see each other as normal, agree on a master, and have applied the same entries.
 
-    :param documents: the status of each node; None of one that does not answer.
+    :param documents: the status of each node, or None for a node that did not respond.
     """
     states = [document for document in documents if document is not None]
     return (
@@ -204,14 +203,14 @@ def is_settled(documents: Sequence[dict[str, Any] | None]) -> bool:
 
 
 class LocalCluster:
-    """Real nodes in ``directory``, on loopback.
+    """A cluster of real node processes on the loopback interface, with its files in ``directory``.
 
-    :param base_port: None looks for free ports.
-    :param host: how the nodes name this machine: an address or name of the loopback.
-    :param program: of each node.
-    :param closed: the nodes demand certificates, of each other and of programs.
-    :ivar credentials: the operator's; None: everybody may do everything.
-    :ivar admin: the file with his certificate, if he has one.
+    :param base_port: the base port, or None to find free ports.
+    :param host: the loopback address or host name that the nodes use.
+    :param program: the directory of another txvbcast version for the nodes to run, or None for this one.
+    :param closed: make the cluster TLS-only, for both peers and clients.
+    :ivar credentials: the administrator's credentials, or None if the cluster is insecure.
+    :ivar admin: the path of the administrator's certificate, which exists only in a TLS-only cluster.
     """
 
     def __init__(
@@ -233,7 +232,7 @@ class LocalCluster:
         if program is None:
             paths = write_cluster(directory, nodes, [host], base, name, insecure=not closed)
         elif closed:
-            raise ValueError("a version of before may know no certificates")
+            raise ValueError("cannot run a TLS-only cluster with another version, which may not support certificates")
         else:
             paths = _write_by(program, directory, nodes, host, base, name)
         self.admin = CertDirectory(directory / CERTS).files(ADMIN).certificate
@@ -251,9 +250,9 @@ class LocalCluster:
         }
 
     def api(self, http: Address) -> Api:
-        """The HTTP interface of the node that has it at that address, for the operator.
+        """Return an administrator's client for the node with the HTTP address ``http``.
 
-        He comes by the socket for this machine where there is one: a handshake for each look at a status costs more.
+        The client uses the node's local socket where available, to avoid a TLS handshake for every status poll.
         """
         return Api(f"http{'s' if self.credentials else ''}://{http}", None if IS_THERE else self.credentials)
 
@@ -267,7 +266,7 @@ class LocalCluster:
         self.wait_settled()
 
     def stop(self) -> None:
-        """End every node; frozen ones are thawed first."""
+        """Shut down every node, including frozen ones, and release the base port."""
         for node in self.nodes.values():
             node.ask_to_stop()
         for node in self.nodes.values():
@@ -276,33 +275,40 @@ class LocalCluster:
             self._claim.close()
 
     def wait(
-        self, what: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S, look_s: float = POLL_INTERVAL_S
+        self,
+        what: str,
+        condition: Callable[[], bool],
+        timeout_s: float = TIMEOUT_S,
+        interval_s: float = POLL_INTERVAL_S,
     ) -> float:
-        """Wait until ``condition`` holds, which is looked at every ``look_s``; how long that took, in seconds.
+        """Poll ``condition`` every ``interval_s`` until it holds, and return the elapsed time in seconds.
 
-        :raises TimeoutError: it does not hold within ``timeout_s``.
+        :param what: a description of the condition, for the error message.
+        :raises TimeoutError: if the condition does not hold within ``timeout_s``.
         """
         began_s = time.monotonic()
         while not condition():
             if time.monotonic() - began_s > timeout_s:
-                raise TimeoutError(f"not within {timeout_s:.0f} s: {what}; the logs are in {self.directory}")
-            time.sleep(look_s)
+                raise TimeoutError(
+                    f"timed out after {timeout_s:.0f} s waiting until {what}; the logs are in {self.directory}"
+                )
+            time.sleep(interval_s)
         return time.monotonic() - began_s
 
     def wait_settled(self, timeout_s: float = TIMEOUT_S) -> float:
-        """Wait until every node is normal in every node's eyes, under one master, with one log applied."""
-        return self.wait("every node is normal and has applied the same", self.settled, timeout_s)
+        """Wait until :meth:`settled` is true, and return the elapsed time in seconds."""
+        return self.wait("every node is normal and has applied the same entries", self.settled, timeout_s)
 
     def settled(self) -> bool:
-        """Whether every node is normal in every node's eyes, under one master, with one log applied."""
+        """Return whether all nodes see each other as normal, agree on a master, and have applied the same entries."""
         return is_settled([node.status() for node in self.nodes.values()])
 
     def master(self) -> int | None:
-        """The node id on which all nodes that answer agree; None if they do not."""
+        """Return the id of the master that all responding nodes agree on, or None if they disagree."""
         documents = [node.status() for node in self.nodes.values()]
         masters = {document["master"] for document in documents if document is not None}
         return masters.pop() if len(masters) == 1 else None
 
     def logs(self) -> dict[int, list[Entry]]:
-        """Every node's log, read from its disk."""
+        """Read every node's log from disk, and return the logs by node id."""
         return {k: list(dump(node.data_dir)) for k, node in self.nodes.items()}

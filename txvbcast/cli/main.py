@@ -1,6 +1,6 @@
-"""``vbcast``: the command line of a cluster.
+"""The entry point of the ``vbcast`` command.
 
-Each command is imported when it is asked for, so that one costs nothing to the others.
+Subcommands are imported on demand, so that none adds to the startup time of the others.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from click.shell_completion import CompletionItem
 from txvbcast.cli.exit_codes import CommandError, ExitCode, OutputClosed
 from txvbcast.cli.session import root_options
 
-#: Command: module and attribute, in the order of the help.
+#: The module and attribute of each command, in the order in which the help lists them.
 COMMANDS: dict[str, tuple[str, str]] = {
     "demo": ("txvbcast.cli.demo.command", "demo"),
     "init": ("txvbcast.cli.init", "init"),
@@ -47,14 +47,14 @@ COMMANDS: dict[str, tuple[str, str]] = {
 
 
 class LazyGroup(click.Group):
-    """A group whose commands are imported by name; one whose module is not installed is not there."""
+    """A click group that imports its commands on demand, and omits those whose module is not installed."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Every name, in the order of :data:`COMMANDS`."""
+        """Return all command names, in the order of :data:`COMMANDS`."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import a command, None if there is none of that name."""
+        """Import and return a command, or return None if it does not exist."""
         if cmd_name not in COMMANDS:
             return None
         module, attribute = COMMANDS[cmd_name]
@@ -69,9 +69,9 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find the command that is named first.
+        """Resolve the command named by the first argument, suggesting a similar name after a typo.
 
-        :raises click.UsageError: there is none of that name.
+        :raises click.UsageError: if there is no such command.
         """
         near = difflib.get_close_matches(args[0], COMMANDS, n=1)
         if near and args[0] not in COMMANDS:
@@ -79,14 +79,14 @@ class LazyGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """What a word that has begun so may become; of commands only the names, for which none has to be imported."""
+        """Return shell completions for ``incomplete``. Commands are completed by name only, so none is imported."""
         names = [CompletionItem(name) for name in COMMANDS if name.startswith(incomplete)]
         return [*names, *click.Command.shell_complete(self, ctx, incomplete)]
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run the command.
+        """Run the selected command.
 
-        :raises OutputClosed: the reader of the output is gone.
+        :raises OutputClosed: if the reader of standard output has closed the pipe.
         """
         try:
             return super().invoke(ctx)
@@ -98,10 +98,10 @@ class LazyGroup(click.Group):
 @click.version_option(package_name="txvbcast", prog_name="vbcast")
 @root_options
 def root() -> None:
-    """Talk to a txvbcast cluster through any of its nodes.
+    """Manage and use a txvbcast cluster through any of its nodes.
 
     \b
-    Exit codes: 0 done; 1 the cluster said no (aborted, not found); 2 usage;
+    Exit codes: 0 success; 1 rejected (aborted, not found); 2 usage error;
     3 unreachable or no quorum; 4 outcome unknown; 130 interrupted.
     """
 
@@ -110,7 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run ``vbcast`` with ``arguments`` (default: those of the process) and return its exit code."""
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
-            stream.reconfigure(errors="backslashreplace")  # a terminal that cannot show a name is not a failure
+            stream.reconfigure(errors="backslashreplace")  # do not fail on characters that the terminal cannot encode
     try:
         code = root.main(arguments, prog_name="vbcast", standalone_mode=False)
     except CommandError as failed:
@@ -122,17 +122,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except click.Abort:
         return ExitCode.INTERRUPTED
     except OutputClosed:
-        _forget_stdout()
+        _discard_stdout()
         return ExitCode.OUTPUT_CLOSED
     except OSError as error:
-        _forget_stdout()
+        _discard_stdout()
         click.echo(f"vbcast: cannot write the output: {error.strerror}", err=True)
         return ExitCode.OUTPUT_FAILED
     return int(code or ExitCode.DONE)
 
 
-def _forget_stdout() -> None:
-    """Let the interpreter flush at its end into nothing what could not be written."""
+def _discard_stdout() -> None:
+    """Redirect stdout to /dev/null, so that the interpreter's final flush does not fail again."""
     nothing = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nothing, 1)
     os.close(nothing)

@@ -1,4 +1,4 @@
-"""``vbcast master``."""
+"""``vbcast master``: show the master, or hand over to another node."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ from txvbcast.cli.exit_codes import ExitCode
 from txvbcast.cli.session import NODE_ID, CommandSession, node_command
 from txvbcast.cli.status_text import fetch
 
-#: A handover waits for what is under way; the node gives up by itself before this.
+#: Client timeout for a handover, which waits for outstanding transactions. The node's own timeout is shorter.
 HANDOVER_S = 30.0
 
 
 @click.group()
 def master() -> None:
-    """The node that orders the log."""
+    """Show or move the master (the leader)."""
 
 
 @master.command()
 @node_command
 def show(session: CommandSession) -> int:
-    """Show which node is master; exit code 3 if there is none."""
+    """Show which node is master. Exits with 3 if there is none."""
     document = fetch(session).to_json()
     found = document.get("master")
     shown = {"master": found, "epoch": document.get("epoch"), "epoch_text": document.get("epoch_text")}
@@ -29,9 +29,9 @@ def show(session: CommandSession) -> int:
 
 
 @master.command()
-@click.option("--to", type=NODE_ID, required=True, metavar="N", help="The node that is to be master.")
+@click.option("--to", type=NODE_ID, required=True, metavar="N", help="Id of the new master.")
 @node_command
 def move(session: CommandSession, to: int) -> None:
-    """Hand mastership over to another node, without a pause for clients."""
-    answer = session.api.send("POST", "/v1/master", body={"to": to}, wait_s=HANDOVER_S)
-    session.emit(answer.to_json(), f"node {answer.field('master', int)} is master")
+    """Hand over to a new master without interrupting clients."""
+    response = session.api.send("POST", "/v1/master", body={"to": to}, wait_s=HANDOVER_S)
+    session.emit(response.to_json(), f"node {response.field('master', int)} is master")

@@ -1,4 +1,4 @@
-"""``vbcast new-disk``: for a data directory that was set back in a way that its node cannot notice."""
+"""``vbcast new-disk``: mark a data directory that was rolled back in a way that its node cannot detect."""
 
 from __future__ import annotations
 
@@ -13,18 +13,18 @@ from txvbcast.errors import StoreError
 from txvbcast.store.sqlite import draw_disk_id
 
 
-@click.command(short_help="Say that a data directory was restored or copied.")
+@click.command(short_help="Mark a data directory as restored or copied.")
 @click.argument("data_dir", metavar="DATA_DIR", type=click.Path(path_type=Path))
 @json_command
 def new_disk(data_dir: Path, as_json: bool) -> None:
-    """Say that the data directory of a stopped node was restored or copied.
+    """Mark the data directory of a stopped node as restored or copied.
 
-    It may then lack what the node has promised to the others since. With a new disk id the cluster does not count on
-    that, and takes the node in anew at its next start; the log in DATA_DIR is kept.
+    Such a directory may lack votes and entries that the node has since acknowledged. This command gives it a new disk
+    id, so that the cluster does not rely on them and re-admits the node at its next start. The log in DATA_DIR is kept.
 
-    A node notices by itself that its files were copied, or restored as new ones. Run this before the node starts if a
-    whole disk or machine was set back to a snapshot, or an older state was written over the files. Run it as the user
-    who runs the node.
+    A node detects automatically that its files were copied, or restored as new files. Run this command before starting
+    the node if a whole disk or machine was rolled back to a VM or disk snapshot, or if the files were overwritten in
+    place with older contents. Run it as the user that runs the node.
     """
     try:
         disk_id, was = draw_disk_id(data_dir)
@@ -34,4 +34,4 @@ def new_disk(data_dir: Path, as_json: bool) -> None:
         click.echo(json.dumps({"data_dir": str(data_dir), "disk_id": disk_id, "was": was.split()}))
         return
     click.echo(f"{printable(str(data_dir))} has the new disk id {disk_id}; its log is kept.")
-    click.echo("Start the node: the cluster takes it in anew.")
+    click.echo("Start the node: the cluster will re-admit it.")

@@ -1,4 +1,4 @@
-"""``vbcast reload``."""
+"""``vbcast reload``: reload a running node's configuration and certificates."""
 
 from __future__ import annotations
 
@@ -7,17 +7,17 @@ import click
 from txvbcast.cli.session import CommandSession, node_command
 
 
-@click.command(short_help="Have a node read its configuration again.")
+@click.command(short_help="Reload a node's configuration.")
 @node_command
 def reload(session: CommandSession) -> None:
-    """Have a node read its configuration and its certificates again.
+    """Reload a node's configuration and certificates.
 
-    It says which settings have changed, and which wait until the node is started again. If something is wrong with the
-    configuration, nothing changes.
+    Prints the settings that changed, and those that need a restart to take effect. If the configuration is invalid,
+    nothing changes.
     """
-    answer = session.api.send("POST", "/v1/reload")
-    changed, waiting = (answer.field(name, list) for name in ("changed", "waiting"))
+    response = session.api.send("POST", "/v1/reload")
+    changed, waiting = (response.field(name, list) for name in ("changed", "waiting"))
     lines = [f"changed: {', '.join(changed) or 'nothing'}"]
     if waiting:
-        lines.append(f"changes at the next start of the node: {', '.join(waiting)}")
-    session.emit(answer.to_json(), "\n".join(lines))
+        lines.append(f"needs a restart: {', '.join(waiting)}")
+    session.emit(response.to_json(), "\n".join(lines))

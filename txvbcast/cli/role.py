@@ -1,4 +1,4 @@
-"""``vbcast role``."""
+"""``vbcast role``: manage roles and their permissions."""
 
 from __future__ import annotations
 
@@ -13,27 +13,27 @@ from txvbcast.cli.submit import timeout_option
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
-#: What the roles allow that are always there.
+#: A description of each built-in role's permissions.
 _BUILT_IN: Final = {
     "read": "read all keys",
     "write": "read and write all keys",
     "operate": "announce absences, move the master, make backups",
-    "admin": "everything; only this one allows to change members, users and roles",
+    "admin": "everything; the only role that can change members, users and roles",
 }
 
 
 def _keys(command: Command) -> Command:
-    """Add what says which keys are meant: an argument for a single one, or an option."""
-    prefix = click.option("--prefix", metavar="PREFIX", help="All keys that start with this; '' for all there are.")
+    """Add the KEY argument and the ``--prefix`` option, which select keys, to a command."""
+    prefix = click.option("--prefix", metavar="PREFIX", help="All keys that start with PREFIX; '' for every key.")
     return click.argument("key", metavar="[KEY]", required=False)(prefix(command))
 
 
-@click.group(short_help="What users may do.")
+@click.group(short_help="Manage roles and their permissions.")
 def role() -> None:
-    """What users may do.
+    """Manage roles and their permissions.
 
-    The roles read, write, operate and admin are always there, and hold for all keys. Others allow something for some
-    keys. vbcast user grant gives a role to a user.
+    The built-in roles read, write, operate and admin always exist and apply to all keys. Custom roles grant access to
+    specific keys or prefixes. Assign a role to a user with vbcast user grant.
     """
 
 
@@ -41,7 +41,7 @@ def role() -> None:
 @timeout_option
 @node_command
 def list_roles(session: CommandSession, timeout: float) -> None:
-    """List the roles, and what each allows."""
+    """List the roles and their permissions."""
     _ROLES.list(session, ("name", "allows"), lambda each: (each.get("name"), _allows(each)), timeout)
 
 
@@ -50,7 +50,7 @@ def list_roles(session: CommandSession, timeout: float) -> None:
 @timeout_option
 @node_command
 def add(session: CommandSession, name: str, timeout: float) -> None:
-    """Add a role, which allows nothing yet."""
+    """Add a role with no permissions."""
     _ROLES.add(session, {"name": text_argument(name, "name")}, timeout)
 
 
@@ -59,7 +59,7 @@ def add(session: CommandSession, name: str, timeout: float) -> None:
 @timeout_option
 @node_command
 def remove(session: CommandSession, name: str, timeout: float) -> None:
-    """Remove a role, also from its users."""
+    """Remove a role, and revoke it from all users."""
     _ROLES.remove(session, name, timeout)
 
 
@@ -70,8 +70,11 @@ def remove(session: CommandSession, name: str, timeout: float) -> None:
 @timeout_option
 @node_command
 def allow(session: CommandSession, name: str, right: str, key: str | None, prefix: str | None, timeout: float) -> None:
-    """Have a role allow to read, or to read and write, KEY, or all keys with --prefix."""
-    _ROLES.change(session, name, {"allow": [{"right": right, **_span(key, prefix)}]}, timeout)
+    """Grant a role access to KEY, or to all keys with --prefix.
+
+    The write permission includes read.
+    """
+    _ROLES.change(session, name, {"allow": [{"right": right, **_key_range(key, prefix)}]}, timeout)
 
 
 @role.command()
@@ -80,13 +83,13 @@ def allow(session: CommandSession, name: str, right: str, key: str | None, prefi
 @timeout_option
 @node_command
 def forbid(session: CommandSession, name: str, key: str | None, prefix: str | None, timeout: float) -> None:
-    """Have a role allow nothing any more for what it was given with just this KEY or --prefix."""
-    _ROLES.change(session, name, {"forbid": [_span(key, prefix)]}, timeout)
+    """Revoke a role's permission for exactly this KEY or --prefix."""
+    _ROLES.change(session, name, {"forbid": [_key_range(key, prefix)]}, timeout)
 
 
-def _span(key: str | None, prefix: str | None) -> Mapping[str, str]:
+def _key_range(key: str | None, prefix: str | None) -> Mapping[str, str]:
     if (key is None) == (prefix is None):
-        raise click.UsageError("say which keys: give either KEY or --prefix")
+        raise click.UsageError("give either KEY or --prefix")
     if key is not None:
         return {"key": text_argument(key, "key")}
     return {"prefix": text_argument(prefix or "", "prefix")}
@@ -95,18 +98,19 @@ def _span(key: str | None, prefix: str | None) -> Mapping[str, str]:
 def _allows(document: Mapping[str, Any]) -> str:
     if document.get("built_in"):
         return _BUILT_IN.get(str(document.get("name")), "")
-    return "; ".join(f"{each.get('right')} {_told(each)}" for each in document.get("allows", ())) or "nothing"
+    return "; ".join(f"{each.get('right')} {_describe_range(each)}" for each in document.get("allows", ())) or "nothing"
 
 
-def _told(span: Mapping[str, Any]) -> str:
-    """Which keys these are, for people."""
+def _describe_range(key_range: Mapping[str, Any]) -> str:
+    """Describe a key range in words."""
     texts = {
-        name.removesuffix("_b64"): f"{name} {text}" if "_b64" in name else repr(text) for name, text in span.items()
+        name.removesuffix("_b64"): f"{name} {text}" if "_b64" in name else repr(text)
+        for name, text in key_range.items()
     }
     if "prefix" in texts:
-        return "all keys" if span.get("prefix") == "" else f"keys that start with {texts['prefix']}"
+        return "all keys" if key_range.get("prefix") == "" else f"keys that start with {texts['prefix']}"
     if "end" in texts:
-        return f"keys from {texts['key']} on" + (f" to before {texts['end']}" if span.get("end") != "" else "")
+        return f"keys from {texts['key']} on" + (f" to before {texts['end']}" if key_range.get("end") != "" else "")
     return texts.get("key", "")
 
 

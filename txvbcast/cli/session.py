@@ -1,4 +1,4 @@
-"""What commands share: ``--node``, ``--json``, and how they print."""
+"""Options, parameter types and output helpers that the ``vbcast`` commands share."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import click
 
 from txvbcast.cli.credentials import credential_options
 from txvbcast.cli.exit_codes import CommandError
-from txvbcast.cli.failover import Failover, apis, first_that_answers
+from txvbcast.cli.failover import Failover, apis, first_responsive
 from txvbcast.cli.http_client import DEFAULT_NODE, Api
 from txvbcast.config.units import format_duration, parse_duration
 
@@ -25,10 +25,11 @@ Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 class CommandSession:
-    """One run of a command against one node.
+    """The context of one command run: the node to use and the output format.
 
-    :ivar json: print JSON, and nothing else, on stdout.
-    :ivar nodes: all that were named, that one first: a command that goes on for long can turn to others.
+    :ivar api: the client for the selected node.
+    :ivar json: whether to print only JSON on stdout.
+    :ivar nodes: all given nodes, the selected one first, so that long-running commands can fail over.
     """
 
     def __init__(self, api: Api, as_json: bool, nodes: Iterable[Api] = ()) -> None:
@@ -37,21 +38,23 @@ class CommandSession:
         self.json = as_json
 
     def emit(self, document: object, text: str) -> None:
-        """Print ``document`` with ``--json``, else ``text``."""
+        """Print ``document`` as JSON if ``--json`` was given, and ``text`` otherwise."""
         click.echo(json.dumps(document) if self.json else text)
 
 
-json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON, and nothing else, on stdout.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print only JSON on stdout.")
 
 
 def wants_json(context: click.Context, as_json: bool) -> bool:
-    """Whether ``--json`` was given, here or to ``vbcast``."""
+    """Return whether ``--json`` was given, either to this command or to ``vbcast`` itself."""
     return as_json or (context.find_object(tuple) or (None, False))[1]
 
 
 @contextlib.contextmanager
 def failing_in_json(as_json: bool) -> Iterator[None]:
-    """Print a failure as a document too, if that is asked for."""
+    """If ``as_json`` is set, print the problem document of a :class:`CommandError` in the block before re-raising
+    it.
+    """
     try:
         yield
     except CommandError as failed:
@@ -61,7 +64,7 @@ def failing_in_json(as_json: bool) -> Iterator[None]:
 
 
 def json_command(command: Command) -> Command:
-    """Add ``--json`` to a command; it is told as ``as_json`` whether that was given, here or to ``vbcast``."""
+    """Add ``--json`` to a command. Its ``as_json`` argument is also true if ``vbcast`` itself got the option."""
 
     @functools.wraps(command)
     @click.pass_context
@@ -74,28 +77,28 @@ def json_command(command: Command) -> Command:
 
 
 def _shared(command: Command, is_root: bool) -> Command:
-    """Add ``--node``, ``--json`` and those for TLS, of which only the root command's help tells."""
+    """Add ``--node``, ``--json`` and the TLS options. The TLS options appear only in the root command's help."""
     command = credential_options(command, hidden=not is_root)
     node = click.option(
         "--node",
         "node",
         metavar="HOST:PORT",
-        help="HTTP address of a node, or of several (A,B): the first that answers. "
-        f"Default ${NODE_VARIABLE}, else {urlsplit(DEFAULT_NODE).netloc}.",
+        help="HTTP address of a node. With several (A,B), the first that responds is used. "
+        f"Default: ${NODE_VARIABLE}, or {urlsplit(DEFAULT_NODE).netloc}.",
     )
     return node(json_option(command))
 
 
 def root_options(command: Command) -> Command:
-    """The shared options for the root command, which keeps them for the others."""
+    """Add the shared options to the root command, which stores their values for its subcommands."""
 
     @functools.wraps(command)
     @click.pass_context
-    def keeping(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:
+    def store_options(context: click.Context, /, *args: Any, node: str | None, as_json: bool, **kwargs: Any) -> Any:
         context.obj = (node, as_json)
         return command(*args, **kwargs)
 
-    return _shared(keeping, is_root=True)  # type: ignore[return-value]
+    return _shared(store_options, is_root=True)  # type: ignore[return-value]
 
 
 def node_command(command: Command) -> Command:
@@ -113,15 +116,15 @@ def node_command(command: Command) -> Command:
             except ValueError as error:
                 source = "--node" if node or root_node else f"${NODE_VARIABLE}"
                 raise click.BadParameter(str(error), param_hint=source) from error
-            return command(CommandSession(first_that_answers(known), as_json, known), *args, **kwargs)
+            return command(CommandSession(first_responsive(known), as_json, known), *args, **kwargs)
 
     return _shared(with_session, is_root=False)  # type: ignore[return-value]
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]
-    """A duration such as ``30s``; its value is in seconds.
+    """A click parameter type for a duration such as ``30s``, converted to seconds.
 
-    :param least_s: a shorter one is refused.
+    :param least_s: the minimum accepted duration.
     """
 
     name = "duration"
@@ -130,7 +133,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
         self._least_s = least_s
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """The seconds that ``value`` says."""
+        """Parse ``value`` into seconds, and check the minimum."""
         if isinstance(value, float):
             return value
         try:
@@ -143,9 +146,9 @@ class Duration(click.ParamType):  # type: ignore[type-arg]
 
 
 class Number(click.IntRange):
-    """A number that another command shows.
+    """A click parameter type for an id or other integer, with a descriptive error message.
 
-    :param what: it is, for whoever gives something else.
+    :param what: a description of the expected value, for the error message.
     """
 
     def __init__(self, what: str, least: int = 1) -> None:
@@ -153,7 +156,7 @@ class Number(click.IntRange):
         self._what = what
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """The number that ``value`` says."""
+        """Parse ``value`` as a decimal integer, and check the minimum."""
         if isinstance(value, str) and not value.isdecimal():
             self.fail(f"expected {self._what}, got {value!r}", param, ctx)
         return super().convert(value, param, ctx)
@@ -162,28 +165,29 @@ class Number(click.IntRange):
 NODE_ID = Number("the id of a node, a number that vbcast status shows")
 LEASE_ID = Number("the id of a lease, a number that vbcast kv lease list shows")
 DURATION = Duration()
-#: How long something may take: the shortest that a node accepts is a millisecond.
+#: The parameter type of timeouts. Nodes accept no less than one millisecond.
 TIMEOUT = Duration(least_s=0.001)
 
 
-prefix_option = click.option("--prefix", default="", help="Only keys that start with this.")
+prefix_option = click.option("--prefix", default="", help="Only keys that start with this prefix.")
 
 
 def to_ms(duration_s: float) -> int:
-    """Whole milliseconds, at least one unless there is nothing at all."""
+    """Convert seconds to whole milliseconds. A nonzero duration gives at least 1."""
     return max(round(duration_s * 1000), 1) if duration_s else 0
 
 
 def read_input(argument: str | None, file: str | None, what: str) -> bytes:
-    """The bytes that a command is given: as its argument, in a file, or on stdin (``-``).
+    """Return a command's input bytes, from an argument, a file or stdin (``-``).
 
-    :raises click.UsageError: not exactly one of them is given, or the file cannot be read.
+    :param what: the name of the input, for error messages.
+    :raises click.UsageError: unless exactly one source is given and can be read.
     """
     if (argument is None) == (file is None):
         raise click.UsageError(f"give the {what} either as an argument (- for stdin) or with --file")
     if argument == "-" or file == "-":
         if sys.stdin is None:
-            raise click.UsageError(f"the {what} is to come from stdin, which is closed")
+            raise click.UsageError(f"cannot read the {what}: stdin is closed")
         return sys.stdin.buffer.read()
     if file is None:
         return os.fsencode(argument or "")
@@ -195,9 +199,9 @@ def read_input(argument: str | None, file: str | None, what: str) -> bytes:
 
 
 def text_argument(argument: str, what: str) -> str:
-    """A command line argument as text, also where the locale knows only ASCII.
+    """Decode a command-line argument as UTF-8, even in an ASCII-only locale.
 
-    :raises click.UsageError: it is not UTF-8.
+    :raises click.UsageError: if it is not valid UTF-8.
     """
     try:
         return os.fsencode(argument).decode()
@@ -206,5 +210,5 @@ def text_argument(argument: str, what: str) -> str:
 
 
 def printable(text: str) -> str:
-    """``text`` on one line, with what would move a terminal's cursor or change its colours written out."""
+    """Escape newlines and other control characters in ``text``, so that it is safe to print on a terminal."""
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)

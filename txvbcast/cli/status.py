@@ -1,4 +1,4 @@
-"""``vbcast status``."""
+"""``vbcast status``: show the cluster's status once, or continuously."""
 
 from __future__ import annotations
 
@@ -15,27 +15,29 @@ from txvbcast.cli.tables import console
 
 
 @click.command()
-@click.option("--watch", is_flag=True, help="Go on showing it until Ctrl-C, also while nodes are away.")
-@click.option("--interval", type=DURATION, default="1s", show_default=True, help="How often --watch asks.")
+@click.option("--watch", is_flag=True, help="Keep refreshing until Ctrl-C, even while nodes are unreachable.")
+@click.option("--interval", type=DURATION, default="1s", show_default=True, help="Refresh interval for --watch.")
 @node_command
 def status(session: CommandSession, watch: bool, interval: float) -> None:
-    """Show the cluster as one node sees it.
+    """Show the cluster's status, as one node sees it.
 
-    The star marks the master. The timeouts are those for the member's heartbeats and for its answers, as they are
-    now: longer, and nothing, while it is away. The queue is what is kept for it: entries and bytes.
+    A star marks the master. A member's standing is normal, inactive, catching up or failed. The timeouts are its
+    current heartbeat and response timeouts: during an absence the first is longer, and the second is zero by default.
+    The queue is the number and size of the entries retained for the member.
 
-    NO QUORUM says that nothing can be decided now, and why. Of the members is then told who is there.
+    NO QUORUM means that nothing can be committed, and gives the reason. Members are then shown as reachable or
+    unreachable.
 
-    With --watch a terminal shows a page that follows the cluster. When a node does not answer, another one is asked.
+    With --watch, a terminal shows a live view. If a node stops responding, another one is used.
     """
     if watch:
         _watch(session, max(interval, 0.05))
         return
-    answer = fetch(session)
+    response = fetch(session)
     if session.json:
-        session.emit(answer.to_json(), "")
+        session.emit(response.to_json(), "")
     else:
-        console().print(view(answer.to_json()))
+        console().print(view(response.to_json()))
 
 
 def _watch(session: CommandSession, interval_s: float) -> None:
@@ -56,7 +58,7 @@ def _watch(session: CommandSession, interval_s: float) -> None:
 
 
 def _document(session: CommandSession) -> dict[str, Any]:
-    """The status, or the problem that there is none: someone who watches wants to see that too."""
+    """Return the node's status, or the problem document if the request fails, so that a watcher sees failures."""
     try:
         return fetch(session).to_json()
     except CommandError as failed:

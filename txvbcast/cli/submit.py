@@ -1,4 +1,4 @@
-"""``vbcast submit``, and what it shares with the commands that write keys."""
+"""``vbcast submit``, and the options and helpers that it shares with the commands that write keys."""
 
 from __future__ import annotations
 
@@ -20,11 +20,12 @@ mode_option = click.option(
     type=click.Choice(MODES),
     default="broadcast",
     show_default=True,
-    help="broadcast asks nobody; 2pc asks every node first; 3pc also waits until every node has it.",
+    help="broadcast commits without a vote; 2pc lets every node vote first; "
+    "3pc also waits until every node has the transaction.",
 )
-timeout_option = click.option("--timeout", type=TIMEOUT, default="5s", show_default=True, help="How long to wait.")
+timeout_option = click.option("--timeout", type=TIMEOUT, default="5s", show_default=True, help="Request timeout.")
 request_id_option = click.option(
-    "--request-id", metavar="ID", help="Names the transaction: repeated with the same ID it takes effect once."
+    "--request-id", metavar="ID", help="Request ID. A transaction retried with the same ID takes effect only once."
 )
 
 
@@ -45,57 +46,59 @@ def submit(
     timeout: float,
     request_id: str | None,
 ) -> None:
-    """Hand a transaction to the resource manager RM and print its result.
+    """Submit a transaction to the resource manager RM and print the result.
 
-    PAYLOAD is the operation in that resource manager's own language; - reads it from stdin. A payload that
-    starts with a dash goes after two dashes: vbcast submit counter -- -5
+    PAYLOAD is the operation, in that resource manager's own format; - reads it from stdin. Put two dashes before a
+    payload that starts with a dash: vbcast submit counter -- -5
     """
     content = read_input(payload, file, "payload")
-    named = request_id or new_request_id()
-    body: dict[str, Any] = {"rm": text_argument(rm, "name of the resource manager"), "mode": mode, "request_id": named}
+    effective_id = request_id or new_request_id()
+    body: dict[str, Any] = {
+        "rm": text_argument(rm, "name of the resource manager"),
+        "mode": mode,
+        "request_id": effective_id,
+    }
     body |= {"timeout_ms": to_ms(timeout), **as_json("payload", content)}
     try:
-        answer = session.api.send("POST", "/v1/tx", body=body, wait_s=timeout)
+        response = session.api.send("POST", "/v1/tx", body=body, wait_s=timeout)
     except CommandError as failed:
-        raise with_request_id(failed, named) from failed
-    seq, index = answer.field("seq", int), answer.field("index", int)
-    document = {**answer.to_json(), "request_id": named}
-    text = f"committed as entry {seq}, place {index}"
+        raise with_request_id(failed, effective_id) from failed
+    seq, index = response.field("seq", int), response.field("index", int)
+    document = {**response.to_json(), "request_id": effective_id}
+    text = f"committed as entry {seq}, index {index}"
     refusal = _refusal(document)
     if refusal:
-        advice = "vbcast kv put and vbcast kv delete write keys"
-        raise CommandError("aborted", f"{text}, and nothing was changed: {refusal}; {advice}", document)
+        advice = "to write keys, use vbcast kv put or vbcast kv delete"
+        raise CommandError("aborted", f"{text}, but nothing was changed: {refusal}; {advice}", document)
     result = printable(str(document.get("result", document.get("result_b64", ""))))
     label = "result" if "result" in document else "result (base64)"
     session.emit(document, f"{text}\n{label}: {result}" if result else text)
 
 
 def _refusal(document: Mapping[str, Any]) -> str:
-    """Why a key-value store did not do what it was handed, else empty: it says so in its result."""
+    """Return the reason if the result is a key-value store's rejection, and an empty string otherwise."""
     try:
         result = decode_result(base64.b64decode(document["result_b64"]))
     except (KeyError, ValueError):
-        return ""  # it did not come from one: those are never text
+        return ""  # not from a key-value store, whose results are always binary
     return result.reason
 
 
 def new_request_id() -> str:
-    """A name for a transaction that its client did not name."""
+    """Generate a random request ID, for a transaction that was submitted without one."""
     return uuid.uuid4().hex
 
 
 def with_request_id(failed: CommandError, request_id: str) -> CommandError:
-    """``failed``; an unknown outcome with the way to learn it."""
+    """Return ``failed``, adding instructions for a safe retry if its outcome is unknown."""
     if failed.code is not ExitCode.UNKNOWN:
         return failed
-    detail = (
-        f"{failed.message}; repeat it with --request-id {request_id} to learn what became of it, it takes effect once"
-    )
-    return failed.saying(detail, request_id=request_id)
+    detail = f"{failed.message}; retry with --request-id {request_id} to learn the outcome; it takes effect only once"
+    return failed.with_detail(detail, request_id=request_id)
 
 
 def as_json(name: str, content: bytes) -> dict[str, str]:
-    """``content`` as a member of a JSON object: text when it is UTF-8, else base64."""
+    """Encode ``content`` as a JSON field: ``name`` with a string if it is UTF-8, otherwise ``name_b64`` with base64."""
     try:
         return {name: content.decode()}
     except UnicodeDecodeError:

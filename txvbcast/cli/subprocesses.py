@@ -1,4 +1,4 @@
-"""Runs other commands; ``vbcast inactive run`` ends the change whatever becomes of its command."""
+"""Run child commands, and end the change of ``vbcast inactive run`` however its command exits."""
 
 from __future__ import annotations
 
@@ -16,37 +16,37 @@ import click
 from txvbcast.cli.exit_codes import CommandError, ExitCode, Interrupted
 from txvbcast.cli.session import CommandSession
 
-#: What shells say of a command that is not there, or cannot be run.
+#: The shell's exit codes for a command that is not found or not executable.
 NOT_FOUND = 127
 NOT_RUNNABLE = 126
-#: A command may leave the node away for a while: how long, and how often, its end is told until it is heard.
-TELLING_S = 30.0
-TELLING_PAUSE_S = 0.5
+#: The node may still be unreachable when the command exits, so ending the change is retried for this long.
+REPORT_TIMEOUT_S = 30.0
+RETRY_PAUSE_S = 0.5
 
 
 def end_change(session: CommandSession, change_id: int, outcome: str) -> dict[str, Any]:
-    """Tell the node that a change is over.
+    """Report the end of a change to the node, and return its response.
 
-    :raises CommandError: it cannot be reached, or knows of no such change under way.
+    :raises CommandError: if the node is unreachable or has no such change in progress.
     """
     return session.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": outcome}).to_json()
 
 
 def run_command(session: CommandSession, change_id: int, command: Sequence[str]) -> int:
-    """Run ``command``, end the change, and return the command's exit code (128 + N if signal N ended it).
+    """Run ``command``, end the change, and return the command's exit code (128 + N if signal N killed it).
 
-    Its end is told even if Ctrl-C or SIGTERM comes meanwhile: the command gets it, this process waits.
+    The change is ended even after Ctrl-C or SIGTERM: the signal goes to the command, and this process waits for it.
     """
     code = CommandRun(command, session.json).run()
-    _tell(session, change_id, "done" if code == 0 else "failed")
+    _report_end(session, change_id, "done" if code == 0 else "failed")
     return code
 
 
 class CommandRun:
-    """A command with the streams of this process; whoever asks this process to end asks the command.
+    """A child command that inherits this process's standard streams and is forwarded its SIGTERM.
 
-    :param output_on_stderr: what the command prints goes there.
-    :param environment: besides that of this process.
+    :param output_on_stderr: redirect the command's stdout to stderr.
+    :param environment: variables to add to this process's environment.
     """
 
     def __init__(
@@ -59,13 +59,13 @@ class CommandRun:
         self._is_asked_to_end = False
 
     def end(self) -> None:
-        """Ask the command to end, also while it is starting; from any thread."""
+        """Send SIGTERM to the command, or do so as soon as it has started. This is thread-safe."""
         self._is_asked_to_end = True
         if self._child is not None:
             self._child.terminate()
 
     def run(self) -> int:
-        """Run it; its exit code, 128 + N if signal N has ended it."""
+        """Run the command and return its exit code, or 128 + N if signal N killed it."""
 
         def pass_on(number: int, frame: FrameType | None) -> None:
             if number == signal.SIGTERM:  # Ctrl-C reaches the command from the terminal
@@ -74,7 +74,7 @@ class CommandRun:
         before = {number: signal.signal(number, pass_on) for number in (signal.SIGINT, signal.SIGTERM)}
         try:
             self._child = subprocess.Popen(self._command, stdout=self._output, env=self._environment)
-            if self._is_asked_to_end:  # while it was starting
+            if self._is_asked_to_end:  # end() was called during startup
                 self._child.terminate()
             code = self._child.wait()
         except OSError as error:
@@ -86,18 +86,18 @@ class CommandRun:
         return code if code >= 0 else 128 - code
 
 
-def _tell(session: CommandSession, change_id: int, outcome: str) -> None:
-    """Tell it until it is heard; the message that it was not is all that can be done then."""
+def _report_end(session: CommandSession, change_id: int, outcome: str) -> None:
+    """Report the end of a change, with retries. If that fails, print the command that ends it by hand."""
     try:
-        _tell_until_heard(session, change_id, outcome)
+        _end_with_retries(session, change_id, outcome)
     except (CommandError, KeyboardInterrupt) as error:
         why = error.message if isinstance(error, CommandError) else "interrupted"
-        hint = f"say it with: vbcast inactive end {change_id} --outcome {outcome}"
-        click.echo(f"vbcast: the node does not know that the change is over: {why}; {hint}", err=True)
+        hint = f"end it with: vbcast inactive end {change_id} --outcome {outcome}"
+        click.echo(f"vbcast: cannot report the end of the change to the node: {why}; {hint}", err=True)
 
 
-def _tell_until_heard(session: CommandSession, change_id: int, outcome: str) -> None:
-    give_up_at = time.monotonic() + TELLING_S
+def _end_with_retries(session: CommandSession, change_id: int, outcome: str) -> None:
+    give_up_at = time.monotonic() + REPORT_TIMEOUT_S
     while True:
         try:
             end_change(session, change_id, outcome)
@@ -106,7 +106,7 @@ def _tell_until_heard(session: CommandSession, change_id: int, outcome: str) -> 
             raise
         except CommandError as failed:
             if failed.kind == "not-found":
-                return  # its time limit, or the node's own word, was quicker
+                return  # the change has already timed out, or the node has ended it
             if failed.code not in (ExitCode.UNREACHABLE, ExitCode.UNKNOWN) or time.monotonic() > give_up_at:
                 raise
-        time.sleep(TELLING_PAUSE_S)
+        time.sleep(RETRY_PAUSE_S)

@@ -1,4 +1,4 @@
-"""``vbcast support``: one file for whoever is to find a fault."""
+"""``vbcast support``: collect a diagnostic bundle for a bug report."""
 
 from __future__ import annotations
 
@@ -14,27 +14,29 @@ from typing import IO, Any, Final
 import attrs
 import click
 
-from txvbcast.cli.atomic_file import whole_file
+from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.doctor import Finding, lines, of_history, of_machine, of_status
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.cli.session import CommandSession, node_command
 from txvbcast.cli.status_text import others
 
-#: Nodes that are asked at once.
-AT_ONCE: Final = 8
-#: How long one may take: it has a lot to say.
-ANSWER_S: Final = 20.0
+#: Number of nodes queried concurrently.
+CONCURRENCY: Final = 8
+#: Timeout for one node's report, which can be large.
+REPORT_TIMEOUT_S: Final = 20.0
 _FOLDER: Final = "txvbcast-support"
-#: What of a node's answer becomes a file of its own.
+#: The fields of a node's report that are written as separate JSON files.
 _DOCUMENTS: Final = ("versions", "settings", "status", "changes", "history")
 
 
 @attrs.frozen
 class NodeReport:
-    """What a node has said.
+    """The diagnostic data collected from one node.
 
-    :ivar node: its document, empty if it ``failed``; metrics: for Prometheus.
+    :ivar node: the node's support document; empty if the request failed.
+    :ivar metrics: the node's metrics, in Prometheus text format.
+    :ivar failed: the error, if the request failed.
     """
 
     api: Api
@@ -44,29 +46,28 @@ class NodeReport:
 
     @property
     def reason(self) -> str:
-        """Why there is no document."""
+        """The error message if the request failed, or an empty string."""
         return "" if self.failed is None else self.failed.message
 
     @property
     def status(self) -> dict[str, Any]:
-        """Of the node; empty if it could not be had."""
+        """The node's status, or an empty dict if the request failed."""
         status: dict[str, Any] = self.node.get("status", {})
         return status
 
 
-@click.command(short_help="Write what others need to find a fault to a file.")
+@click.command(short_help="Collect a diagnostic bundle for a bug report.")
 @click.argument("file", metavar="FILE")
 @node_command
 def support(session: CommandSession, file: str) -> None:
-    """Write to FILE (.tar.gz) what somebody else needs to know of the cluster to find a fault.
+    """Write a diagnostic bundle for a bug report to FILE (.tar.gz).
 
-    \b
-    Of each node: its versions, settings, status, events, absences, metrics, the last lines of its log, and
-    what vbcast doctor finds. The other nodes are found by themselves; one that cannot be reached is named
-    with the reason. Name yourself as an administrator.
+    For each node, the bundle contains its versions, settings, status, events, absences, metrics, latest log lines and
+    the findings of vbcast doctor. The other nodes are discovered automatically, and unreachable ones are listed with
+    the reason. Requires the admin role.
 
-    It has no keys' values, payloads, passwords, tokens and private keys, nor what programs of yours have printed. It
-    has names and addresses. Look through it before you pass it on.
+    The bundle contains no values of keys, payloads, passwords, tokens, private keys or output of your own commands. It
+    does contain names and addresses, so review it before you share it.
     """
     reports = _gather(session.nodes.all)
     reached = [report for report in reports if report.node]
@@ -74,41 +75,41 @@ def support(session: CommandSession, file: str) -> None:
         raise reports[0].failed
     missing = _missing(reports)
     try:
-        with whole_file(file) as opened:
+        with atomic_write(file) as opened:
             _write(opened, reached, missing)
     except OSError as error:
         raise CommandError(
             "output-failed", f"cannot write {file!r}: {error.strerror}", code=ExitCode.OUTPUT_FAILED
         ) from error
     nodes = [_name(report) for report in reached]
-    said = [
-        f"{file} has what is known of {', '.join(nodes)}.",
-        *(f"Not in it: {who}: {why}" for who, why in missing.items()),
+    summary = [
+        f"Wrote {file} with diagnostics from {', '.join(nodes)}.",
+        *(f"Not included: {who}: {why}" for who, why in missing.items()),
     ]
-    session.emit({"file": file, "nodes": nodes, "missing": missing}, "\n".join(said))
+    session.emit({"file": file, "nodes": nodes, "missing": missing}, "\n".join(summary))
 
 
 def _gather(named: Sequence[Api]) -> list[NodeReport]:
-    """What the nodes say, one report for each: of those that are named, and of others that these know."""
-    reports = _ask_all(named)
+    """Collect one report from each given node, and from each further node that they know of."""
+    reports = _fetch_all(named)
     found = {node_id: api for report in reports for node_id, api in others(report.api, report.status).items()}
-    heard = {report.status.get("node_id") for report in reports}
+    reported = {report.status.get("node_id") for report in reports}
     asked = {report.api.url for report in reports}
-    reports += _ask_all([api for node_id, api in found.items() if node_id not in heard and api.url not in asked])
+    reports += _fetch_all([api for node_id, api in found.items() if node_id not in reported and api.url not in asked])
     return list({report.status.get("node_id", report.api.url): report for report in reports}.values())
 
 
-def _ask_all(apis: Sequence[Api]) -> list[NodeReport]:
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        return list(pool.map(_ask, apis))
+def _fetch_all(apis: Sequence[Api]) -> list[NodeReport]:
+    with ThreadPoolExecutor(CONCURRENCY) as pool:
+        return list(pool.map(_fetch, apis))
 
 
-def _ask(api: Api) -> NodeReport:
+def _fetch(api: Api) -> NodeReport:
     try:
-        answer = api.get("/v1/support", wait_s=ANSWER_S)
+        response = api.get("/v1/support", wait_s=REPORT_TIMEOUT_S)
         for name in ("status", "history"):
-            answer.field(name, dict)
-        return NodeReport(api, answer.to_json(), api.get("/metrics").content)
+            response.field(name, dict)
+        return NodeReport(api, response.to_json(), api.get("/metrics").content)
     except CommandError as failed:
         return NodeReport(api, failed=failed)
 
@@ -118,13 +119,13 @@ def _name(report: NodeReport) -> str:
 
 
 def _missing(reports: Iterable[NodeReport]) -> dict[str, str]:
-    """Why something is not in the file: addresses that were of no use, and members of which there is nothing."""
+    """Return the reason for each address that failed and each member that is missing from the bundle."""
     documents = [report.status for report in reports]
     members = {member.get("node_id") for document in documents for member in document.get("members") or ()}
-    unheard = members - {document.get("node_id") for document in documents}
+    silent = members - {document.get("node_id") for document in documents}
     return {
         **{report.api.url: report.reason for report in reports if not report.node},
-        **{f"node {node_id}": "it has not answered" for node_id in sorted(unheard)},
+        **{f"node {node_id}": "no response" for node_id in sorted(silent)},
     }
 
 

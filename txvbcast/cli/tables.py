@@ -1,4 +1,4 @@
-"""Tables for people: aligned columns, in full when they do not go to a terminal."""
+"""Text tables and number formatting. Tables are never truncated when the output is not a terminal."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ from rich.text import Text
 from txvbcast.cli.session import printable
 from txvbcast.config.units import format_duration
 
-#: Columns of what is not a terminal: nothing is cut.
+#: Console width when the output is not a terminal, wide enough that nothing is wrapped.
 _WIDTH_ELSEWHERE = 10_000
 
-#: Colours on a terminal, for words that stand alone in a cell.
+#: Terminal colours for cells that contain exactly one of these texts.
 _STYLES = {
     "normal": "green",
     "PASS": "green",
     "FAIL": "red",
     "inactive": "yellow",
-    "catching_up": "cyan",
+    "catching up": "cyan",
     "failed": "red",
 }
 
 
 class _Plain(Console):
-    """A console that leaves a closed pipe to ``main``, as everything else that prints does."""
+    """A console that raises BrokenPipeError, so that ``main`` handles it as it does for all other output."""
 
     def on_broken_pipe(self) -> None:
-        """Called in the handling of the error, which goes on."""
+        """Re-raise the BrokenPipeError that rich is handling."""
         raise
 
 
 def console(on_stderr: bool = False) -> Console:
-    """A console on the standard output, or standard error, as it is now."""
+    """Return a console for the current ``sys.stdout``, or for ``sys.stderr`` if ``on_stderr`` is set."""
     stream = sys.stderr if on_stderr else sys.stdout
     is_terminal = stream is not None and stream.isatty()
     return _Plain(file=stream, highlight=False, markup=False, width=None if is_terminal else _WIDTH_ELSEWHERE)
 
 
 def table(headings: Iterable[str], rows: Iterable[Iterable[object]]) -> Table:
-    """``rows`` under ``headings``; a heading that starts with ``>`` is of a column of numbers."""
+    """Build a table of ``rows``. A heading that starts with ``>`` marks a right-aligned column."""
     made = Table(box=None, pad_edge=False, header_style="bold")
     for heading in headings:
         made.add_column(heading.lstrip(">"), justify="right" if heading.startswith(">") else "left", overflow="fold")
@@ -52,8 +52,13 @@ def table(headings: Iterable[str], rows: Iterable[Iterable[object]]) -> Table:
     return made
 
 
+def standing_text(standing: object) -> str:
+    """Return the display form of a standing from a node's status, such as "catching up" for ``catching_up``."""
+    return str(standing or "").replace("_", " ")
+
+
 def short_duration(duration_ms: object) -> str:
-    """A duration to about two digits: what is counted down need not be exact."""
+    """Format milliseconds with about two significant digits. Return an empty string for anything but a number."""
     if not isinstance(duration_ms, int | float):
         return ""
     duration_s = duration_ms / 1000
@@ -62,6 +67,6 @@ def short_duration(duration_ms: object) -> str:
     return format_duration(duration_s if duration_s < 1 else round(duration_s))
 
 
-def percent(share: object) -> str:
-    """A share in whole per cent."""
-    return f"{share:.0%}" if isinstance(share, int | float) else ""
+def percent(fraction: object) -> str:
+    """Format a fraction as a whole percentage. Return an empty string for anything but a number."""
+    return f"{fraction:.0%}" if isinstance(fraction, int | float) else ""

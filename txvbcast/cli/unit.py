@@ -1,4 +1,4 @@
-"""Systemd units: one for each node, as ``vbcast init --systemd`` writes it, and the one of a package for all nodes."""
+"""Systemd units: the per-node units of ``vbcast init --systemd``, and the template unit of the Debian package."""
 
 from __future__ import annotations
 
@@ -10,25 +10,24 @@ from typing import Final
 
 from txvbcast.errors import ConfigError
 
-#: The user that the units name.
+#: The system user that the per-node units run as.
 USER: Final = "vbcast"
 
 
 def unit_name(node_name: str) -> str:
-    """The file name of a node's unit."""
+    """Return the file name of a node's unit."""
     return f"vbcast-{node_name}.service"
 
 
 def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> str:
-    """The text of a unit that runs the node of this configuration.
+    """Return the text of a unit that runs the node configured in ``config``.
 
-    :param keys: files that must belong to the user as whom it runs, as ``data_dir`` must.
-
-    :raises ConfigError: there is no twistd beside this Python.
+    :param keys: key files that the service user must own, in addition to ``data_dir``.
+    :raises ConfigError: if twistd is not installed next to this Python interpreter.
     """
     twistd = Path(sys.executable).with_name("twistd")
     if not twistd.exists():
-        raise ConfigError(f"{twistd} is not there, which the unit is to start: install txvbcast with this Python")
+        raise ConfigError(f"the unit needs {twistd}, which does not exist: install txvbcast with this Python")
     words = [str(twistd), "-n", "vbcast", "--config", str(config)]
     head = _HEAD.format(
         name=node_name,
@@ -42,12 +41,12 @@ def unit(config: Path, data_dir: Path, keys: Iterable[Path], node_name: str) -> 
 
 
 def package_unit(twistd: Path, configs: Path, user: str) -> str:
-    """The text of a unit whose instance NAME runs the node of ``configs/NAME.yaml``."""
+    """Return the text of a template unit, whose instance NAME runs the node configured in ``configs/NAME.yaml``."""
     return _UNIT.format(name="%i", user=user, command=f"{twistd} -n vbcast --config {configs}/%i.yaml")
 
 
 def _quoted(word: str) -> str:
-    """A word of a command line, by the rules of systemd.service(5) and systemd.syntax(7)."""
+    """Quote a command-line argument by the rules of systemd.service(5) and systemd.syntax(7)."""
     if word.isascii() and word.replace("/", "").replace("-", "").replace(".", "").replace("_", "").isalnum():
         return word
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
@@ -55,12 +54,12 @@ def _quoted(word: str) -> str:
 
 
 _HEAD: Final = """\
-# Runs {name}, a txvbcast node. As root, once:
+# Runs {name}, a txvbcast node. To install this unit, run as root:
 #   useradd --system --user-group --no-create-home --shell /usr/sbin/nologin {user}
 #   mkdir -p {data_dir}
 #   chown -R {user}: {owned}
 #   systemctl enable --now {unit}
-# The user must be able to reach the folders above these, and the Python environment below.
+# That user needs access to the parent directories of these paths, and to the Python environment in ExecStart.
 
 """
 
@@ -77,9 +76,9 @@ ExecStart={command}
 ExecReload=/bin/kill -HUP $MAINPID
 Restart=on-failure
 RestartSec=2
-# Reading a long log takes its time, and the node waits up to a minute for its addresses.
+# Replaying a long log takes time, and the node waits up to a minute for its addresses to become available.
 TimeoutStartSec=10min
-# The node is ended and started again when its event loop has stood for so long. An announced absence is added to it.
+# Restart the node if its event loop stalls for this long. An announced absence extends the limit.
 WatchdogSec=1min
 
 [Install]

@@ -1,4 +1,4 @@
-"""``vbcast user``."""
+"""``vbcast user``: manage users, passwords and tokens."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from txvbcast.cli.session import CommandSession, node_command, printable, text_a
 from txvbcast.cli.submit import timeout_option
 
 
-@click.group(short_help="Who may use the cluster, and how they show who they are.")
+@click.group(short_help="Manage users, passwords and tokens.")
 def user() -> None:
-    """Who may use the cluster, and how they show who they are.
+    """Manage users, passwords and tokens.
 
-    A user has roles, which vbcast role shows. A certificate with the name of a user needs nothing else: vbcast cert
-    add-client issues one. Users may also have a password, and tokens for programs.
+    A user's permissions come from roles: see vbcast role. A certificate in the user's name is enough to authenticate,
+    and vbcast cert add-client issues one. A user can also have a password, and tokens for applications.
     """
 
 
@@ -33,8 +33,8 @@ def list_users(session: CommandSession, timeout: float) -> None:
 
 @user.command()
 @name_argument
-@click.option("--role", "roles", metavar="ROLE", multiple=True, help="A role to begin with, or several.")
-@click.option("--password", "with_password", is_flag=True, help="Ask for a password, or read it from stdin.")
+@click.option("--role", "roles", metavar="ROLE", multiple=True, help="Role to grant; repeatable.")
+@click.option("--password", "with_password", is_flag=True, help="Prompt for a password, or read it from stdin.")
 @timeout_option
 @node_command
 def add(session: CommandSession, name: str, roles: tuple[str, ...], with_password: bool, timeout: float) -> None:
@@ -55,7 +55,7 @@ def add(session: CommandSession, name: str, roles: tuple[str, ...], with_passwor
 @timeout_option
 @node_command
 def remove(session: CommandSession, name: str, timeout: float) -> None:
-    """Remove a user, with all tokens."""
+    """Remove a user and all of the user's tokens."""
     _USERS.remove(session, name, timeout)
 
 
@@ -65,7 +65,7 @@ def remove(session: CommandSession, name: str, timeout: float) -> None:
 @timeout_option
 @node_command
 def grant(session: CommandSession, name: str, roles: tuple[str, ...], timeout: float) -> None:
-    """Give a user roles."""
+    """Grant roles to a user."""
     _USERS.change(session, name, {"grant": [text_argument(role, "role") for role in roles]}, timeout)
 
 
@@ -75,62 +75,66 @@ def grant(session: CommandSession, name: str, roles: tuple[str, ...], timeout: f
 @timeout_option
 @node_command
 def revoke(session: CommandSession, name: str, roles: tuple[str, ...], timeout: float) -> None:
-    """Take roles from a user. Watches that they have allowed end at once."""
+    """Revoke roles from a user.
+
+    Watches that depended on those roles are cancelled immediately.
+    """
     _USERS.change(session, name, {"revoke": [text_argument(role, "role") for role in roles]}, timeout)
 
 
 @user.command()
 @name_argument
-@click.option("--none", "without", is_flag=True, help="Have no password log this user in any more.")
-@click.option("--own", is_flag=True, help="You are this user: ask for the present password first.")
+@click.option("--none", "without", is_flag=True, help="Remove the password, disabling password login.")
+@click.option("--own", is_flag=True, help="Change your own password, authenticating with the current one.")
 @timeout_option
 @node_command
 def password(session: CommandSession, name: str, without: bool, own: bool, timeout: float) -> None:
-    """Set a user's password, which is asked for at the terminal, or else read from stdin.
+    """Set a user's password, from a prompt or from stdin.
 
-    With --own this needs no right. The present password is asked for first; on stdin it is the first line.
+    With --own, no permission is required. You are prompted for the current password first; on stdin it is the first
+    line.
     """
-    api = session.api.logged_in(text_argument(name, "name"), read_present_password()) if own else None
+    api = session.api.logged_in(text_argument(name, "name"), read_current_password()) if own else None
     _USERS.change(session, name, {"password": "" if without else read_password()}, timeout, api)
 
 
 @user.command()
 @name_argument
-@click.option("--note", default="", metavar="TEXT", help="What it is for; vbcast user list shows it.")
+@click.option("--note", default="", metavar="TEXT", help="Purpose of the token, shown by vbcast user list.")
 @click.option("--remove", "token_id", metavar="ID", help="Remove a token instead; vbcast user list shows its ID.")
 @timeout_option
 @node_command
 def token(session: CommandSession, name: str, note: str, token_id: str | None, timeout: float) -> None:
-    """Make a token, with which a program shows that it is this user, and print it.
+    """Create and print a token that authenticates as the user.
 
-    Nobody can be told it again: the cluster keeps only a hash.
+    The token cannot be shown again, because the cluster stores only its hash.
     """
     query = {"timeout_ms": to_ms(timeout)}
     if token_id is not None:
-        answer = session.api.send("DELETE", f"/v1/tokens/{quote(token_id, safe='')}", query, wait_s=timeout)
-        session.emit(answer.to_json(), f"token {printable(token_id)} is removed")
+        response = session.api.send("DELETE", f"/v1/tokens/{quote(token_id, safe='')}", query, wait_s=timeout)
+        session.emit(response.to_json(), f"token {printable(token_id)} removed")
         return
     body = {"user": text_argument(name, "name"), "note": text_argument(note, "note")}
-    answer = session.api.send("POST", "/v1/tokens", query, body, timeout)
-    session.emit(answer.to_json(), answer.field("token", str))
+    response = session.api.send("POST", "/v1/tokens", query, body, timeout)
+    session.emit(response.to_json(), response.field("token", str))
 
 
 def read_password() -> str:
-    """A new password from the terminal, where it is asked for twice, or the next line of stdin.
+    """Prompt twice for a new password on a terminal, or read it from the next line of stdin.
 
-    :raises click.UsageError: it is empty, or no text.
+    :raises click.UsageError: if the password is empty or not UTF-8.
     """
     return _read("Password", confirmed=True)
 
 
-def read_present_password() -> str:
-    """One that is known already; errors are as for :func:`read_password`."""
-    return _read("Present password", confirmed=False)
+def read_current_password() -> str:
+    """Prompt once for the current password, or read it from stdin. Errors are as for :func:`read_password`."""
+    return _read("Current password", confirmed=False)
 
 
 def _read(prompt: str, confirmed: bool) -> str:
     if sys.stdin is None:
-        raise click.UsageError("the password is to come from stdin, which is closed")
+        raise click.UsageError("cannot read the password: stdin is closed")
     if sys.stdin.isatty():
         given: str = click.prompt(prompt, hide_input=True, confirmation_prompt=confirmed, err=True)
         return given

@@ -1,1 +1,1 @@
-"""``vbcast demo``: a cluster on this machine that loses its nodes one after the other, and goes on."""
+"""``vbcast demo``: a local cluster that keeps committing while its nodes are frozen or killed in turn."""

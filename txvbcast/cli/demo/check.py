@@ -1,4 +1,4 @@
-"""Whether anything was lost in ``vbcast demo``: logs, keys, and what clients heard, held against each other."""
+"""Check that ``vbcast demo`` lost nothing, by comparing the nodes' logs and keys with the clients' results."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from txvbcast.cli.demo.load import DemoWrite, WriteOutcome
 from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry
 
-#: Of one kind of finding so many are told one by one.
-_TOLD_MAX = 5
+#: Maximum number of findings of one kind that are listed individually.
+_LISTED_MAX = 5
 
-#: Key: value and version.
+#: A node's keys, each mapped to its value and version.
 State = Mapping[str, tuple[str, int]]
 
 
 @attrs.frozen
 class Comparison:
-    """What was compared, and what was found.
+    """The result of comparing all logs, keys and client results.
 
-    :ivar entries: of each log.
-    :ivar committed, failed, unknown: writes, by what their clients heard.
-    :ivar unknown_there: how many of the unknown ones took effect.
-    :ivar broken: what was lost, or is there and should not be; empty when nothing.
+    :ivar entries: number of entries in each log.
+    :ivar committed: number of writes that were acknowledged as committed.
+    :ivar failed: number of writes that were reported as failed.
+    :ivar unknown: number of writes whose outcome the client never learned.
+    :ivar unknown_there: number of writes with an unknown outcome that took effect.
+    :ivar broken: a description of each lost or unexpected write or entry; empty if there is none.
     """
 
     entries: int
@@ -39,12 +41,12 @@ class Comparison:
 def compare(
     logs: Mapping[int, Sequence[Entry]], states: Mapping[int, State], writes: Sequence[DemoWrite]
 ) -> Comparison:
-    """Hold every node's log and keys, by node id, against each other and against what clients heard."""
+    """Compare the nodes' logs and keys, both given by node id, with each other and with the clients' results."""
     by_outcome = {outcome: [write for write in writes if write.outcome is outcome] for outcome in WriteOutcome}
     first = min(logs)
     broken = [*different_logs(logs), *_different_states(states)]
-    broken += _lost(by_outcome[WriteOutcome.COMMITTED], _places(logs[first]), states)
-    broken += _uncalled(by_outcome, states)
+    broken += _lost(by_outcome[WriteOutcome.COMMITTED], _positions(logs[first]), states)
+    broken += _unexpected(by_outcome, states)
     return Comparison(
         entries=len(logs[first]),
         committed=len(by_outcome[WriteOutcome.COMMITTED]),
@@ -56,7 +58,7 @@ def compare(
 
 
 def different_logs(logs: Mapping[int, Sequence[Entry]]) -> list[str]:
-    """In which place the log of a node differs from that of the first, entry by entry."""
+    """Describe the first difference between each node's log and the log of the node with the lowest id."""
     first, *others = sorted(logs)
     found = []
     for other in others:
@@ -67,20 +69,20 @@ def different_logs(logs: Mapping[int, Sequence[Entry]]) -> list[str]:
 
 
 def changed_logs(before: Mapping[int, Sequence[Entry]], after: Mapping[int, Sequence[Entry]]) -> list[str]:
-    """Where the log of a stopped node is not the one that it had before; it may have grown by standings."""
+    """Describe how the nodes' logs changed during shutdown. Appended standing entries are allowed."""
     found = []
     for node_id, entries in before.items():
         seq = _first_difference(entries, after[node_id][: len(entries)])
         if seq:
-            found.append(f"the log of node {node_id} is another one at seq {seq} since the node was stopped")
+            found.append(f"the log of node {node_id} changed at seq {seq} during shutdown")
         for entry in after[node_id][len(entries) :]:
             if entry.flight is not None:
-                found.append(f"node {node_id} has a flight at seq {entry.seq} that nobody had handed in")
+                found.append(f"node {node_id} has a flight at seq {entry.seq} that no client submitted")
     return shortened(found)
 
 
 def _first_difference(one: Sequence[Entry], other: Sequence[Entry]) -> int:
-    """The first seq at which they differ, also by one having ended; 0 when they are equal."""
+    """Return the first seq at which two logs differ or only one has an entry, or 0 if they are equal."""
     for seq, (left, right) in enumerate(zip(one, other, strict=False), 1):
         if left != right or left.seq != seq:
             return seq
@@ -98,47 +100,47 @@ def _different_states(states: Mapping[int, State]) -> list[str]:
     return found
 
 
-def _places(log: Iterable[Entry]) -> Mapping[str, list[int]]:
-    """Request id: where in the log it is; a repeat is there more than once, and performed once."""
-    places: defaultdict[str, list[int]] = defaultdict(list)
+def _positions(log: Iterable[Entry]) -> Mapping[str, list[int]]:
+    """Map each request ID to its seqs in the log. A retried request can appear twice, but is applied only once."""
+    positions: defaultdict[str, list[int]] = defaultdict(list)
     for entry in log:
         for request in requests(labels_of(entry.flight)) if entry.flight is not None else ():
-            places[request.text if request is not None else ""].append(entry.seq)
-    return places
+            positions[request.text if request is not None else ""].append(entry.seq)
+    return positions
 
 
-def _lost(committed: Iterable[DemoWrite], places: Mapping[str, list[int]], states: Mapping[int, State]) -> list[str]:
-    """Committed writes that are not where their clients were told, on any node, or took effect again later."""
+def _lost(committed: Iterable[DemoWrite], positions: Mapping[str, list[int]], states: Mapping[int, State]) -> list[str]:
+    """Describe acknowledged writes that are missing from the log or from a node, or that took effect twice."""
     found = []
     for write in committed:
-        seqs = places.get(write.request_id, [])
+        seqs = positions.get(write.request_id, [])
         if write.seq not in seqs:
-            found.append(f"a client heard that {write.key} is at seq {write.seq} of the log: it is not there")
+            found.append(f"{write.key} was acknowledged at seq {write.seq}, but is not in that log entry")
         if write.found_version:
-            found.append(f"{write.key} took effect twice: at seq {write.seq} it had the version {write.found_version}")
+            found.append(
+                f"{write.key} took effect twice: at seq {write.seq} it already had version {write.found_version}"
+            )
         for node_id, state in sorted(states.items()):
             got = state.get(write.key)
             if got != (write.value, write.seq):
                 wanted = f"{write.value!r} of version {write.seq}"
                 has = f"{got[0]!r} of version {got[1]}" if got else "no such key"
-                found.append(f"a client heard that {write.key} is {wanted}: node {node_id} has {has}")
+                found.append(f"{write.key} was acknowledged as {wanted}, but node {node_id} has {has}")
     return shortened(found)
 
 
-def _uncalled(by_outcome: Mapping[WriteOutcome, Iterable[DemoWrite]], states: Mapping[int, State]) -> list[str]:
-    """Keys that no client wrote, or that one wrote and heard that it did not happen."""
+def _unexpected(by_outcome: Mapping[WriteOutcome, Iterable[DemoWrite]], states: Mapping[int, State]) -> list[str]:
+    """Describe keys that exist although no client wrote them, or although their write was reported as failed."""
     failed = {write.key for write in by_outcome[WriteOutcome.FAILED]}
     known = failed.union(*({write.key for write in writes} for writes in by_outcome.values()))
     found = []
     for node_id, state in sorted(states.items()):
-        found += [
-            f"a client heard that {key} did not happen: node {node_id} has it" for key in sorted(failed & set(state))
-        ]
+        found += [f"{key} was reported as failed, but node {node_id} has it" for key in sorted(failed & set(state))]
         found += [f"node {node_id} has {key}, which no client wrote" for key in sorted(set(state) - known)]
     return shortened(found)
 
 
 def shortened(found: Sequence[str]) -> list[str]:
-    """The first few findings of one kind, and how many more there are."""
-    more = len(found) - _TOLD_MAX
-    return list(found) if more <= 0 else [*found[:_TOLD_MAX], f"and {more} more like these"]
+    """Truncate a list of findings, and end it with the number of omitted ones."""
+    more = len(found) - _LISTED_MAX
+    return list(found) if more <= 0 else [*found[:_LISTED_MAX], f"and {more} more like these"]

@@ -1,4 +1,4 @@
-"""``vbcast demo``: a cluster on this machine that goes through announced and unannounced absences under load."""
+"""The ``vbcast demo`` command: options, cluster setup and teardown."""
 
 from __future__ import annotations
 
@@ -26,43 +26,42 @@ from txvbcast.cli.session import NODE_VARIABLE
 from txvbcast.cli.tables import console
 from txvbcast.errors import ConfigError
 
-#: A single node has nobody to be absent from; many only cost time.
+#: An absence needs at least two nodes, and a large cluster only makes the demo slower.
 NODES_MIN, NODES_MAX = 2, 9
-#: How long nodes may take to end when they are asked to.
+#: Time that nodes get to shut down before they are killed.
 END_S = 10.0
-#: Besides Ctrl-C: the polite kill, and the end of the terminal.
 
 
-@click.command(short_help="Show a cluster on this machine going through absences.")
-@click.option("--keep", is_flag=True, help="Leave the cluster running, and say how to talk to it and how to stop it.")
+@click.command(short_help="Run a local cluster through freezes and a crash.")
+@click.option("--keep", is_flag=True, help="Leave the cluster running, and print how to use and stop it.")
 @click.option(
     "--nodes",
     metavar="N",
     type=click.IntRange(NODES_MIN, NODES_MAX),
     default=3,
-    help=f"How many, {NODES_MIN} to {NODES_MAX}; default 3. With 2 every unannounced absence stops the writes.",
+    help=f"Number of nodes, {NODES_MIN} to {NODES_MAX}. Default: 3. With 2, any unannounced absence blocks writes.",
 )
 @click.option(
     "--directory",
     metavar="DIR",
     type=click.Path(path_type=Path, file_okay=False),
-    help="Where the nodes' files go, and stay; default: a temporary directory, removed if all went well.",
+    help="Keep the nodes' files in DIR. Default: a temporary directory, removed on success.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON on stdout; the rest goes to stderr.")
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON on stdout, and all else on stderr.")
 @click.pass_context
 def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None, as_json: bool) -> int:
-    """Show a cluster on this machine going through announced and unannounced absences, under load.
+    """Run a local cluster under load through announced and unannounced absences.
 
     \b
-    Starts real nodes on 127.0.0.1, with writers on each, and then
+    Starts real nodes on 127.0.0.1, with clients writing to each, and then
       (a) freezes the master for 4 s, announced;
       (b) freezes a follower for 4 s, announced;
-      (c) freezes a follower for 4 s without a word;
-      (d) kills the master and starts it again;
-      (e) compares all logs, all keys, and what every client heard.
+      (c) freezes a follower for 4 s, unannounced;
+      (d) kills the master and restarts it;
+      (e) compares all logs, all keys and the clients' results.
 
-    Takes less than a minute. Exits with 0 if the announced absences cost nobody anything and nothing was lost
-    anywhere, else with 1 and the promise that was broken. Ctrl-C ends it, and every node.
+    Takes less than a minute. Exits with 0 if no write failed during the announced absences and no data was lost.
+    Otherwise it prints the failed check and exits with 1. Ctrl-C stops the demo and all its nodes.
     """
     _, root_json = context.find_object(tuple) or (None, False)
     as_json = as_json or root_json
@@ -71,7 +70,7 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
         try:
             report = _run(DemoContext(nodes, directory, keep, out))
         except KeyboardInterrupt:
-            out.print("Interrupted; every node has ended.")
+            out.print("Interrupted; all nodes have been stopped.")
             raise
     if as_json:
         click.echo(json.dumps(report))
@@ -80,7 +79,7 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
 
 @attrs.frozen
 class DemoContext:
-    """What the show is given."""
+    """The options of a demo run, and the console that it prints to."""
 
     nodes: int
     directory: Path | None
@@ -88,34 +87,34 @@ class DemoContext:
     console: Console
 
 
-def _run(stage: DemoContext) -> dict[str, Any]:
-    """Make the cluster, show everything, and leave nothing behind that was not asked for.
+def _run(run: DemoContext) -> dict[str, Any]:
+    """Create the cluster, run the demo and clean up. Return the JSON report.
 
-    :raises click.UsageError: the directory cannot be used.
+    :raises click.UsageError: if the directory cannot be used.
     """
     with ExitStack() as files:
-        directory = stage.directory
+        directory = run.directory
         if directory is None:
             directory = Path(tempfile.mkdtemp(prefix="vbcast-demo-"))
             files.callback(shutil.rmtree, directory)
-        cluster = _cluster(directory.absolute(), stage.nodes)
-        show = Demo(cluster, stage.console)
+        cluster = _cluster(directory.absolute(), run.nodes)
+        runner = Demo(cluster, run.console)
         with ExitStack() as processes:
             processes.callback(end_nodes, cluster.nodes.values(), END_S)
-            show.run()
-            if stage.keep:
+            runner.run()
+            if run.keep:
                 processes.pop_all()
-        if not stage.keep:
-            show.compare_stopped()
-        show.tell_result()
-        report = show.report()
-        if stage.keep or not show.ok:
+        if not run.keep:
+            runner.compare_stopped()
+        runner.print_result()
+        report = runner.report()
+        if run.keep or not runner.ok:
             files.pop_all()
-    if stage.keep:
-        stage.console.print(how_to_talk(cluster), soft_wrap=True)
+    if run.keep:
+        run.console.print(usage_hints(cluster), soft_wrap=True)
         return {**report, "cluster": _running(cluster)}
     if directory.exists():
-        stage.console.print(f"The nodes' files and logs are in {cluster.directory}", soft_wrap=True)
+        run.console.print(f"The nodes' files and logs are in {cluster.directory}", soft_wrap=True)
     return report
 
 
@@ -125,14 +124,14 @@ def _cluster(directory: Path, nodes: int) -> LocalCluster:
     except ConfigError as error:
         raise click.UsageError(f"--directory: {error}") from error
     for node in cluster.nodes.values():
-        node.detached = True  # Ctrl-C is for this process, which ends them; with --keep they outlive the terminal
+        node.detached = True  # Ctrl-C must reach only this process; with --keep the nodes outlive the terminal
     return cluster
 
 
 def end_nodes(nodes: Iterable[LocalNode], timeout_s: float) -> None:
-    """End every process that runs, thawed if need be; by force if it does not end within ``timeout_s``.
+    """Terminate all running nodes, including frozen ones. Kill those that do not exit within ``timeout_s``.
 
-    A second Ctrl-C does not keep it from doing so.
+    Signals are ignored meanwhile, so that a second Ctrl-C leaves no node running.
     """
     before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *ENDS)}
     try:
@@ -156,20 +155,20 @@ def _reap(process: subprocess.Popen[bytes], timeout_s: float) -> None:
         process.wait()
 
 
-# --- what is kept ----------------------------------------------------------------------
+# --- --keep ----- ----------------------------------------------------------------------
 
 
-def how_to_talk(cluster: LocalCluster) -> str:
-    """What a person can do with a cluster that runs on, and how to end it."""
+def usage_hints(cluster: LocalCluster) -> str:
+    """Return instructions for using and stopping the cluster that ``--keep`` leaves running."""
     vbcast = own_command()
     first = cluster[1]
     freeze = f"sh -c 'kill -STOP {first.pid}; sleep 4; kill -CONT {first.pid}'"
     nodes = "\n".join(f"  node {k}  {node.api.url}  pid {node.pid}  {node.log}" for k, node in cluster.nodes.items())
     pids = " ".join(str(node.pid) for node in cluster.nodes.values())
     return f"""
-The cluster goes on running, with its files in {cluster.directory}:
+The cluster is still running, with its files in {cluster.directory}:
 {nodes}
-Talk to it, for example:
+Try these commands:
   export {NODE_VARIABLE}={first.api.url}
   {vbcast} status --watch
   {vbcast} kv put greeting hello
@@ -188,8 +187,8 @@ def _running(cluster: LocalCluster) -> dict[str, Any]:
 
 
 def own_command() -> str:
-    """How to call this command from a shell."""
-    beside = Path(sys.executable).with_name("vbcast")
+    """Return the shell command that runs this installation's ``vbcast``."""
+    sibling = Path(sys.executable).with_name("vbcast")
     if shutil.which("vbcast"):
         return "vbcast"
-    return shlex.quote(str(beside)) if beside.exists() else f"{shlex.quote(sys.executable)} -m txvbcast.cli.main"
+    return shlex.quote(str(sibling)) if sibling.exists() else f"{shlex.quote(sys.executable)} -m txvbcast.cli.main"

@@ -1,7 +1,7 @@
-"""The writers of ``vbcast demo``: a steady stream of writes through every node, and what its clients heard.
+"""The load generator of ``vbcast demo``: a steady stream of writes through every node, with their results.
 
-Every node has clients of its own.  When one falls due a write waits for the next free client of its
-node, so a client that waits for a slow answer does not stop the others.
+Each node has its own pool of clients. A scheduled write waits for the next free client in its node's pool, so one slow
+response does not block the other clients.
 """
 
 from __future__ import annotations
@@ -22,27 +22,27 @@ import attrs
 from txvbcast.cli.exit_codes import TYPE_PREFIX, CommandError
 from txvbcast.cli.http_client import Api
 
-#: What every key begins with.
+#: Prefix of every key that the demo writes.
 PREFIX = "demo/"
-#: Writes that fall due, over all nodes.
+#: Total write rate over all nodes.
 WRITES_PER_S = 200.0
-#: Clients of each node, with a connection each.
+#: Number of clients per node, each with its own connection.
 CLIENTS_PER_NODE = 16
-#: Writes that wait for a client of one node; while there are more its writers pause.
+#: Maximum number of writes queued for one node's clients. Further writes for that node are skipped.
 WAITING_MAX = 4000
-#: How long a node may take over a write: a frozen one answers when it is back.
+#: Timeout that is sent with each write. It is long because a frozen node responds only after it resumes.
 NODE_TIMEOUT_S = 12.0
-#: How long a client waits for an answer, and how long it goes on asking when it knows nothing.
+#: How long a client waits for a response, and how long it retries a write whose outcome is unknown.
 CLIENT_TIMEOUT_S = 15.0
-#: Between two rounds of asking.
+#: Pause between two rounds of retries.
 RETRY_PAUSE_S = 0.1
 
-#: Kinds of answer that leave open whether the write happened; every other kind but "committed" says that it did not.
-_OPEN = ("outcome-unknown", "internal-error")
+#: Response kinds that leave the outcome unknown. Any other kind except "committed" means that the write failed.
+_IN_DOUBT = ("outcome-unknown", "internal-error")
 
 
 class WriteOutcome(enum.Enum):
-    """What a client heard in the end."""
+    """The final outcome of a write, as its client saw it."""
 
     COMMITTED = "committed"
     FAILED = "failed"
@@ -51,15 +51,16 @@ class WriteOutcome(enum.Enum):
 
 @attrs.define(eq=False)
 class DemoWrite:
-    """One write, of a key of its own.
+    """One write of the demo load. Each write sets a different key.
 
-    :ivar home: the node whose client it is.
-    :ivar created_s: monotonic time at which it fell due.
-    :ivar outcome: None until its client has heard.
-    :ivar seq: its place in the log, as its client heard.
-    :ivar found_version: that its key had before, as its client heard: 0 unless it took effect twice.
-    :ivar repeats: how often it was sent again because nobody knew.
-    :ivar reason: why it failed, or is or was unknown.
+    :ivar home: the node that the write is sent to first.
+    :ivar created_s: the monotonic time at which the write was scheduled.
+    :ivar outcome: the final outcome, or None while the write is outstanding.
+    :ivar seq: the log position reported to the client.
+    :ivar found_version: the key's previous version, as reported to the client. It is 0 unless the write took effect
+        twice.
+    :ivar retries: how many attempts had an unknown outcome and were retried.
+    :ivar reason: why the write failed, or why an attempt had an unknown outcome.
     """
 
     number: int
@@ -68,36 +69,43 @@ class DemoWrite:
     outcome: WriteOutcome | None = None
     seq: int = 0
     found_version: int = 0
-    repeats: int = 0
+    retries: int = 0
     reason: str = ""
 
     @property
     def key(self) -> str:
-        """The key that it sets."""
+        """The key that this write sets."""
         return f"{PREFIX}{self.home}/{self.number:06}"
 
     @property
     def value(self) -> str:
-        """What it sets the key to."""
+        """The value that this write stores."""
         return f"value {self.number}"
 
     @property
     def request_id(self) -> str:
-        """By which the cluster knows a repeat."""
+        """The request ID that lets the cluster deduplicate retries of this write."""
         return f"demo-{self.number}"
 
 
 @attrs.frozen
 class Commit:
-    """A client heard "committed" from node ``by``, at a monotonic time."""
+    """A commit acknowledgement that a client received.
 
-    heard_s: float
+    :ivar received_s: the monotonic time at which it arrived.
+    :ivar by: the id of the node that sent it.
+    """
+
+    received_s: float
     by: int
 
 
 @attrs.frozen
 class WriteResponse:
-    """What came of one request: ``committed``, ``unreachable`` (it never left), or the kind of a problem document."""
+    """The result of one attempt to write.
+
+    :ivar kind: ``committed``, ``unreachable`` (the request was never sent), or the kind of a problem document.
+    """
 
     kind: str
     seq: int = 0
@@ -106,7 +114,7 @@ class WriteResponse:
 
 
 class DemoClient:
-    """Sends one write at a time; keeps a connection to every node that it has had to do with."""
+    """A blocking client that sends one write at a time, and keeps a connection to each node that it has used."""
 
     def __init__(self, nodes: Mapping[int, Api], timeout_s: float = CLIENT_TIMEOUT_S) -> None:
         self._nodes = nodes
@@ -114,7 +122,7 @@ class DemoClient:
         self._connections: dict[int, http.client.HTTPConnection] = {}
 
     def put(self, node_id: int, write: DemoWrite) -> WriteResponse:
-        """Send ``write`` to a node and wait for its answer."""
+        """Send ``write`` to a node and wait for the response."""
         try:
             connection = self._connected(node_id)
         except CommandError as failed:
@@ -123,7 +131,7 @@ class DemoClient:
         try:
             connection.request("PUT", f"/v1/kv/{quote(write.key)}?{query}", write.value.encode())
             response = connection.getresponse()
-            return _answer(response.status, json.loads(response.read()))
+            return _parse_response(response.status, json.loads(response.read()))
         except (OSError, http.client.HTTPException, ValueError, LookupError, TypeError) as error:
             self._connections.pop(node_id).close()
             return WriteResponse("outcome-unknown", reason=f"node {node_id}: {error or type(error).__name__}")
@@ -135,17 +143,17 @@ class DemoClient:
         return connection
 
 
-def _answer(status: int, document: dict[str, object]) -> WriteResponse:
+def _parse_response(status: int, document: dict[str, object]) -> WriteResponse:
     if status == 200:
         return WriteResponse("committed", int(str(document["seq"])), int(str(document["found_version"])))
     return WriteResponse(str(document["type"]).removeprefix(TYPE_PREFIX), reason=str(document["detail"]))
 
 
 class DemoLoad:
-    """The writers of all nodes.
+    """The load generator: a pacing thread, and a pool of client threads for each node.
 
-    :ivar writes: in the order in which they fell due.
-    :ivar commits: in the order in which clients heard of them.
+    :ivar writes: all writes, in the order in which they were scheduled.
+    :ivar commits: all commit acknowledgements, in the order in which they arrived.
     """
 
     def __init__(self, nodes: Mapping[int, Api], timeout_s: float = CLIENT_TIMEOUT_S) -> None:
@@ -154,7 +162,7 @@ class DemoLoad:
         self._nodes = dict(nodes)
         self._timeout_s = timeout_s
         self._lock = threading.Lock()
-        self._open = dict.fromkeys(nodes, 0)
+        self._outstanding = dict.fromkeys(nodes, 0)
         self._stopping = threading.Event()
         self._waiting: dict[int, queue.SimpleQueue[DemoWrite | None]] = {k: queue.SimpleQueue() for k in nodes}
         self._threads = [threading.Thread(target=self._pace, name="demo-pace", daemon=True)]
@@ -164,40 +172,40 @@ class DemoLoad:
                     threading.Thread(target=self._serve, args=(home,), name="demo-client", daemon=True)
                 )
 
-    # --- life --------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------
 
     def start(self) -> None:
-        """Begin to write."""
+        """Start generating writes."""
         for thread in self._threads:
             thread.start()
 
     def stop(self) -> None:
-        """Create no more writes; the clients end when all that wait are answered."""
+        """Stop generating writes. The client threads exit once the queued writes have finished."""
         self._stopping.set()
 
     def join(self) -> None:
-        """Wait until every write is answered, or given up as unknown."""
+        """Wait until every write has a final outcome."""
         for thread in self._threads:
             thread.join()
 
-    # --- what came of it ---------------------------------------------------------------
+    # --- results ------- ---------------------------------------------------------------
 
     def created(self, begin_s: float, end_s: float) -> list[DemoWrite]:
-        """The writes that fell due from ``begin_s`` to before ``end_s``."""
+        """Return the writes scheduled from ``begin_s`` up to, but not including, ``end_s``."""
         first, last = (bisect_left(self.writes, time_s, key=attrgetter("created_s")) for time_s in (begin_s, end_s))
         return self.writes[first:last]
 
     def commits_of(self, begin_s: float, end_s: float) -> list[Commit]:
-        """What clients heard from ``begin_s`` to before ``end_s``."""
-        first, last = (bisect_left(self.commits, time_s, key=attrgetter("heard_s")) for time_s in (begin_s, end_s))
+        """Return the commit acknowledgements received from ``begin_s`` up to, but not including, ``end_s``."""
+        first, last = (bisect_left(self.commits, time_s, key=attrgetter("received_s")) for time_s in (begin_s, end_s))
         return self.commits[first:last]
 
     def longest_gap_s(self, begin_s: float, end_s: float, absent: int = 0) -> float:
-        """The longest time between successive commits that lies in, or reaches into, the time given.
+        """Return the longest gap between consecutive commits that overlaps the given interval, in seconds.
 
-        :param absent: what this node said does not count.
+        :param absent: a node whose acknowledgements are ignored.
         """
-        times_s = [commit.heard_s for commit in tuple(self.commits) if commit.by != absent]
+        times_s = [commit.received_s for commit in tuple(self.commits) if commit.by != absent]
         first = max(bisect_right(times_s, begin_s) - 1, 0)
         within = [*times_s[first : bisect_left(times_s, end_s) + 1]]
         if not within or within[-1] < end_s:
@@ -207,13 +215,13 @@ class DemoLoad:
         return max(later - earlier for earlier, later in zip(within, within[1:], strict=False))
 
     def waiting(self, node_id: int) -> int:
-        """How many writes of that node's clients wait for an answer, or for a client."""
-        return self._open[node_id]
+        """Return the number of queued or outstanding writes for a node."""
+        return self._outstanding[node_id]
 
     # --- threads -----------------------------------------------------------------------
 
     def _pace(self) -> None:
-        """Create writes, each when it falls due, for one node after another."""
+        """Generate writes at a constant rate, assigning them to the nodes round-robin."""
         homes: Sequence[int] = sorted(self._waiting)
         began_s = time.monotonic()
         number = 0
@@ -227,52 +235,54 @@ class DemoLoad:
                 waiting.put(None)
 
     def _serve(self, home: int) -> None:
-        """One client of node ``home``."""
+        """Run one client thread of node ``home``."""
         client = DemoClient(self._nodes, self._timeout_s)
         while (write := self._waiting[home].get()) is not None:
-            self._carry_out(client, write)
+            self._send_with_retries(client, write)
 
-    def _carry_out(self, client: DemoClient, write: DemoWrite) -> None:
-        """Ask until somebody knows: first at home, then at the other nodes."""
+    def _send_with_retries(self, client: DemoClient, write: DemoWrite) -> None:
+        """Retry a write until its outcome is known or time runs out, trying its home node first and then the others."""
         others = sorted(set(self._nodes) - {write.home})
         give_up_at_s = time.monotonic() + self._timeout_s
-        is_open = False
+        in_doubt = False
         while True:
             for node_id in (write.home, *others):
-                answer = client.put(node_id, write)
-                if answer.kind == "committed":
-                    self._commit(write, answer, node_id)
+                response = client.put(node_id, write)
+                if response.kind == "committed":
+                    self._commit(write, response, node_id)
                     return
-                if answer.kind in _OPEN:
-                    is_open = True
-                    write.repeats += 1
-                    write.reason = f"{answer.kind}: {answer.reason}"
-                if answer.kind not in (*_OPEN, "unreachable") and not is_open:
-                    # once a request is in doubt, no later one's failure can tell what became of it
-                    self._give_up(write, WriteOutcome.FAILED, f"{answer.kind}: {answer.reason}")
+                if response.kind in _IN_DOUBT:
+                    in_doubt = True
+                    write.retries += 1
+                    write.reason = f"{response.kind}: {response.reason}"
+                if response.kind not in (*_IN_DOUBT, "unreachable") and not in_doubt:
+                    # Once an attempt is in doubt, a later attempt's failure does not prove that the write failed.
+                    self._give_up(write, WriteOutcome.FAILED, f"{response.kind}: {response.reason}")
                     return
             if time.monotonic() > give_up_at_s:
                 self._give_up(
-                    write, WriteOutcome.UNKNOWN if is_open else WriteOutcome.FAILED, f"{answer.kind}: {answer.reason}"
+                    write,
+                    WriteOutcome.UNKNOWN if in_doubt else WriteOutcome.FAILED,
+                    f"{response.kind}: {response.reason}",
                 )
                 return
             time.sleep(RETRY_PAUSE_S)
 
     def _create(self, write: DemoWrite) -> None:
         with self._lock:
-            self._open[write.home] += 1
+            self._outstanding[write.home] += 1
         self.writes.append(write)
         self._waiting[write.home].put(write)
 
-    def _commit(self, write: DemoWrite, answer: WriteResponse, by: int) -> None:
-        write.seq, write.found_version = answer.seq, answer.found_version
+    def _commit(self, write: DemoWrite, response: WriteResponse, by: int) -> None:
+        write.seq, write.found_version = response.seq, response.found_version
         with self._lock:
             self.commits.append(Commit(time.monotonic(), by))
-            self._open[write.home] -= 1
+            self._outstanding[write.home] -= 1
         write.outcome = WriteOutcome.COMMITTED
 
     def _give_up(self, write: DemoWrite, outcome: WriteOutcome, reason: str) -> None:
         write.reason = reason
         with self._lock:
-            self._open[write.home] -= 1
+            self._outstanding[write.home] -= 1
         write.outcome = outcome

@@ -1,4 +1,4 @@
-"""The whole of ``vbcast demo``: starts a cluster and its writers, goes through the absences, and compares."""
+"""The script of ``vbcast demo``: start a cluster and its load, run each absence, and compare the results."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from txvbcast.cli.tables import table
 from txvbcast.errors import VbcastError
 from txvbcast.wire.messages import Entry
 
-#: So much of a log is shown of a node that does not start.
+#: Number of log lines shown for a node that fails to start.
 _LAST_LINES = 5
-#: How long a node may take to say all it holds.
+#: Timeout for listing all keys of a node.
 _LIST_S = 10.0
 
 _HEADINGS = (
@@ -38,7 +38,7 @@ _HEADINGS = (
 
 
 def plans(nodes: int) -> list[DemoStep]:
-    """The absences, in order; the last node goes without a word, the second one says so."""
+    """Return the demo's steps in order. Node 2 is the announced follower, and the last node the unannounced one."""
     return [
         DemoStep("a", 1, AbsenceKind.ANNOUNCED, is_master=True),
         DemoStep("b", 2, AbsenceKind.ANNOUNCED, is_master=False),
@@ -48,13 +48,13 @@ def plans(nodes: int) -> list[DemoStep]:
 
 
 class Demo:
-    """One run with a cluster whose nodes do not run yet.
+    """One run of the demo, on a cluster whose nodes have not been started yet.
 
-    :ivar load: the writers.
-    :ivar of_absences: the writes that fell due during an absence; how many of them failed is in its result.
-    :ivar results: of the absences so far.
-    :ivar comparison: of everything, once it is made.
-    :ivar broken: every promise that was not kept.
+    :ivar load: the load generator.
+    :ivar absence_writes: the writes scheduled during an absence. Their failures are counted in that step's result.
+    :ivar results: the cost of each step so far.
+    :ivar comparison: the final comparison, or None until it has been made.
+    :ivar broken: a description of each failed check.
     """
 
     def __init__(self, cluster: LocalCluster, console: Console) -> None:
@@ -64,42 +64,42 @@ class Demo:
         self._cluster = cluster
         self._logs: dict[int, list[Entry]] = {}
         self._stopped = False
-        self.of_absences: set[DemoWrite] = set()
+        self.absence_writes: set[DemoWrite] = set()
         apis = {k: node.api for k, node in cluster.nodes.items()}
         self.load = DemoLoad(apis)
-        self._watch = StatusPoller(apis)
-        self._view = View(console, self._watch, self.load, cluster.nodes)
+        self._poller = StatusPoller(apis)
+        self._view = View(console, self._poller, self.load, cluster.nodes)
         self._began_s = time.monotonic()
 
     @property
     def ok(self) -> bool:
-        """Whether all was shown and every promise kept."""
+        """Whether the demo ran to the end and passed every check."""
         return self.comparison is not None and not self.broken
 
     def run(self) -> None:
-        """Show everything up to the comparison; the nodes run on after it."""
-        self._watch.start()
+        """Run all steps and the final comparison. The nodes are left running."""
+        self._poller.start()
         try:
             with self._view.shown():
-                self._go_through()
+                self._run_steps()
         except (CommandError, VbcastError, RuntimeError, TimeoutError) as error:
-            self.broken.append(f"it could not be shown to the end: {error}")
+            self.broken.append(f"the demo did not finish: {error}")
         finally:
             self.load.stop()
-            self._watch.end()
+            self._poller.end()
 
     def compare_stopped(self) -> None:
-        """The nodes have ended: the logs on their disks must be what they were before."""
+        """After the nodes have exited, check that their logs on disk still match the compared ones."""
         if self.comparison is None:
             return
         try:
             self.broken += changed_logs(self._logs, self._cluster.logs())
             self._stopped = True
         except VbcastError as error:
-            self.broken.append(f"a stopped node's log cannot be read: {error}")
+            self.broken.append(f"cannot read a stopped node's log: {error}")
 
-    def tell_result(self) -> None:
-        """Write the table, and the verdict."""
+    def print_result(self) -> None:
+        """Print the summary table and the verdict."""
         console = self._view.console
         if self.results:
             console.print()
@@ -107,42 +107,42 @@ class Demo:
         if self.comparison is not None:
             console.print()
             console.print(self._compared(self.comparison))
-        for promise in self.broken:
-            console.print(Text(f"BROKEN: {promise}", style="red"))
+        for failure in self.broken:
+            console.print(Text(f"FAILED: {failure}", style="red"))
         if self.ok:
-            console.print(Text("Every promise was kept.", style="green"))
+            console.print(Text("All checks passed.", style="green"))
 
     def strays(self) -> list[str]:
-        """Writes that were not committed although every node was normal, in words."""
+        """Describe the writes that did not commit although all nodes were normal."""
         bad = [write for write in self.load.writes if write.outcome is not WriteOutcome.COMMITTED]
         return shortened(
             [
-                f"with every node normal a client of node {write.home} heard of {write.key}: {write.reason}"
+                f"write of {write.key} through node {write.home} while all nodes were normal: {write.reason}"
                 for write in bad
-                if write not in self.of_absences
+                if write not in self.absence_writes
             ]
         )
 
     def report(self) -> dict[str, Any]:
-        """The result, ready for JSON."""
+        """Return the result as a JSON object."""
         comparison = None if self.comparison is None else attrs.asdict(self.comparison)
         steps = [{**attrs.asdict(result), "how": result.how.value} for result in self.results]
         took_ms = round((time.monotonic() - self._began_s) * 1000)
         return {"ok": self.ok, "broken": self.broken, "steps": steps, "comparison": comparison, "took_ms": took_ms}
 
-    # --- inside ------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------
 
-    def _go_through(self) -> None:
+    def _run_steps(self) -> None:
         cluster = self._cluster
         self._start_nodes()
         self.load.start()
-        rate = f"{WRITES_PER_S:.0f} writes per second go to the nodes"
-        self._view.say(f"All are normal and node {self._watch.master()} is master. From now on {rate}.")
+        rate = f"{WRITES_PER_S:.0f} writes per second"
+        self._view.narrate(f"All nodes are normal and node {self._poller.master()} is master. Sending {rate}.")
         for plan in plans(len(cluster.nodes)):
             time.sleep(CALM_S)
-            absence = StepRunner(plan, cluster, self.load, self._watch, self._view)
+            absence = StepRunner(plan, cluster, self.load, self._poller, self._view)
             result = absence.run()
-            self.of_absences.update(absence.writes)
+            self.absence_writes.update(absence.writes)
             self.results.append(result)
             self.broken += result.broken
         time.sleep(CALM_S)
@@ -150,7 +150,7 @@ class Demo:
 
     def _start_nodes(self) -> None:
         nodes = self._cluster.nodes
-        self._view.title(f"{len(nodes)} nodes start on 127.0.0.1; their files are in {self._cluster.directory}")
+        self._view.title(f"Starting {len(nodes)} nodes on 127.0.0.1; their files are in {self._cluster.directory}")
         for node in nodes.values():
             node.start()
         self._cluster.wait("every node is normal and the lowest id is master", self._has_started)
@@ -161,11 +161,11 @@ class Demo:
         for node in self._cluster.nodes.values():
             if node.process is not None and node.process.poll() is not None:
                 last = "\n".join(node.log.read_text(errors="replace").splitlines()[-_LAST_LINES:])
-                raise RuntimeError(f"node {node.node_id} did not start; the end of {node.log}:\n{last}")
-        return self._watch.master() == min(self._cluster.nodes) and self._cluster.settled()
+                raise RuntimeError(f"node {node.node_id} did not start; last lines of {node.log}:\n{last}")
+        return self._poller.master() == min(self._cluster.nodes) and self._cluster.settled()
 
     def _compare(self) -> None:
-        self._view.title("(e) The writers stop. All logs, all keys, and what every client heard are compared.")
+        self._view.title("(e) Stopping the load, and comparing all logs, all keys and the clients' results.")
         self.load.stop()
         self.load.join()
         self._cluster.wait_settled()
@@ -176,23 +176,23 @@ class Demo:
         self.broken += self.strays()
 
     def _compared(self, comparison: Comparison) -> str:
-        there = f" ({comparison.unknown_there} of them are there)" if comparison.unknown else ""
+        applied = f" ({comparison.unknown_there} of them took effect)" if comparison.unknown else ""
         found = (
-            f"{comparison.committed} writes were heard as committed, {comparison.failed} as failed, "
-            f"{comparison.unknown} stayed unknown{there}."
+            f"{comparison.committed} writes were committed, {comparison.failed} failed, and "
+            f"{comparison.unknown} had an unknown outcome{applied}."
         )
         if self.broken:
             return found
         return (
-            f"{found} Each committed one is there exactly once on every node, and none that failed.\n"
-            f"All {len(self._cluster.nodes)} logs are equal, entry by entry ({comparison.entries} each"
-            f"{', also after the nodes had ended' if self._stopped else ''}), and so are all keys."
+            f"{found} Every node applied each committed write exactly once, and no failed write.\n"
+            f"All {len(self._cluster.nodes)} logs are identical ({comparison.entries} entries each"
+            f"{', checked again after shutdown' if self._stopped else ''}), and so are all keys."
         )
 
 
 def _state(node: LocalNode) -> State:
-    answer = node.api.get("/v1/kv", {"prefix": PREFIX, "consistency": "local"}, wait_s=_LIST_S)
-    return {item["key"]: (item["value"], item["version"]) for item in answer.field("items", list)}
+    response = node.api.get("/v1/kv", {"prefix": PREFIX, "consistency": "local"}, wait_s=_LIST_S)
+    return {item["key"]: (item["value"], item["version"]) for item in response.field("items", list)}
 
 
 def _table(results: Sequence[StepCost]) -> Table:

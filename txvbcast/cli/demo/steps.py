@@ -1,4 +1,4 @@
-"""The absences of ``vbcast demo``: what is done to a node, what it cost, and what was promised about it."""
+"""The steps of ``vbcast demo``: freeze or kill a node, measure the cost, and check the guarantees."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from txvbcast.cli.demo.view import StatusPoller, View
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import POLL_INTERVAL_S, LocalCluster
 
-#: How long a node is frozen, and how long a killed one stays away.
+#: How long a node stays frozen, and how long a killed node stays down.
 FREEZE_S = 4.0
 DEAD_S = 2.0
-#: How long everything is let be before the first step, and between steps.
+#: Quiet period before the first step and between steps.
 CALM_S = 0.7
-#: The longest that the cluster may take to give its word on an announcement.
+#: Time that the cluster gets to confirm an announcement.
 CONFIRM_S = 5.0
-#: The longest that anything else may take.
+#: Timeout for all other waits.
 TIMEOUT_S = 20.0
 
 
 class AbsenceKind(enum.Enum):
-    """What is done to a node."""
+    """How a demo step takes a node out of the cluster."""
 
     ANNOUNCED = "announced"
     FROZEN = "unannounced"
@@ -36,7 +36,7 @@ class AbsenceKind(enum.Enum):
 
 @attrs.frozen
 class DemoStep:
-    """One absence to be shown."""
+    """One step of the demo: which node becomes absent, and how."""
 
     letter: str
     node_id: int
@@ -45,32 +45,34 @@ class DemoStep:
 
     @property
     def role(self) -> str:
-        """Of the node, before it goes."""
+        """The node's role before the absence: ``master`` or ``follower``."""
         return "master" if self.is_master else "follower"
 
     @property
     def title(self) -> str:
-        """What is about to happen, for people."""
+        """The heading that is printed before the step runs."""
         who = f"({self.letter}) Node {self.node_id}, {'the master' if self.is_master else 'a follower'},"
         if self.how is AbsenceKind.KILLED:
-            return f"{who} is killed with SIGKILL, and started again {DEAD_S:.0f} s later."
+            return f"{who} is killed with SIGKILL, and restarted {DEAD_S:.0f} s later."
         if self.how is AbsenceKind.FROZEN:
-            return f"{who} is frozen for {FREEZE_S:.0f} s without a word, as if by a fault."
-        return f"{who} announces that it will be frozen for {FREEZE_S:.0f} s, and is."
+            return f"{who} is frozen for {FREEZE_S:.0f} s without announcing it, as in a failure."
+        return f"{who} announces a {FREEZE_S:.0f} s freeze and is then frozen."
 
 
 @attrs.frozen
 class StepCost:
-    """What one absence cost; times in milliseconds.
+    """The measured cost of one absence. The field names are keys of the JSON report.
 
-    :ivar absent_ms: from the freeze or kill to the thaw or restart.
-    :ivar commits: that clients of the other nodes heard of meanwhile.
-    :ivar longest_gap_ms: between commits, from the announcement (or the freeze or kill) until all was as before.
-    :ivar failed, unknown: writes of that time that ended so.
-    :ivar repeated: writes of that time that were sent again because their outcome was unknown at first.
-    :ivar changes: every new master, in order, as the other nodes saw it.
-    :ivar catch_up_ms: from the thaw or restart until every other node had it for normal; None if that did not come.
-    :ivar broken: the promises that were not kept.
+    :ivar absent_ms: time from the freeze or kill to the thaw or restart.
+    :ivar commits: number of commits that the other nodes acknowledged during that time.
+    :ivar longest_gap_ms: longest gap between commits, from the start of the step until the cluster had recovered.
+    :ivar failed: number of writes in that period that failed.
+    :ivar unknown: number of writes in that period whose outcome stayed unknown.
+    :ivar repeated: number of writes in that period that were retried after an unknown outcome.
+    :ivar changes: the id of each new master, in order, as the other nodes saw it.
+    :ivar catch_up_ms: time from the thaw or restart until all other nodes saw the node as normal, or None if the
+        cluster did not recover.
+    :ivar broken: a description of each failed check.
     """
 
     step: str
@@ -92,47 +94,47 @@ class StepCost:
 
 
 class StepRunner:
-    """Carries out one :class:`DemoStep` with a running cluster under load.
+    """The runner for one :class:`DemoStep` on a cluster under load.
 
-    :ivar writes: those that fell due meanwhile; known when it has run.
+    :ivar writes: the writes scheduled during the step. Set by :meth:`run`.
     """
 
-    def __init__(self, plan: DemoStep, cluster: LocalCluster, load: DemoLoad, watch: StatusPoller, view: View) -> None:
+    def __init__(self, plan: DemoStep, cluster: LocalCluster, load: DemoLoad, poller: StatusPoller, view: View) -> None:
         self._plan = plan
         self._cluster = cluster
         self._node = cluster[plan.node_id]
         self._load = load
-        self._watch = watch
+        self._poller = poller
         self._view = view
         self.writes: list[DemoWrite] = []
         self._broken: list[str] = []
         self._change_id: int | None = None
-        self._is_over = False
+        self._recovered = False
         self._others = [k for k in cluster.nodes if k != plan.node_id]
         self._marks: dict[int, int] = {}
 
     def run(self) -> StepCost:
-        """Have it happen, and wait until all is as before, or is given up.
+        """Run the step, wait until the cluster recovers or the timeout expires, and return the cost.
 
-        :raises CommandError: the node cannot be told what it should hear.
-        :raises RuntimeError: its process has ended.
+        :raises CommandError: if a request to a node fails.
+        :raises RuntimeError: if the node's process has exited.
         """
         self._marks = {k: _newest(self._events_of(k, 0)) for k in self._cluster.nodes}
         self._view.title(self._plan.title)
-        began_s, before = time.monotonic(), self._watch.master()
+        began_s, before = time.monotonic(), self._poller.master()
         self._take_away()
         gone_s = time.monotonic()
         time.sleep(DEAD_S if self._plan.how is AbsenceKind.KILLED else FREEZE_S)
-        during = self._watch.master()
+        during = self._poller.master()
         back_s, back_unix_s = time.monotonic(), time.time()
         self._bring_back()
-        self._wait_until_as_before(back_s)
+        self._wait_for_recovery(back_s)
         ended_s = time.monotonic()
-        self.writes = self._answered(began_s, ended_s)
+        self.writes = self._finished_writes(began_s, ended_s)
         events = self._events()
         if self._plan.how is AbsenceKind.ANNOUNCED:
-            for promise in broken_promises(self._plan, self.writes, events):
-                self._break(promise)
+            for failure in violated_guarantees(self._plan, self.writes, events):
+                self._fail(failure)
         result = StepCost(
             step=self._plan.letter,
             node_id=self._plan.node_id,
@@ -143,18 +145,18 @@ class StepRunner:
             longest_gap_ms=_ms(self._load.longest_gap_s(began_s, ended_s, self._plan.node_id)),
             failed=_count(self.writes, WriteOutcome.FAILED),
             unknown=_count(self.writes, WriteOutcome.UNKNOWN),
-            repeated=sum(write.repeats > 0 for write in self.writes),
+            repeated=sum(write.retries > 0 for write in self.writes),
             master_before=before,
             master_during=during,
-            master_after=self._watch.master(),
+            master_after=self._poller.master(),
             changes=_masters(events[self._others[0]]),
             catch_up_ms=self._catch_up_ms(events, ended_s - back_s, back_unix_s),
             broken=tuple(self._broken),
         )
-        self._tell(result)
+        self._narrate_result(result)
         return result
 
-    # --- there and back ----------------------------------------------------------------
+    # --- absence and recovery ----------------------------------------------------------
 
     def _take_away(self) -> None:
         plan, node = self._plan, self._node
@@ -170,14 +172,14 @@ class StepRunner:
     def _announce(self) -> None:
         asked_s = time.monotonic()
         body = {"kind": "freeze", "expected_ms": _ms(FREEZE_S), "wait_ms": _ms(CONFIRM_S)}
-        answer = self._node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
-        self._change_id = answer.field("change_id", int)
+        response = self._node.api.send("POST", "/v1/inactive", body=body, wait_s=CONFIRM_S)
+        self._change_id = response.field("change_id", int)
         took_ms = _ms(time.monotonic() - asked_s)
-        if answer.field("confirmed", bool):
-            self._view.say(f"The cluster has confirmed it after {took_ms} ms.")
+        if response.field("confirmed", bool):
+            self._view.narrate(f"The cluster confirmed the announcement after {took_ms} ms.")
         else:
-            self._break(
-                f"the cluster did not confirm the announcement: {answer.to_json().get('unsafe') or 'no answer'}"
+            self._fail(
+                f"the cluster did not confirm the announcement: {response.to_json().get('unsafe') or 'no response'}"
             )
 
     def _bring_back(self) -> None:
@@ -194,21 +196,21 @@ class StepRunner:
         try:
             self._node.api.send("DELETE", f"/v1/inactive/{change_id}", {"outcome": "done"})
         except CommandError as failed:
-            if failed.kind != "not-found":  # else its time limit was quicker
+            if failed.kind != "not-found":  # not-found: the change has already timed out
                 raise
 
     def _is_now(self, word: str) -> None:
         self._view.processes[self._plan.node_id] = word
-        returned = "is started again" if self._plan.how is AbsenceKind.KILLED else "goes on (SIGCONT)"
-        done = {"frozen": "is frozen now (SIGSTOP)", "killed": "is dead now", "running": returned}[word]
-        self._view.say(f"Node {self._plan.node_id} {done}.")
+        returned = "has been restarted" if self._plan.how is AbsenceKind.KILLED else "has resumed (SIGCONT)"
+        done = {"frozen": "is frozen now (SIGSTOP)", "killed": "has been killed", "running": returned}[word]
+        self._view.narrate(f"Node {self._plan.node_id} {done}.")
 
-    def _wait_until_as_before(self, since_s: float) -> None:
-        """Every node normal in every node's eyes, and the lowest id master, as it was when the show began."""
+    def _wait_for_recovery(self, since_s: float) -> None:
+        """Wait until all nodes see each other as normal and the lowest id is master again."""
         master = min(self._cluster.nodes)
 
-        def is_as_before() -> bool:
-            seen = self._watch.fresh(since_s)
+        def has_recovered() -> bool:
+            seen = self._poller.fresh(since_s)
             return len(seen) == len(self._cluster.nodes) and all(
                 document["master"] == master
                 and document["state"] == "normal"
@@ -218,78 +220,78 @@ class StepRunner:
 
         what = f"every node is normal again and node {master} is master"
         try:
-            self._cluster.wait(what, is_as_before, TIMEOUT_S)
-            self._is_over = True
+            self._cluster.wait(what, has_recovered, TIMEOUT_S)
+            self._recovered = True
         except TimeoutError as error:
-            self._break(str(error))
+            self._fail(str(error))
 
-    def _answered(self, began_s: float, ended_s: float) -> list[DemoWrite]:
-        """The writes of that time, once all have an answer; a client gives up before long."""
+    def _finished_writes(self, began_s: float, ended_s: float) -> list[DemoWrite]:
+        """Wait until every write scheduled in the interval has an outcome, and return those writes."""
         writes = self._load.created(began_s, ended_s)
         while any(write.outcome is None for write in writes):
             time.sleep(POLL_INTERVAL_S)
         return writes
 
-    # --- what came of it ---------------------------------------------------------------
+    # --- results ------- ---------------------------------------------------------------
 
     def _events(self) -> dict[int, list[dict[str, Any]]]:
-        """What every node but a killed one has noted since the step began."""
-        heard = self._others if self._plan.how is AbsenceKind.KILLED else list(self._cluster.nodes)
-        return {node_id: self._events_of(node_id, self._marks[node_id] + 1) for node_id in heard}
+        """Return each node's events since the step began. A killed node is left out."""
+        node_ids = self._others if self._plan.how is AbsenceKind.KILLED else list(self._cluster.nodes)
+        return {node_id: self._events_of(node_id, self._marks[node_id] + 1) for node_id in node_ids}
 
     def _events_of(self, node_id: int, first: int) -> list[dict[str, Any]]:
         return list(self._cluster[node_id].api.events({"from": first, "follow": 0}))
 
-    def _break(self, promise: str) -> None:
-        self._broken.append(f"({self._plan.letter}) {promise}")
+    def _fail(self, failure: str) -> None:
+        self._broken.append(f"({self._plan.letter}) {failure}")
 
     def _catch_up_ms(self, events: dict[int, list[dict[str, Any]]], took_s: float, back_unix_s: float) -> int | None:
-        """From the return until the last of the others had the node for normal; at most ``took_s``."""
-        if not self._is_over:
+        """Return the time from the node's return until all others saw it as normal, or None if they never did."""
+        if not self._recovered:
             return None
         seen_s = [_normal_at_s(events[node_id], self._plan.node_id, back_unix_s) for node_id in self._others]
-        # a node that was never ordered out, for want of a quorum, is not ordered in again either
+        # Without a quorum the absence was never committed, so there is no node_normal event. Use took_s then.
         return _ms(max(took_s if time_s is None else time_s - back_unix_s for time_s in seen_s))
 
-    def _tell(self, result: StepCost) -> None:
+    def _narrate_result(self, result: StepCost) -> None:
         failed, unknown = (count or "none" for count in (result.failed, result.unknown))
-        again = f"; {result.repeated} got no answer and were sent to another node" if result.repeated else ""
-        self._view.say(f"Meanwhile the others committed {result.commits} writes. {_return(result)}")
-        self._view.say(
-            f"Longest gap between commits {result.longest_gap_ms} ms; {failed} failed, {unknown} unknown{again}."
+        again = f"; {result.repeated} got no response and were retried on another node" if result.repeated else ""
+        self._view.narrate(f"Meanwhile the others committed {result.commits} writes. {_return(result)}")
+        self._view.narrate(
+            f"Longest gap between commits: {result.longest_gap_ms} ms; {failed} failed, {unknown} unknown{again}."
         )
         if result.changes:
-            self._view.say(f"Node {result.master_before} was master, {_joined(result.changes)}.")
-        for promise in result.broken:
-            self._view.say(f"BROKEN: {promise}", "red")
+            self._view.narrate(f"Node {result.master_before} was master, {_joined(result.changes)}.")
+        for failure in result.broken:
+            self._view.narrate(f"FAILED: {failure}", "red")
 
 
-def broken_promises(
+def violated_guarantees(
     plan: DemoStep, writes: Iterable[DemoWrite], events: Mapping[int, Sequence[Mapping[str, Any]]]
 ) -> list[str]:
-    """What an announced absence cost that it should not have.
+    """Describe each guarantee that an announced absence violated.
 
-    :param writes: those that fell due from the announcement until all was as before.
-    :param events: what each node has noted in that time.
+    :param writes: the writes scheduled between the announcement and the recovery.
+    :param events: each node's events in that period, by node id.
     """
-    bad = [write for write in writes if write.outcome is not WriteOutcome.COMMITTED or write.repeats]
-    found = shortened([f"a client of node {write.home} heard of {write.key}: {write.reason}" for write in bad])
-    for node_id, noted in events.items():
-        failed = [event for event in noted if event["kind"] == "node_failed"]
-        found += [f"node {node_id} took node {event['node_id']} for failed: {event['reason']}" for event in failed]
-    expected = "one change of master there and one back" if plan.is_master else "no change of master"
-    for node_id, noted in events.items():
-        masters = _masters(noted)
+    bad = [write for write in writes if write.outcome is not WriteOutcome.COMMITTED or write.retries]
+    found = shortened([f"write of {write.key} through node {write.home}: {write.reason}" for write in bad])
+    for node_id, node_events in events.items():
+        failed = [event for event in node_events if event["kind"] == "node_failed"]
+        found += [f"node {node_id} marked node {event['node_id']} as failed: {event['reason']}" for event in failed]
+    expected = "one handover and one handback" if plan.is_master else "no change of master"
+    for node_id, node_events in events.items():
+        masters = _masters(node_events)
         there_and_back = len(masters) == 2 and masters[-1] == plan.node_id
         if node_id != plan.node_id and not (there_and_back if plan.is_master else not masters):
-            found.append(f"there was to be {expected}: node {node_id} saw {list(masters) or 'none'}")
+            found.append(f"expected {expected}, but node {node_id} saw {list(masters) or 'none'}")
     return found
 
 
 def _return(result: StepCost) -> str:
     if result.catch_up_ms is None:
         return f"Node {result.node_id} is not normal yet."
-    returned = "its start" if result.how is AbsenceKind.KILLED else "it went on"
+    returned = "its restart" if result.how is AbsenceKind.KILLED else "it resumed"
     return f"Node {result.node_id} was normal {result.catch_up_ms} ms after {returned}."
 
 
@@ -298,7 +300,7 @@ def _joined(masters: Iterable[int]) -> str:
 
 
 def _normal_at_s(events: Iterable[Mapping[str, Any]], node_id: int, since_s: float) -> float | None:
-    """When, by the wall clock, the node whose events these are first had another one for normal again."""
+    """Return the wall-clock time of the first ``node_normal`` event for ``node_id`` after ``since_s``, if any."""
     for event in events:
         if event["kind"] == "node_normal" and event["node_id"] == node_id and event["time_s"] > since_s:
             return float(event["time_s"])

@@ -1,4 +1,4 @@
-"""What a person sees of ``vbcast demo`` while it runs: every node's standing, and the commits, as they are now."""
+"""The live display of ``vbcast demo``: each node's standing and the commit rate."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from rich.text import Text
 from txvbcast.cli.demo.load import DemoLoad
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
-from txvbcast.cli.tables import table
+from txvbcast.cli.tables import standing_text, table
 
-#: How often each node is asked for its status.
-ASK_EVERY_S = 0.15
-#: How often the table on a terminal is drawn, and how often a line is written elsewhere.
+#: Interval between two status requests to a node.
+POLL_INTERVAL_S = 0.15
+#: Refresh rate of the table on a terminal, and the interval between status lines on other outputs.
 DRAWS_PER_S = 5.0
 LINE_EVERY_S = 1.0
-#: A status that is older than this is not shown as what is.
+#: A status older than this is stale and is not displayed.
 FRESH_S = 1.0
-#: Commits per second are counted over this long.
+#: Window over which the commit rate is measured.
 RATE_OVER_S = 1.0
 
-#: Columns before what is written below a title.
+#: Indentation of the text below a title.
 _INDENT = 4
 
 _HEADINGS = (">node", "process", "standing", "", ">follows", ">committed", ">commits/s", ">waiting")
@@ -38,82 +38,82 @@ _HEADINGS = (">node", "process", "standing", "", ">follows", ">committed", ">com
 
 @attrs.frozen
 class StatusSample:
-    """What a node said of the cluster, and the monotonic time at which it was asked."""
+    """A node's status, with the monotonic time at which it was requested."""
 
-    asked_s: float
+    requested_s: float
     document: Mapping[str, Any]
 
     @property
     def is_fresh(self) -> bool:
-        """Whether it may still be shown."""
-        return time.monotonic() - self.asked_s < FRESH_S
+        """Whether the status is recent enough to display."""
+        return time.monotonic() - self.requested_s < FRESH_S
 
 
 class StatusPoller:
-    """Asks every node for its status, over and over; a node that does not answer delays nobody.
+    """A poller that fetches every node's status in its own thread, so that a frozen node delays no other.
 
-    :ivar sightings: the latest of each node.
+    :ivar samples: the latest status of each node, by node id.
     """
 
     def __init__(self, apis: Mapping[int, Api]) -> None:
-        self.sightings = dict.fromkeys(apis, StatusSample(-math.inf, {}))
+        self.samples = dict.fromkeys(apis, StatusSample(-math.inf, {}))
         self._ended = threading.Event()
-        self._threads = [threading.Thread(target=self._ask, args=pair, daemon=True) for pair in apis.items()]
+        self._threads = [threading.Thread(target=self._poll, args=pair, daemon=True) for pair in apis.items()]
 
     def start(self) -> None:
-        """Begin to ask."""
+        """Start polling."""
         for thread in self._threads:
             thread.start()
 
     def end(self) -> None:
-        """Ask no more."""
+        """Stop polling."""
         self._ended.set()
 
     def fresh(self, since_s: float = 0.0) -> dict[int, Mapping[str, Any]]:
-        """What those nodes say that have answered lately, and were asked after ``since_s``."""
-        return {k: seen.document for k, seen in self.sightings.items() if seen.is_fresh and seen.asked_s > since_s}
+        """Return, by node id, the statuses that are recent and were requested after ``since_s``."""
+        return {k: seen.document for k, seen in self.samples.items() if seen.is_fresh and seen.requested_s > since_s}
 
     def master(self) -> int | None:
-        """Whom all those nodes take for master; None if nobody, or if they do not agree."""
+        """Return the master that all responding nodes agree on, or None if there is none or they disagree."""
         masters = {document["master"] for document in self.fresh().values()}
         return masters.pop() if len(masters) == 1 else None
 
-    def _ask(self, node_id: int, api: Api) -> None:
+    def _poll(self, node_id: int, api: Api) -> None:
         with api.keeping() as node:
-            while not self._ended.wait(ASK_EVERY_S):
-                asked_s = time.monotonic()
+            while not self._ended.wait(POLL_INTERVAL_S):
+                requested_s = time.monotonic()
                 try:
                     document = node.get("/v1/status").to_json()
                 except CommandError:
-                    continue  # its last sighting gets old
-                self.sightings[node_id] = StatusSample(asked_s, document)
+                    continue  # the node's last sample goes stale
+                self.samples[node_id] = StatusSample(requested_s, document)
 
 
 class View:
-    """Draws what is known now, and writes what happens.
+    """The demo's console output: a live status table and the narration.
 
-    :ivar processes: what was done to each node's process, in one word.
+    :ivar processes: the state of each node's process in one word, by node id.
     """
 
-    def __init__(self, console: Console, watch: StatusPoller, load: DemoLoad, node_ids: Iterable[int]) -> None:
+    def __init__(self, console: Console, poller: StatusPoller, load: DemoLoad, node_ids: Iterable[int]) -> None:
         self.console = console
         self.processes = dict.fromkeys(node_ids, "starting")
-        self._watch = watch
+        self._poller = poller
         self._load = load
         self._began_s = time.monotonic()
 
     def title(self, text: str) -> None:
-        """Write the first line of a step."""
+        """Print the heading of a step."""
         self.console.print()
         self.console.print(Text(text, style="bold"))
 
-    def say(self, text: str, style: str = "") -> None:
-        """Write what happened, below the title."""
+    def narrate(self, text: str, style: str = "") -> None:
+        """Print a line of narration, indented below the heading."""
         self.console.print(Padding.indent(Text(text, style=style), _INDENT))
 
     @contextmanager
     def shown(self) -> Iterator[None]:
-        """Show the state meanwhile: on a terminal a table that changes, elsewhere a line each second."""
+        """Display the cluster's status during the block: a live table on a terminal, otherwise one line per second."""
         if self.console.is_terminal and not self.console.is_dumb_terminal:
             live = Live(
                 get_renderable=self._table,
@@ -135,7 +135,7 @@ class View:
             ended.set()
             writer.join()
 
-    # --- inside ------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------
 
     def _write_lines(self, ended: threading.Event) -> None:
         while not ended.wait(LINE_EVERY_S):
@@ -143,7 +143,7 @@ class View:
             try:
                 self.console.print(Text(f"{self._total()}; {nodes}"))
             except BrokenPipeError:
-                return  # who writes what happens meets it too, and ends everything
+                return  # the main thread gets the same error on its next write, and stops the demo
 
     def _table(self) -> RenderableType:
         return Group(Text(), table(_HEADINGS, self._rows()), Text(self._total(), style="dim"), Text())
@@ -158,17 +158,17 @@ class View:
         return sum(node_id in (None, commit.by) for commit in latest) / RATE_OVER_S
 
     def _rows(self) -> list[list[object]]:
-        fresh = self._watch.fresh()
+        fresh = self._poller.fresh()
         return [self._row(node_id, process, fresh) for node_id, process in self.processes.items()]
 
     def _row(self, node_id: int, process: str, fresh: Mapping[int, Mapping[str, Any]]) -> list[object]:
-        member = _line_about(node_id, fresh)
+        member = _member_entry(node_id, fresh)
         own = fresh.get(node_id, {})
         master = own.get("master")
         return [
             node_id,
             process,
-            member.get("standing", ""),
+            standing_text(member.get("standing", "")),
             "master" if member.get("is_master") else _time_left(member),
             master if master else "",
             own.get("committed", ""),
@@ -178,19 +178,19 @@ class View:
 
 
 def _time_left(member: Mapping[str, Any]) -> str:
-    """Of an announced absence."""
+    """Format the remaining time of a member's announced absence, or return an empty string."""
     remaining_ms = member.get("remaining_ms")
     return "" if remaining_ms is None else f"{remaining_ms / 1000:.1f}s left"
 
 
 def _in_words(row: Sequence[object]) -> str:
     node_id, process, standing, more = row[:4]
-    said = f"{standing} ({more})" if more else f"{standing}"
-    return f"node {node_id} {process}{', ' if standing else ''}{said}"
+    text = f"{standing} ({more})" if more else f"{standing}"
+    return f"node {node_id} {process}{', ' if standing else ''}{text}"
 
 
-def _line_about(node_id: int, fresh: Mapping[int, Mapping[str, Any]]) -> Mapping[str, Any]:
-    """The line about a node in the status of the node that knows best: of the newest epoch, the master if it can be."""
+def _member_entry(node_id: int, fresh: Mapping[int, Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Return a member's entry from the most authoritative status: the newest epoch's, preferably the master's."""
     documents = sorted(
         fresh.values(), key=lambda document: (document["epoch"], document["master"] == document["node_id"])
     )

@@ -1,4 +1,4 @@
-"""Sets many keys, with several writes under way at a time."""
+"""Write many keys concurrently, for ``vbcast kv import``."""
 
 from __future__ import annotations
 
@@ -15,18 +15,18 @@ from txvbcast.cli.kv.jsonl import KeyLine
 from txvbcast.cli.session import printable, to_ms
 from txvbcast.cli.submit import new_request_id
 
-#: Writes that are under way at a time, each over a connection of its own.
+#: Number of concurrent writes, each on its own connection.
 WRITERS = 32
 
 
 @attrs.define(eq=False)
 class KeyWriter:
-    """Sets keys, until one cannot be set.
+    """A writer that sets many keys concurrently, and stops at the first failure.
 
-    :ivar timeout_s: for each key.
-    :ivar if_absent: leave keys alone that are there.
-    :ivar written: keys that are set.
-    :ivar left_alone: keys that were there.
+    :ivar timeout_s: the timeout for each key.
+    :ivar if_absent: whether to skip keys that already exist.
+    :ivar written: number of keys set so far.
+    :ivar left_alone: number of keys skipped because they already existed.
     """
 
     nodes: Failover
@@ -38,24 +38,24 @@ class KeyWriter:
     _lock: Lock = attrs.field(factory=Lock)
 
     def write(self, lines: Sequence[KeyLine]) -> None:
-        """Set the keys of ``lines``, each of which is there once.
+        """Set the keys in ``lines``, which must not contain a key twice.
 
-        :raises CommandError: not all are set; it says how many are.
+        :raises CommandError: if a write fails. The message says how many keys were set.
         """
-        # The largest goes first, and alone: if the cluster does not take it, nothing has been changed.
+        # Write the largest value first, on its own: if the cluster rejects its size, nothing has been changed.
         ordered = sorted(lines, key=lambda line: line.payload_bytes, reverse=True)
-        self._write_side_by_side([ordered[:1]])
-        self._write_side_by_side([ordered[first::WRITERS] for first in range(1, WRITERS + 1)])
+        self._write_concurrently([ordered[:1]])
+        self._write_concurrently([ordered[first::WRITERS] for first in range(1, WRITERS + 1)])
         if self._failures:
             raise self._failure(len(lines))
 
-    def _write_side_by_side(self, shares: Sequence[Sequence[KeyLine]]) -> None:
-        """Have a thread write each share; after Ctrl-C what is under way still gets its answers."""
-        # A pool does not wait for a thread whose start was interrupted, so none writes before all are started.
+    def _write_concurrently(self, partitions: Sequence[Sequence[KeyLine]]) -> None:
+        """Write each partition in its own thread. After Ctrl-C, wait for the outstanding writes to finish."""
+        # The pool does not wait for a thread whose start was interrupted, so no thread writes until all have started.
         started = Event()
-        with ThreadPoolExecutor(len(shares)) as pool:
+        with ThreadPoolExecutor(len(partitions)) as pool:
             try:
-                writers = [pool.submit(self._write_each, share, started) for share in shares]
+                writers = [pool.submit(self._write_each, partition, started) for partition in partitions]
                 started.set()
                 for writer in writers:
                     writer.result()
@@ -74,14 +74,14 @@ class KeyWriter:
 
     def _write_one(self, nodes: Failover, line: KeyLine) -> None:
         path, timeout_s = f"/v1/kv/{quote(line.key, safe='')}", self.timeout_s
-        named = new_request_id()  # another node may know it already
-        query = {"timeout_ms": to_ms(timeout_s), "if_version": 0 if self.if_absent else None, "request_id": named}
+        request_id = new_request_id()  # lets another node deduplicate a retry
+        query = {"timeout_ms": to_ms(timeout_s), "if_version": 0 if self.if_absent else None, "request_id": request_id}
         try:
-            nodes.ask(lambda api: api.send("PUT", path, query, line.value, timeout_s))
+            nodes.call(lambda api: api.send("PUT", path, query, line.value, timeout_s))
         except CommandError as failed:
             if "found_version" not in failed.document:
                 where = f"line {line.number}, key {printable(line.key)}"
-                self._failures.append(failed.saying(f"{where}: {failed.message}"))
+                self._failures.append(failed.with_detail(f"{where}: {failed.message}"))
                 return
             with self._lock:
                 self.left_alone += 1
@@ -90,10 +90,10 @@ class KeyWriter:
                 self.written += 1
 
     def _failure(self, keys: int) -> CommandError:
-        """The failure that leaves the most open, and how far the writes have come."""
+        """Return the error with the highest exit code, which is the least certain one, extended with the progress."""
         worst = max(self._failures, key=lambda failed: failed.code)
         so_far = f"{self.written} of {keys} keys are set"
         if self.left_alone:
-            so_far += f", {self.left_alone} were there"
+            so_far += f", {self.left_alone} already existed"
         detail = f"{worst.message}; {so_far}; the same import can be run again"
-        return worst.saying(detail, keys=keys, set=self.written, left_alone=self.left_alone)
+        return worst.with_detail(detail, keys=keys, set=self.written, left_alone=self.left_alone)

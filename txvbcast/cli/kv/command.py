@@ -1,4 +1,4 @@
-"""``vbcast kv``."""
+"""``vbcast kv``: the command group, and its commands to read, write, export and import keys."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import click
 
-from txvbcast.cli.atomic_file import whole_file
+from txvbcast.cli.atomic_file import atomic_write
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import GRACE_S, ApiResponse
 from txvbcast.cli.kv.bulk_writer import KeyWriter
@@ -30,27 +30,27 @@ from txvbcast.cli.session import (
 )
 from txvbcast.cli.submit import as_json, mode_option, new_request_id, request_id_option, timeout_option, with_request_id
 
-#: Characters of a value that a listing shows.
+#: Maximum number of characters of a value shown in a listing.
 SHOWN_CHARS = 60
 
 if_version_option = click.option(
     "--if-version",
     type=click.IntRange(0),
     metavar="N",
-    help="Only if the key has this version now; 0: only if there is no such key.",
+    help="Require the key to have version N; 0 requires that it does not exist.",
 )
 consistency_option = click.option(
     "--consistency",
     type=click.Choice(["linearizable", "local"]),
     default="linearizable",
     show_default=True,
-    help="linearizable sees every write that was answered before; local is what the node has.",
+    help="linearizable sees every acknowledged write; local reads the node's own data, which may be stale.",
 )
 
 
 @click.group()
 def kv() -> None:
-    """The built-in key-value store."""
+    """Use the built-in key-value store."""
 
 
 kv.add_command(lease)
@@ -63,7 +63,9 @@ kv.add_command(watch)
 @click.argument("key")
 @click.argument("value", required=False)
 @click.option("--file", metavar="PATH", help="Read the value from a file; - for stdin.")
-@click.option("--lease", type=LEASE_ID, metavar="ID", help="Delete the key when that lease ends.")
+@click.option(
+    "--lease", type=LEASE_ID, metavar="ID", help="Attach the key to a lease, so that it is deleted with the lease."
+)
 @if_version_option
 @mode_option
 @timeout_option
@@ -72,13 +74,13 @@ kv.add_command(watch)
 def put(
     session: CommandSession, key: str, value: str | None, file: str | None, lease: int | None, **options: Any
 ) -> None:
-    """Set KEY to VALUE; - reads it from stdin.
+    """Set KEY to VALUE, or to the contents of stdin if VALUE is -.
 
-    A value that starts with a dash goes after two dashes: vbcast kv put temperature -- -5
+    Put two dashes before a value that starts with a dash: vbcast kv put temperature -- -5
     """
     content = read_input(value, file, "value")
-    answer = _write(session, "PUT", key, content, lease=lease, **options)
-    session.emit(answer.to_json(), f"{printable(key)}: version {answer.field('version', int)}")
+    response = _write(session, "PUT", key, content, lease=lease, **options)
+    session.emit(response.to_json(), f"{printable(key)}: version {response.field('version', int)}")
 
 
 @kv.command()
@@ -89,9 +91,11 @@ def put(
 @request_id_option
 @node_command
 def delete(session: CommandSession, key: str, **options: Any) -> None:
-    """Remove KEY; exit code 1 if it is not there."""
-    answer = _write(session, "DELETE", key, None, **options)
-    session.emit(answer.to_json(), f"{printable(key)}: deleted, it had version {answer.field('found_version', int)}")
+    """Delete KEY. Exits with 1 if it does not exist."""
+    response = _write(session, "DELETE", key, None, **options)
+    session.emit(
+        response.to_json(), f"{printable(key)}: deleted, it had version {response.field('found_version', int)}"
+    )
 
 
 @kv.command()
@@ -100,15 +104,15 @@ def delete(session: CommandSession, key: str, **options: Any) -> None:
 @timeout_option
 @node_command
 def get(session: CommandSession, key: str, consistency: str, timeout: float) -> None:
-    """Print the value of KEY, byte by byte; exit code 1 if it is not there."""
+    """Print the raw value of KEY. Exits with 1 if it does not exist."""
     query = {"consistency": consistency, "timeout_ms": to_ms(timeout)}
-    answer = session.api.get(_path(key), query, timeout)
-    version, applied = answer.header_number("Vbcast-Version"), answer.header_number("Vbcast-Applied")
+    response = session.api.get(_path(key), query, timeout)
+    version, applied = response.header_number("Vbcast-Version"), response.header_number("Vbcast-Applied")
     if session.json:
-        value = as_json("value", answer.content)
+        value = as_json("value", response.content)
         session.emit({"key": text_argument(key, "key"), **value, "version": version, "applied": applied}, "")
         return
-    click.echo(answer.content, nl=sys.stdout is not None and sys.stdout.isatty())
+    click.echo(response.content, nl=sys.stdout is not None and sys.stdout.isatty())
 
 
 @kv.command(name="list")
@@ -117,15 +121,15 @@ def get(session: CommandSession, key: str, consistency: str, timeout: float) -> 
 @timeout_option
 @node_command
 def list_keys(session: CommandSession, prefix: str, consistency: str, timeout: float) -> None:
-    """List keys with their versions and the beginnings of their values."""
-    answer = session.api.get("/v1/kv", _listing_query(prefix, consistency, timeout), timeout)
-    items = answer.field("items", list)
+    """List keys with their versions and abbreviated values."""
+    response = session.api.get("/v1/kv", _listing_query(prefix, consistency, timeout), timeout)
+    items = response.field("items", list)
     if session.json:
-        session.emit(answer.to_json(), "")
+        session.emit(response.to_json(), "")
         return
-    from txvbcast.cli.tables import console, table  # not at the top: it takes long to load, and only lists need it
+    from txvbcast.cli.tables import console, table  # imported late: slow to load, and only listings need it
 
-    console().print(table((">version", "key", "value"), [_row(answer, item) for item in items]))
+    console().print(table((">version", "key", "value"), [_row(response, item) for item in items]))
 
 
 @kv.command()
@@ -135,11 +139,11 @@ def list_keys(session: CommandSession, prefix: str, consistency: str, timeout: f
 @timeout_option
 @node_command
 def export(session: CommandSession, file: str, prefix: str, consistency: str, timeout: float) -> None:
-    """Write keys and values to FILE, or to stdout, as lines of JSON.
+    """Export keys and values as JSON Lines to FILE or stdout.
 
-    Each line is {"key": ..., "value": ..., "version": N}, in the order of the keys; a value that is not UTF-8
-    stands as base64 in "value_b64". All keys are as of one moment, and they are written as they come, however many
-    there are. FILE is replaced when the export is complete; until then it stays as it was. FILE gets mode 0600.
+    Each line is {"key": ..., "value": ..., "version": N}, in key order. A value that is not UTF-8 is written as base64
+    in "value_b64". The export is a consistent view of one point in time, and is streamed, so its size is not limited.
+    FILE is replaced only when the export is complete. FILE gets mode 0600.
     """
     lines = listed(session.api, _listing_query(prefix, consistency, timeout), timeout + GRACE_S)
     if file == "-":
@@ -147,7 +151,7 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
         return
     keys = 0
     try:
-        with whole_file(file) as opened:
+        with atomic_write(file) as opened:
             for line in lines:
                 opened.write(line)
                 keys += 1
@@ -159,18 +163,18 @@ def export(session: CommandSession, file: str, prefix: str, consistency: str, ti
 
 @kv.command(name="import")
 @click.argument("file")
-@click.option("--if-absent", is_flag=True, help="Leave keys alone that are there.")
+@click.option("--if-absent", is_flag=True, help="Skip keys that already exist.")
 @timeout_option
 @node_command
 def import_keys(session: CommandSession, file: str, if_absent: bool, timeout: float) -> None:
-    """Set the keys in FILE, which has lines as vbcast kv export writes them; - for stdin.
+    """Import keys from FILE, or from stdin (-), in the format of vbcast kv export.
 
-    A line needs "key", and "value" or "value_b64"; other fields are passed over, also "version": keys get new ones.
-    If a key is there several times, its last line counts. Keys that are not in FILE stay.
+    Each line needs "key", and either "value" or "value_b64". Other fields are ignored, including "version": imported
+    keys get new versions. If a key occurs more than once, its last line wins. Keys that are not in FILE are kept.
 
-    All lines are checked, and held in memory, before the first key is set. --timeout is for each key. If --node names
-    several nodes and the one in use goes away, another one takes the rest. An import that fails on its way says how
-    many keys are set, and can be run again.
+    All lines are validated and held in memory before the first key is set. --timeout applies to each key. If --node
+    lists several nodes and the current one fails, the import continues on another. An import that fails partway reports
+    how many keys were set, and can be run again.
     """
     lines = read_key_lines(file)
     last = {line.key: line for line in lines}
@@ -179,22 +183,22 @@ def import_keys(session: CommandSession, file: str, if_absent: bool, timeout: fl
     repeated = len(lines) - len(last)
     text = f"keys set: {writer.written}"
     if if_absent:
-        text += f"; left alone, because they were there: {writer.left_alone}"
+        text += f"; existing keys skipped: {writer.left_alone}"
     if repeated:
-        text += f"; lines passed over, because a later one has the same key: {repeated}"
+        text += f"; lines overridden by a later line with the same key: {repeated}"
     session.emit({"set": writer.written, "left_alone": writer.left_alone, "repeated": repeated}, text)
 
 
 def _write_out(lines: Iterable[bytes]) -> None:
     if sys.stdout is None:
-        raise click.UsageError("the keys are to go to stdout, which is closed")
+        raise click.UsageError("cannot write the keys: stdout is closed")
     keys = 0
     try:
         for line in lines:
             sys.stdout.buffer.write(line)
             keys += 1
     except CommandError as failed:
-        raise failed.saying(f"{failed.message}; the output is not complete, it has {keys} keys") from failed
+        raise failed.with_detail(f"{failed.message}; the output is incomplete, with only {keys} keys") from failed
     finally:
         sys.stdout.buffer.flush()
 
@@ -215,12 +219,18 @@ def _write(
     request_id: str | None,
     lease: int | None = None,
 ) -> ApiResponse:
-    named = request_id or new_request_id()
-    query = {"mode": mode, "if_version": if_version, "timeout_ms": to_ms(timeout), "request_id": named, "lease": lease}
+    effective_id = request_id or new_request_id()
+    query = {
+        "mode": mode,
+        "if_version": if_version,
+        "timeout_ms": to_ms(timeout),
+        "request_id": effective_id,
+        "lease": lease,
+    }
     try:
         return session.api.send(method, _path(key), query, content, timeout)
     except CommandError as failed:
-        raise with_request_id(failed, named) from failed
+        raise with_request_id(failed, effective_id) from failed
 
 
 def _path(key: str) -> str:
@@ -229,9 +239,9 @@ def _path(key: str) -> str:
     return "/v1/kv/" + quote(text_argument(key, "key"), safe="")
 
 
-def _row(answer: ApiResponse, item: object) -> tuple[object, ...]:
+def _row(response: ApiResponse, item: object) -> tuple[object, ...]:
     if not isinstance(item, dict):
-        raise answer.not_understood("an item is not a JSON object")
+        raise response.not_understood("an item is not a JSON object")
     value = item.get("value")
     shown = "(bytes)" if value is None else str(value)
     if len(shown) > SHOWN_CHARS:

@@ -1,4 +1,4 @@
-"""Keys and their values as lines of JSON: what ``vbcast kv export`` writes and ``vbcast kv import`` reads."""
+"""The JSON Lines format that ``vbcast kv export`` writes and ``vbcast kv import`` reads."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.http_client import Api
 from txvbcast.wire.kv import put_payload
 
-#: Bad lines that are told of; the others are counted.
-TOLD_MAX = 10
+#: Maximum number of invalid lines that are listed. The rest are only counted.
+LISTED_MAX = 10
 
 _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
 @attrs.frozen
 class KeyLine:
-    """A key and its value, and the number of the line that says them."""
+    """A key and value from an import file, with their line number."""
 
     number: int
     key: str
@@ -38,13 +38,13 @@ class KeyLine:
         return len(put_payload(self.key, self.value, 0))
 
 
-# --- out -------------------------------------------------------------------------------------------
+# --- export ----------------------------------------------------------------------------------------
 
 
 def listed(api: Api, query: Mapping[str, Any], silence_s: float) -> Iterator[bytes]:
-    """A line for each key, as they come: a node writes each item of a listing on a line of its own.
+    """Stream a node's key listing as export lines. This relies on the node sending one item per line.
 
-    :raises CommandError: the node cannot be reached, says no, or has not sent all.
+    :raises CommandError: if the node is unreachable, rejects the request or sends an incomplete listing.
     """
     lines = api.lines("/v1/kv", query, silence_s)
     if next(lines, b"") != b'{"items":[\n':
@@ -54,7 +54,7 @@ def listed(api: Api, query: Mapping[str, Any], silence_s: float) -> Iterator[byt
             return
         if line != b"\n":
             yield _exported(api, line)
-    raise CommandError("unreachable", f"{api.url} ended the listing before its end")
+    raise CommandError("unreachable", f"{api.url} sent an incomplete listing")
 
 
 def _exported(api: Api, line: bytes) -> bytes:
@@ -67,24 +67,24 @@ def _exported(api: Api, line: bytes) -> bytes:
 
 def _not_a_listing(api: Api) -> CommandError:
     why = "it is not a listing of keys; is it a node of this version of txvbcast?"
-    return CommandError("not-understood", f"the answer of {api.url} is not understood: {why}")
+    return CommandError("not-understood", f"unexpected response from {api.url}: {why}")
 
 
-# --- in --------------------------------------------------------------------------------------------
+# --- import ----------------------------------------------------------------------------------------
 
 
 def read_key_lines(name: str) -> list[KeyLine]:
-    """All lines of a file (``-``: of stdin) that are not blank.
+    """Parse all non-blank lines of the file ``name``, or of stdin if it is ``-``.
 
-    :raises click.UsageError: it cannot be read.
-    :raises CommandError: there are lines that do not say a key and its value.
+    :raises click.UsageError: if the file cannot be read.
+    :raises CommandError: if any line is not a valid key and value.
     """
     found: list[KeyLine] = []
     problems: list[str] = []
     try:
         with _opened(name) as file:
             for number, line in enumerate(_lines(file), 1):
-                text = line.removeprefix(codecs.BOM_UTF8).strip()  # files that were put together have it inside, too
+                text = line.removeprefix(codecs.BOM_UTF8).strip()  # concatenated files can have a BOM on any line
                 if not text:
                     continue
                 try:
@@ -102,7 +102,7 @@ def _opened(name: str) -> Any:
     if name != "-":
         return open(name, "rb")
     if sys.stdin is None:
-        raise click.UsageError("the keys are to come from stdin, which is closed")
+        raise click.UsageError("cannot read the keys: stdin is closed")
     return nullcontext(sys.stdin.buffer)
 
 
@@ -113,47 +113,49 @@ def _lines(file: IO[bytes]) -> Iterable[bytes]:
     try:
         return (first + file.read()).decode("utf-16").encode().split(b"\n")
     except UnicodeDecodeError as error:
-        raise click.UsageError(f"the file begins as UTF-16 and is not: {error.reason}; save it as UTF-8") from error
+        raise click.UsageError(
+            f"the file starts with a UTF-16 byte order mark but is not UTF-16: {error.reason}; save it as UTF-8"
+        ) from error
 
 
 def _bad_lines(name: str, problems: list[str]) -> CommandError:
-    told = problems[:TOLD_MAX]
-    more = len(problems) - len(told)
+    shown = problems[:LISTED_MAX]
+    more = len(problems) - len(shown)
     where = "stdin" if name == "-" else name
     head = f"{where}: nothing was changed, because not every line is a JSON object with a key and its value"
     rest = [f"and {more} more"] if more else []
-    return CommandError("bad-request", "\n".join([head, *told, *rest]), {"bad_lines": len(problems)}, ExitCode.USAGE)
+    return CommandError("bad-request", "\n".join([head, *shown, *rest]), {"bad_lines": len(problems)}, ExitCode.USAGE)
 
 
 def _key_and_value(text: bytes) -> tuple[str, bytes]:
-    """What a line says.
+    """Parse one line into its key and value.
 
-    :raises ValueError: it is not a line of an export.
+    :raises ValueError: if the line is not in the export format.
     """
     document = _object(text)
     key = document.get("key")
     if not isinstance(key, str):
-        raise ValueError(f'"key" must be text, got {_shown(key)}' if "key" in document else 'there is no "key"')
+        raise ValueError(f'"key" must be a string, got {_shown(key)}' if "key" in document else '"key" is missing')
     value = _value(document)
-    put_payload(key, value)  # the rules for keys are the store's own
+    put_payload(key, value)  # validates the key by the store's own rules
     return key, value
 
 
 def _object(text: bytes) -> dict[str, Any]:
     try:
-        document = json.loads(text.decode(), object_pairs_hook=_once)
+        document = json.loads(text.decode(), object_pairs_hook=_reject_duplicates)
     except UnicodeDecodeError as error:
-        raise ValueError(f"it is not UTF-8: byte {error.start + 1} is 0x{text[error.start]:02x}") from None
+        raise ValueError(f"invalid UTF-8: byte {error.start + 1} is 0x{text[error.start]:02x}") from None
     except json.JSONDecodeError as error:
-        raise ValueError(f"it is not JSON: {error.msg} at character {error.pos + 1}") from None
+        raise ValueError(f"invalid JSON: {error.msg} at character {error.pos + 1}") from None
     except RecursionError:
-        raise ValueError("it is nested too deeply") from None
+        raise ValueError("JSON is nested too deeply") from None
     if not isinstance(document, dict):
         raise ValueError(f"expected a JSON object, got {_shown(document)}")
     return document
 
 
-def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
         names = [name for name, _ in pairs]
@@ -162,13 +164,13 @@ def _once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _value(document: Mapping[str, Any]) -> bytes:
-    """The value, as text or as base64; null is what programs write for a field that is not there."""
+    """Decode a line's text or base64 value. A null field counts as absent, since many tools write it that way."""
     text, encoded = document.get("value"), document.get("value_b64")
     if (text is None) == (encoded is None):
         raise ValueError('expected exactly one of "value" (text) and "value_b64" (base64)')
     name, given = ("value", text) if encoded is None else ("value_b64", encoded)
     if not isinstance(given, str):
-        raise ValueError(f'"{name}" must be text, got {_shown(given)}')
+        raise ValueError(f'"{name}" must be a string, got {_shown(given)}')
     if encoded is None:
         return _utf8(given)
     try:
@@ -181,10 +183,12 @@ def _utf8(text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f'"value" is not text: character {error.start + 1} is half a surrogate pair') from None
+        raise ValueError(
+            f'"value" is not valid Unicode: character {error.start + 1} is half a surrogate pair'
+        ) from None
 
 
 def _shown(found: object) -> str:
-    """``found`` as JSON, and not all of it."""
+    """Format ``found`` as JSON for an error message, truncated to 40 characters."""
     text = json.dumps(found)
     return text if len(text) <= 40 else f"{text[:37]}..."

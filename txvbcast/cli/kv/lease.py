@@ -1,4 +1,4 @@
-"""``vbcast kv lease``."""
+"""``vbcast kv lease``: grant, renew, revoke and inspect leases."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from txvbcast.config.units import format_duration
 
 
 class WholeSeconds(Duration):
-    """A duration without fractions of a second, as leases have them."""
+    """A click parameter type for a duration in whole seconds, as lease TTLs require."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """The seconds that ``value`` says."""
+        """Parse ``value`` into seconds, and reject fractions."""
         duration_s = super().convert(value, param, ctx)
         if not duration_s.is_integer():
             self.fail(f"expected whole seconds, got {value}", param, ctx)
         return duration_s
 
 
-#: The time of a lease.
+#: The parameter type of a lease's time to live.
 TTL = WholeSeconds(least_s=1.0)
 
 lease_argument = click.argument("lease_id", type=LEASE_ID, metavar="ID")
@@ -31,32 +31,41 @@ lease_argument = click.argument("lease_id", type=LEASE_ID, metavar="ID")
 
 @click.group()
 def lease() -> None:
-    """Leases: keys that go with one are deleted when nobody keeps it alive."""
+    """Manage leases, which delete their keys on expiry."""
 
 
 @lease.command()
 @click.argument("ttl", type=TTL)
-@click.option(
-    "--id", "lease_id", type=Number("a number"), metavar="ID", help="Its id; by default the node chooses one."
-)
+@click.option("--id", "lease_id", type=Number("a number"), metavar="ID", help="Lease id. Default: chosen by the node.")
 @timeout_option
 @node_command
 def grant(session: CommandSession, ttl: float, lease_id: int | None, timeout: float) -> None:
-    """Begin a lease that runs out when nobody has kept it for TTL, as 30s; print its id."""
+    """Grant a lease and print its id.
+
+    The lease expires unless it is renewed within TTL, a duration such as 30s.
+    """
     body = {"ttl_s": int(ttl), "lease": lease_id}
-    answer = session.api.send("POST", "/v1/leases", {"timeout_ms": to_ms(timeout)}, body, timeout)
-    session.emit(answer.to_json(), str(answer.field("lease", int)))
+    response = session.api.send("POST", "/v1/leases", {"timeout_ms": to_ms(timeout)}, body, timeout)
+    session.emit(response.to_json(), str(response.field("lease", int)))
 
 
-@lease.command()
+@lease.command(name="keep-alive")
 @lease_argument
 @timeout_option
 @node_command
-def keep(session: CommandSession, lease_id: int, timeout: float) -> None:
-    """Give a lease its full time anew; exit code 1 if it has run out."""
+def keep_alive(session: CommandSession, lease_id: int, timeout: float) -> None:
+    """Renew a lease once, resetting it to its full TTL.
+
+    Exits with 1 if the lease has expired.
+    """
     path = f"/v1/leases/{lease_id}/keep"
-    answer = session.api.send("POST", path, {"timeout_ms": to_ms(timeout)}, b"", timeout, changes=False)
-    session.emit(answer.to_json(), _line(answer.to_json()))
+    response = session.api.send("POST", path, {"timeout_ms": to_ms(timeout)}, b"", timeout, changes=False)
+    session.emit(response.to_json(), _line(response.to_json()))
+
+
+lease.add_command(
+    click.Command("keep", callback=keep_alive.callback, params=keep_alive.params, help="Alias for keep-alive.")
+)
 
 
 @lease.command()
@@ -64,9 +73,12 @@ def keep(session: CommandSession, lease_id: int, timeout: float) -> None:
 @timeout_option
 @node_command
 def revoke(session: CommandSession, lease_id: int, timeout: float) -> None:
-    """End a lease, and delete its keys; exit code 1 if there is none of that ID."""
-    answer = session.api.send("DELETE", f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, wait_s=timeout)
-    session.emit(answer.to_json(), f"lease {lease_id}: ended")
+    """Revoke a lease and delete its keys.
+
+    Exits with 1 if the lease does not exist.
+    """
+    response = session.api.send("DELETE", f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, wait_s=timeout)
+    session.emit(response.to_json(), f"lease {lease_id}: revoked")
 
 
 @lease.command()
@@ -74,25 +86,25 @@ def revoke(session: CommandSession, lease_id: int, timeout: float) -> None:
 @timeout_option
 @node_command
 def show(session: CommandSession, lease_id: int, timeout: float) -> None:
-    """Tell how long a lease has still to run, and its keys."""
-    answer = session.api.get(f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, timeout)
-    keys = [printable(str(key.get("key", f"(base64) {key.get('key_b64')}"))) for key in answer.objects("keys")]
-    session.emit(answer.to_json(), "\n".join([_line(answer.to_json()), *keys]))
+    """Show a lease's remaining time and its keys."""
+    response = session.api.get(f"/v1/leases/{lease_id}", {"timeout_ms": to_ms(timeout)}, timeout)
+    keys = [printable(str(key.get("key", f"(base64) {key.get('key_b64')}"))) for key in response.objects("keys")]
+    session.emit(response.to_json(), "\n".join([_line(response.to_json()), *keys]))
 
 
 @lease.command(name="list")
 @timeout_option
 @node_command
 def list_leases(session: CommandSession, timeout: float) -> None:
-    """List all leases, the one first that runs out first."""
-    answer = session.api.get("/v1/leases", {"timeout_ms": to_ms(timeout)}, timeout)
-    leases = answer.objects("leases")
-    session.emit(answer.to_json(), "\n".join(map(_line, leases)) or "there are no leases")
+    """List all leases, soonest expiry first."""
+    response = session.api.get("/v1/leases", {"timeout_ms": to_ms(timeout)}, timeout)
+    leases = response.objects("leases")
+    session.emit(response.to_json(), "\n".join(map(_line, leases)) or "there are no leases")
 
 
 def _line(document: dict[str, Any]) -> str:
-    """A lease, for people."""
+    """Format a lease as one line of text."""
     full_s, left_ms = document.get("ttl_s"), document.get("left_ms")
     if not isinstance(full_s, int) or not isinstance(left_ms, int):
-        raise CommandError("not-understood", f"the node says of a lease: {document}")
+        raise CommandError("not-understood", f"unexpected lease description from the node: {document}")
     return f"lease {document.get('lease')}: {format_duration(left_ms // 1000)} of {format_duration(full_s)} left"

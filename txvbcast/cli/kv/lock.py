@@ -1,4 +1,4 @@
-"""``vbcast kv lock``."""
+"""``vbcast kv lock``: run a command while holding a distributed lock."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import ApiResponse
 from txvbcast.cli.kv.keepalive import RenewedLease
 from txvbcast.cli.kv.lease import TTL
-from txvbcast.cli.kv.watch import AGAIN_S, KeyEvents
+from txvbcast.cli.kv.watch import RETRY_S, KeyEvents
 from txvbcast.cli.session import DURATION, CommandSession, node_command, printable, text_argument
 from txvbcast.cli.submit import new_request_id
 from txvbcast.cli.subprocesses import CommandRun
@@ -30,11 +30,11 @@ from txvbcast.runtime.threads import wait_interruptibly
 
 @attrs.frozen
 class LockPosition:
-    """That of a key among all that wait for a lock: the first one created has it.
+    """A key's position in the queue for a lock. The key that was created first holds the lock.
 
     :ivar token: the revision at which the key was created.
-    :ivar before: the key that has to go before; None: there is none.
-    :ivar seq: the entry of the log as of which that is so.
+    :ivar before: the key directly ahead in the queue, or None if this key holds the lock.
+    :ivar seq: the log position at which the queue was read.
     """
 
     token: int
@@ -43,7 +43,7 @@ class LockPosition:
 
 
 class CommandLock:
-    """A key with a lease, below the name of the lock: as ``etcdctl lock`` has it, so both respect each other."""
+    """A lock implemented as a leased key under the lock's name. It is compatible with ``etcdctl lock``."""
 
     def __init__(self, nodes: Failover, name: str, lease: RenewedLease) -> None:
         self._nodes = nodes
@@ -51,61 +51,66 @@ class CommandLock:
         self._lease = lease
         self.key = f"{name}/{lease.id:x}"
 
-    def take(self, wait_s: float | None) -> int:
-        """Wait for the lock; its fencing token.
+    def acquire(self, wait_s: float | None) -> int:
+        """Wait for the lock, and return its fencing token.
 
-        :raises CommandError: somebody else has it for longer than ``wait_s``, or the lease was lost.
+        :raises CommandError: if the lock is not free within ``wait_s``, or the lease is lost.
         """
         until_s = None if wait_s is None else time.monotonic() + wait_s
         put = {"put": self.key, "value": f"{socket.gethostname()}, process {os.getpid()}", "lease": self._lease.id}
-        place = self._place([{"key": self.key, "version": 0}], [put])
-        while place.before is not None:
+        position = self._position([{"key": self.key, "version": 0}], [put])
+        while position.before is not None:
             left_s = None if until_s is None else until_s - time.monotonic()
             if left_s is not None and left_s <= 0:
-                raise self._taken(place.before, wait_s or 0.0)
-            self._wait(str(place.before["key"]), place.seq + 1, left_s)
-            place = self._place([], [])
-        return place.token
+                raise self._taken(position.before, wait_s or 0.0)
+            self._wait(str(position.before["key"]), position.seq + 1, left_s)
+            position = self._position([], [])
+        return position.token
 
-    def _place(self, conditions: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]) -> LockPosition:
-        """Do ``steps`` if the conditions hold, and look where this key stands."""
-        look = {"list": f"{self._name}/"}
-        body = {"if": conditions, "then": [*steps, look], "else": [look]}
+    def _position(self, conditions: Sequence[Mapping[str, Any]], steps: Sequence[Mapping[str, Any]]) -> LockPosition:
+        """Run ``steps`` if the conditions hold, and return this key's position in the queue."""
+        list_queue = {"list": f"{self._name}/"}
+        body = {"if": conditions, "then": [*steps, list_queue], "else": [list_queue]}
         query = {"request_id": new_request_id()}
-        answer = self._nodes.ask(lambda api: api.send("POST", "/v1/kv", query, body))
-        return self._read(answer)
+        response = self._nodes.call(lambda api: api.send("POST", "/v1/kv", query, body))
+        return self._read(response)
 
-    def _read(self, answer: ApiResponse) -> LockPosition:
-        listed = answer.objects("results")[-1]
+    def _read(self, response: ApiResponse) -> LockPosition:
+        listed = response.objects("results")[-1]
         if listed.get("more"):
-            raise CommandError("overloaded", f"too many wait for the lock {self._name!r}: try again later")
+            raise CommandError(
+                "overloaded", f"too many clients are waiting for the lock {self._name!r}: try again later"
+            )
         created = {item["create_revision"]: item for item in listed["items"]}
         token = next((revision for revision, item in created.items() if item.get("key") == self.key), None)
         if token is None:
             raise CommandError(
-                "aborted", f"the lock {self._name!r} was not got: {self._lease.lost or 'the lease has ended'}"
+                "aborted",
+                f"cannot acquire lock {self._name!r}: {self._lease.lost or 'the lease has expired or was revoked'}",
             )
         before = max((revision for revision in created if revision < token), default=None)
-        return LockPosition(token, None if before is None else created[before], answer.field("seq", int))
+        return LockPosition(token, None if before is None else created[before], response.field("seq", int))
 
     def _taken(self, holder: Mapping[str, Any], wait_s: float) -> CommandError:
         who = holder.get("value") or f"the key {holder.get('key')}"
-        facts = {"lock": self._name, "holder": who}
+        fields = {"lock": self._name, "holder": who}
         waited = f" after {format_duration(wait_s)}" if wait_s else ""
-        return CommandError("aborted", f"the lock {self._name!r} is not free{waited}: {who} is before", facts)
+        return CommandError(
+            "aborted", f"the lock {self._name!r} is not free{waited}: {who} is ahead in the queue", fields
+        )
 
     def _wait(self, key: str, first: int, left_s: float | None) -> None:
-        """Return when ``key`` may be gone since the entry ``first``, the lease is lost, or the time is over."""
+        """Wait until ``key`` may have been deleted at or after seq ``first``, the lease is lost, or time runs out."""
         over = threading.Event()
 
         def follow() -> None:
             try:
                 for event in KeyEvents(self._nodes.api, key, first):
-                    changes = event.get("changes", [{"key": key}])  # a gap says nothing of it: look again
+                    changes = event.get("changes", [{"key": key}])  # after a gap, check the key again
                     if any(change.get("key") == key and not change.get("version") for change in changes):
                         break
             except CommandError:
-                time.sleep(AGAIN_S)
+                time.sleep(RETRY_S)
             over.set()
 
         threading.Thread(target=follow, daemon=True).start()
@@ -115,22 +120,22 @@ class CommandLock:
 
 @click.command(context_settings={"allow_interspersed_args": False})
 @click.option(
-    "--ttl", type=TTL, default="20s", show_default=True, help="So long after its holder has died the lock is free."
+    "--ttl", type=TTL, default="20s", show_default=True, help="Time after which a dead holder's lock is released."
 )
-@click.option("--wait", type=DURATION, metavar="DURATION", help="How long to wait for the lock; default: for ever.")
+@click.option("--wait", type=DURATION, metavar="DURATION", help="Time to wait for the lock. Default: no limit.")
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, metavar="-- CMD...")
 @node_command
 def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: float, wait: float | None) -> int:
-    """Run CMD while nobody else has the lock NAME.
+    """Run CMD while holding the lock NAME.
 
-    Exits with CMD's own code if it ran; 1 if the lock was not free in time. CMD gets SIGTERM when the lock is lost.
-    With --json CMD's output goes to stderr.
+    Exits with CMD's exit code if CMD ran, and with 1 if the lock was not free in time. CMD gets SIGTERM if the lock is
+    lost. With --json, CMD's output goes to stderr.
 
-    A lock alone makes nothing safe: a machine that is stopped loses it, and goes on later as if it had it. So CMD
-    finds a number in $VBCAST_LOCK_TOKEN that is higher for each holder. Have it send that with whatever it does, and
-    have the receiver refuse lower numbers than it has seen. Changes of keys can have the condition that the key in
-    $VBCAST_LOCK_KEY is still there: see vbcast kv txn.
+    A lock alone does not guarantee mutual exclusion: a paused machine can lose the lock and later resume as if it still
+    held it. CMD therefore gets a fencing token in $VBCAST_LOCK_TOKEN, which increases with each holder. Send the token
+    with every request, and make the receiver reject tokens lower than the highest it has seen. For writes to the
+    key-value store, add the condition that the key in $VBCAST_LOCK_KEY still exists: see vbcast kv txn.
     """
     name, command = text_argument(name, "name of the lock"), _without_dashes(command)
     if not name:
@@ -138,9 +143,9 @@ def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: floa
     with RenewedLease(session.nodes, ttl) as lease:
         signal.signal(signal.SIGTERM, _end)
         held = CommandLock(session.nodes, name, lease)
-        token = held.take(wait)
-        told = {"VBCAST_LOCK_KEY": held.key, "VBCAST_LOCK_TOKEN": str(token)}
-        run = CommandRun(command, session.json, told)
+        token = held.acquire(wait)
+        environment = {"VBCAST_LOCK_KEY": held.key, "VBCAST_LOCK_TOKEN": str(token)}
+        run = CommandRun(command, session.json, environment)
         lease.when_lost(run.end)
         code = run.run()
     if lease.lost:
@@ -152,18 +157,18 @@ def lock(session: CommandSession, name: str, command: tuple[str, ...], ttl: floa
 
 
 def _without_dashes(command: tuple[str, ...]) -> tuple[str, ...]:
-    """The command behind the two dashes, which click leaves there: it stops reading at the name of the lock.
+    """Strip the leading ``--``, which click leaves in place because it stops parsing at the lock's name.
 
-    :raises click.UsageError: there is none, or an option of this command stands there.
+    :raises click.UsageError: if the command is missing or starts with an option.
     """
     if command[0] != "--" and command[0].startswith("-"):
-        raise click.UsageError(f"{command[0]} stands behind the name of the lock: options go before it")
+        raise click.UsageError(f"{command[0]} follows the lock name: put options before the name")
     words = command[1:] if command[0] == "--" else command
     if not words:
-        raise click.UsageError("the command is missing behind --")
+        raise click.UsageError("the command is missing after --")
     return words
 
 
 def _end(number: int, frame: FrameType | None) -> NoReturn:
-    """SIGTERM while this process waits: let go of the place among those who wait, as Ctrl-C does."""
+    """Exit on SIGTERM while waiting, so that the queue position is released as it is on Ctrl-C."""
     sys.exit(128 + number)

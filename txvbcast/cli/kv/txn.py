@@ -1,4 +1,4 @@
-"""``vbcast kv txn``."""
+"""``vbcast kv txn``: run a conditional multi-key transaction."""
 
 from __future__ import annotations
 
@@ -19,40 +19,40 @@ from txvbcast.cli.submit import mode_option, new_request_id, request_id_option, 
 @request_id_option
 @node_command
 def txn(session: CommandSession, file: str, mode: str, timeout: float, request_id: str | None) -> int:
-    """Do several things to keys as one change, if some conditions hold; FILE says what, - is stdin.
+    """Run the conditional transaction in FILE, or on stdin (-), atomically.
 
     \b
-    FILE is JSON; all three parts may be left out:
+    FILE is JSON, and all three parts are optional:
       {"if":   [{"key": "leader", "version": 0}],
        "then": [{"put": "leader", "value": "node1"}, {"list": "jobs/"}],
        "else": [{"get": "leader"}]}
 
-    A condition names a key, or a prefix for all keys that start with it, and one of version, revision,
-    create_revision, writes, lease and value; "relation" is =, !=, < or >. A step is one of put (with value and perhaps
-    lease), get, list, delete and delete_prefix.
+    A condition names a key or a prefix, and one of version, revision, create_revision, writes, lease and value. Its
+    "relation" is =, !=, < or >. An operation is one of put (with value and an optional lease), get, list, delete and
+    delete_prefix.
 
-    Exit code 1 if the conditions did not hold: then "else" was done.
+    Exits with 1 if the conditions did not hold, in which case "else" was run.
     """
     content = read_input(None, file, "transaction")
-    named = request_id or new_request_id()
-    query = {"mode": mode, "timeout_ms": to_ms(timeout), "request_id": named}
+    effective_id = request_id or new_request_id()
+    query = {"mode": mode, "timeout_ms": to_ms(timeout), "request_id": effective_id}
     try:
-        answer = session.api.send("POST", "/v1/kv", query, content, timeout)
+        response = session.api.send("POST", "/v1/kv", query, content, timeout)
     except CommandError as failed:
-        raise with_request_id(failed, named) from failed
-    succeeded, results = answer.field("succeeded", bool), answer.objects("results")
-    what = "the conditions hold" if succeeded else "the conditions do not hold"
-    lines = [what, *(line for result in results for line in _lines(result))]
-    session.emit(answer.to_json(), "\n".join(lines))
+        raise with_request_id(failed, effective_id) from failed
+    succeeded, results = response.field("succeeded", bool), response.objects("results")
+    verdict = "the conditions hold" if succeeded else "the conditions do not hold"
+    lines = [verdict, *(line for result in results for line in _lines(result))]
+    session.emit(response.to_json(), "\n".join(lines))
     return ExitCode.DONE if succeeded else ExitCode.REFUSED
 
 
 def _lines(result: dict[str, Any]) -> Iterator[str]:
-    """What came of a step, for people."""
+    """Format the result of one operation for display."""
     if "deleted" in result:
         yield f"deleted: {result['deleted']}"
     elif "forgotten" in result:
-        yield "(what was read is not known any more)"
+        yield "(the result of this read is no longer available)"
     elif "items" in result:
         yield from (_line(item) for item in result["items"])
         if result.get("more"):
@@ -62,9 +62,9 @@ def _lines(result: dict[str, Any]) -> Iterator[str]:
 
 
 def _line(key: dict[str, Any]) -> str:
-    """A key, for people."""
+    """Format a key, with its version and value, as one line of text."""
     name = key.get("key", f"(base64) {key.get('key_b64')}")
     if not key.get("version"):
-        return printable(f"{name}: not there")
+        return printable(f"{name}: not found")
     value = key.get("value", "(bytes)" if "value_b64" in key else None)
     return printable(f"{name}: version {key['version']}" + ("" if value is None else f"  {value}"))

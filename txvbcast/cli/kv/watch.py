@@ -1,4 +1,4 @@
-"""``vbcast kv watch``."""
+"""``vbcast kv watch``: stream changes to keys."""
 
 from __future__ import annotations
 
@@ -15,17 +15,17 @@ from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import STREAM_SILENCE_S, Api, ApiResponse
 from txvbcast.cli.session import CommandSession, Number, node_command, prefix_option, printable, text_argument
 
-#: After all nodes have ended a watch, the first is asked again this soon.
-AGAIN_S: Final = 0.5
-SEQ = Number("the seq of an entry of the log, a number as a watch shows it, or 0", least=0)
+#: Delay before retrying after a watch has ended on all nodes.
+RETRY_S: Final = 0.5
+SEQ = Number("a log position (seq) as printed by a watch, or 0", least=0)
 
 
 @attrs.define
 class KeyEvents:
-    """What becomes of the keys that start with ``prefix``, as one node tells it.
+    """An iterable over the events for keys that start with ``prefix``, streamed from one node.
 
-    :ivar first: the entry of the log from which on nothing has been told yet; None: the node has not said so much.
-    :ivar has_begun: a node has told something, if only where it begins.
+    :ivar first: the seq at which to start or resume, or None to start with new events.
+    :ivar has_begun: whether a node has sent anything, even if only its starting position.
     """
 
     api: Api
@@ -34,9 +34,9 @@ class KeyEvents:
     has_begun: bool = False
 
     def __iter__(self) -> Iterator[dict[str, Any]]:
-        """The documents of the events, until the node ends the stream; an entry that comes in parts is one.
+        """Yield events until the node ends the stream. An entry that arrives in parts is merged into one event.
 
-        :raises CommandError: the node cannot be reached, says no, or does not give a sign of life any more.
+        :raises CommandError: if the node is unreachable, rejects the watch or stops sending keep-alives.
         """
         query = {"watch": 1, "prefix": self.prefix, "from": self.first}
         seen: int | None = None
@@ -59,53 +59,53 @@ class KeyEvents:
 
 @click.command()
 @prefix_option
-@click.option("--from", "first", type=SEQ, metavar="SEQ", help="Begin with that entry of the log.")
+@click.option("--from", "first", type=SEQ, metavar="SEQ", help="Start at this log position.")
 @node_command
 def watch(session: CommandSession, prefix: str, first: int | None) -> None:
-    """Show what becomes of keys, until Ctrl-C.
+    """Print changes to keys as they happen, until Ctrl-C.
 
-    Each line begins with the seq of the entry of the log that has changed the key, which is its version. Without
-    --from the watch begins with what happens from now on; with --from 0 it begins with the first change that is known.
-    With --json each entry is one line. If --node names several nodes and the one in use goes away, another one goes on.
+    Each line starts with the seq of the log entry that changed the key, which is also the key's version. Without
+    --from, only new changes are shown. With --from 0, the watch starts at the oldest retained change. With --json, each
+    log entry is one line. If --node lists several nodes and the current one fails, the watch resumes on another.
     """
     events = KeyEvents(session.api, text_argument(prefix, "prefix"), first)
     with suppress(KeyboardInterrupt):
         while True:
             events.has_begun = False
             try:
-                session.nodes.ask(partial(_tell, session, events))
+                session.nodes.call(partial(_print_events, session, events))
             except CommandError as failed:
                 if not (events.has_begun and session.nodes.has_others):
-                    raise failed.saying(f"{failed.message}{_how_to_go_on(events)}") from failed
-            time.sleep(AGAIN_S)
+                    raise failed.with_detail(f"{failed.message}{_resume_hint(events)}") from failed
+            time.sleep(RETRY_S)
 
 
-def _tell(session: CommandSession, events: KeyEvents, api: Api) -> NoReturn:
-    """Show what one node tells.
+def _print_events(session: CommandSession, events: KeyEvents, api: Api) -> NoReturn:
+    """Print the events from one node until its stream ends.
 
-    :raises CommandError: it does not go on.
+    :raises CommandError: always, when the stream ends or fails.
     """
     events.api = api
     for event in events:
         session.emit(event, "\n".join(_lines(event)))
-    raise CommandError("unreachable", f"{api.url} ended the watch: it is stopping")
+    raise CommandError("unreachable", f"{api.url} ended the watch: the node is shutting down")
 
 
-def _how_to_go_on(events: KeyEvents) -> str:
-    return "" if events.first is None else f"; go on with --from {events.first}, on any node"
+def _resume_hint(events: KeyEvents) -> str:
+    return "" if events.first is None else f"; resume with --from {events.first} on any node"
 
 
 def _lines(event: dict[str, Any]) -> list[str]:
-    """An event for people."""
+    """Format a watch event for display, one line per changed key."""
     if event.get("kind") == "gap":
         asked, oldest = event.get("asked"), event.get("oldest")
         if isinstance(asked, int) and isinstance(oldest, int) and asked > oldest:
             return [f"(seq {asked} is beyond the end of the log; the cluster may have been restored: list the keys)"]
-        return [f"(entries {asked} to {oldest}, that one excluded, are not known any more: list the keys)"]
-    return [printable(f"{event.get('seq'):>8}  {_said(change)}") for change in event.get("changes", ())]
+        return [f"(entries from {asked} to before {oldest} have been compacted: list the keys)"]
+    return [printable(f"{event.get('seq'):>8}  {_format_change(change)}") for change in event.get("changes", ())]
 
 
-def _said(change: dict[str, Any]) -> str:
+def _format_change(change: dict[str, Any]) -> str:
     key = change.get("key", f"(base64) {change.get('key_b64')}")
     if not change.get("version"):
         return f"deleted  {key}"
