@@ -1,7 +1,8 @@
-"""Plays ``vmtoolsd --cmd RPC`` with a folder for the host: what it remembers, what it has to tell, how it behaves.
+"""A fake ``vmtoolsd --cmd RPC`` that keeps the simulated host's state in ``host.json`` in a given directory.
 
-``host.json``: tokens, queue, acknowledged, calls, behaviour.  Replies and errors have the shapes of the real host's,
-as public scripts for it show them; like the real program it says errors on its standard error.
+The file holds the tokens, the event queue, the acknowledged operations, a log of calls and the faults to inject.
+Replies and errors match the real host's, as seen in public scripts. Like the real program, this one prints errors to
+stderr.
 """
 
 import fcntl
@@ -21,12 +22,12 @@ def refuse(rpc: str, why: str) -> None:
 
 
 def misbehave(behaviour: str) -> None:
-    """Whatever else a program may do."""
+    """Inject the named fault, or print ``behaviour`` itself as the reply. Do nothing if it is empty."""
     if behaviour == "hang":
         time.sleep(1000)
     elif behaviour == "fail":
         sys.exit(3)
-    elif behaviour == "outside":  # what vmtoolsd 12.2.0 does on a machine that is not a guest of VMware's
+    elif behaviour == "outside":  # what vmtoolsd 12.2.0 does outside a VMware guest
         sys.exit(1)
     elif behaviour == "complain":
         sys.exit("Unable to send command to VMware hypervisor.")
@@ -59,7 +60,7 @@ def main(folder: str, option: str, text: str) -> None:
 
 
 def decide(host: dict, rpc: str, given: dict):  # type: ignore[no-untyped-def, type-arg]
-    """What the host does and says."""
+    """Apply an RPC to the host's state, and return a function that prints the reply."""
     if not host["enabled"]:
         return lambda: refuse(rpc, "VM operation notification not enabled on this VM")
     if rpc == "register":

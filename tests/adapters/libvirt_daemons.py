@@ -1,7 +1,7 @@
-"""Two libvirt daemons that do not know of each other, with real QEMU, for tests of migrations on one machine.
+"""Two independent libvirt daemons with real QEMU, for testing migrations on one machine.
 
-Each is the daemon of an unprivileged user's session, with its own idea of which host it is, in namespaces of its own:
-hooks are looked for in ``/etc/libvirt``, which there is an empty place; and all its guests end with it.
+Each is an unprivileged session daemon with its own host UUID, and runs in its own namespaces. That gives it an empty
+``/etc/libvirt`` for hooks, and makes all its guests exit with it.
 """
 
 from __future__ import annotations
@@ -32,17 +32,17 @@ try:
 except ModuleNotFoundError:
     libvirt = None
 
-#: How long anything of a daemon may take before it is given up.
+#: Timeout for any operation of a daemon.
 TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.02
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 VBCAST = str(Path(sys.executable).with_name("vbcast"))
-#: Namespaces of its own, in which this user is not root but has root's rights, until they are dropped.
-APART = (
+#: A command prefix that creates new namespaces, in which the user is not root but has all capabilities.
+UNSHARE = (
     "unshare", "--user", "--map-user=1000", "--map-group=1000", "--keep-caps",
     "--mount", "--pid", "--fork", "--kill-child", "--mount-proc",
 )  # fmt: skip
-POWERLESS = ("setpriv", "--inh-caps=-all", "--ambient-caps=-all")
+DROP_CAPABILITIES = ("setpriv", "--inh-caps=-all", "--ambient-caps=-all")
 EMPTY_HOOKS = "mount -t tmpfs tmpfs /etc/libvirt; mkdir -p /etc/libvirt/hooks/qemu.d"
 
 GUEST = "guest1"
@@ -61,15 +61,15 @@ DIMM = "<memory model='dimm'><target><size unit='MiB'>128</size><node>0</node></
 
 
 def guest_xml(memory_mib: int = 64, name: str = GUEST, uuid: str = GUEST_UUID) -> str:
-    """A guest without an operating system."""
+    """Return the XML of a guest without an operating system."""
     return _GUEST.format(name=name, uuid=uuid, memory_mib=memory_mib, maximum_mib=memory_mib + 1024)
 
 
 def guest_processes(*arguments: str) -> list[int]:
-    """The processes of QEMU that have these arguments, such as a guest's UUID."""
+    """Return the IDs of the QEMU processes that have all these arguments, such as a guest's UUID."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):  # it has ended meanwhile
+        with suppress(OSError):  # the process has exited meanwhile
             words = path.read_bytes().decode(errors="replace").split("\0")
             if "qemu-system" in words[0] and set(arguments) <= set(words):
                 found.append(int(path.parent.name))
@@ -78,23 +78,19 @@ def guest_processes(*arguments: str) -> list[int]:
 
 @functools.cache
 def missing() -> str:
-    """Why these daemons cannot be had here; empty if they can."""
+    """Return why the daemons cannot run on this machine, or an empty string if they can."""
     if libvirt is None:
         return "the Python module libvirt is not installed"
     for program in ("libvirtd", "qemu-system-x86_64", "setpriv", "unshare"):
         if shutil.which(program, path=PATH) is None:
             return f"{program} is not installed"
     if not Path("/etc/libvirt").is_dir():
-        return "there is no directory /etc/libvirt, over which an empty one could be laid"
-    return machine.failure((*APART, "sh", "-ec", f"{EMPTY_HOOKS}; exec {shlex.join(POWERLESS)} true"))
+        return "/etc/libvirt does not exist, so an empty directory cannot be mounted on it"
+    return machine.failure((*UNSHARE, "sh", "-ec", f"{EMPTY_HOOKS}; exec {shlex.join(DROP_CAPABILITIES)} true"))
 
 
 def require(reason: str) -> None:
-    """Skip a test for a reason, if there is one; where nothing may be missing that is a failure.
-
-    :raises unittest.SkipTest: there is a reason, on another machine.
-    :raises AssertionError: there is one.
-    """
+    """Skip the test if ``reason`` is not empty. On the reference machine, which must run every test, fail instead."""
     if reason and machine.is_reference():
         raise AssertionError(reason)
     if reason:
@@ -103,9 +99,9 @@ def require(reason: str) -> None:
 
 @attrs.define(eq=False)
 class Daemon:
-    """One daemon: its files and, while it runs, its process.
+    """A libvirt daemon's files and, while it runs, its process.
 
-    :ivar hook: what it runs as its hook for QEMU, if that file is there when it is started.
+    :ivar hook: the path of its QEMU hook, which is installed if the file exists when the daemon starts.
     """
 
     directory: Path
@@ -125,7 +121,7 @@ class Daemon:
         return f"qemu+unix:///session?socket={self.socket}"
 
     def start(self) -> None:
-        """Start it, and wait until it can be connected to."""
+        """Start the daemon, and wait until it accepts connections."""
         for name in ("run", "conf/libvirt", "cache", "data", "sock"):
             (self.directory / name).mkdir(parents=True, exist_ok=True)
         (self.directory / "conf/libvirt/libvirtd.conf").write_text(
@@ -135,24 +131,24 @@ class Daemon:
         (self.directory / "conf/libvirt/qemu.conf").write_text('stdio_handler = "file"\nsecurity_driver = "none"\n')
         self.socket.unlink(missing_ok=True)
         self.process = subprocess.Popen(
-            [*APART, "sh", "-ec", self._script()],
+            [*UNSHARE, "sh", "-ec", self._script()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
         )
-        self.wait("it can be connected to", self._answers)
+        self.wait("the daemon accepts connections", self._accepts_connections)
 
     def _script(self) -> str:
-        places = {"HOME": "", "XDG_RUNTIME_DIR": "run", "XDG_CONFIG_HOME": "conf", "XDG_CACHE_HOME": "cache"}
-        variables = [f"{name}={self.directory / place}" for name, place in places.items()]
+        subdirectories = {"HOME": "", "XDG_RUNTIME_DIR": "run", "XDG_CONFIG_HOME": "conf", "XDG_CACHE_HOME": "cache"}
+        variables = [f"{name}={self.directory / subdirectory}" for name, subdirectory in subdirectories.items()]
         variables += [f"PATH={PATH}", f"XDG_DATA_HOME={self.directory / 'data'}"]
         configuration = str(self.directory / "conf/libvirt/libvirtd.conf")
-        daemon = shlex.join(["env", "-i", *variables, *POWERLESS, "libvirtd", "-f", configuration])
+        daemon = shlex.join(["env", "-i", *variables, *DROP_CAPABILITIES, "libvirtd", "-f", configuration])
         hook = shlex.quote(str(self.hook))
-        give = f"if [ -e {hook} ]; then cp {hook} /etc/libvirt/hooks/qemu.d/vbcast; fi"
-        return f"{EMPTY_HOOKS}; {give}; {daemon}; exit $?"  # it stays, to be the first process
+        install_hook = f"if [ -e {hook} ]; then cp {hook} /etc/libvirt/hooks/qemu.d/vbcast; fi"
+        return f"{EMPTY_HOOKS}; {install_hook}; {daemon}; exit $?"  # the shell stays as PID 1
 
-    def _answers(self) -> bool:
+    def _accepts_connections(self) -> bool:
         if not self.socket.exists():
             return False
         with suppress(libvirt.libvirtError), self.connection():
@@ -160,19 +156,19 @@ class Daemon:
         return False
 
     def wait(self, what: str, condition: Callable[[], bool]) -> None:
-        """Wait until ``condition`` holds.
+        """Wait until ``condition`` is true.
 
-        :raises TimeoutError: it does not in time.
+        :raises TimeoutError: the timeout expired, or the daemon exited.
         """
         until_s = time.monotonic() + TIMEOUT_S
         while not condition():
             if time.monotonic() > until_s or self.process is None or self.process.poll() is not None:
-                raise TimeoutError(f"not in time: {what}; see {self.directory}")
+                raise TimeoutError(f"timed out waiting until {what}; see {self.directory}")
             time.sleep(POLL_INTERVAL_S)
 
     @contextmanager
     def connection(self) -> Iterator[Any]:
-        """A connection; its calls block."""
+        """Open a blocking connection to the daemon."""
         connection = libvirt.open(self.uri)
         try:
             yield connection
@@ -181,25 +177,25 @@ class Daemon:
 
     @property
     def pid(self) -> int:
-        """Of the daemon itself."""
+        """The process ID of libvirtd itself."""
         return _first_child(self._init)
 
     @property
     def _init(self) -> int:
-        """The first process of its namespaces, with which all others end."""
+        """The ID of the init process of the daemon's PID namespace. Killing it kills all the others."""
         assert self.process is not None
         return _first_child(self.process.pid)
 
     def freeze(self) -> None:
-        """Stop the daemon, not its guests."""
+        """Send SIGSTOP to the daemon. Its guests keep running."""
         os.kill(self.pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let it go on."""
+        """Resume the daemon after :meth:`freeze`."""
         os.kill(self.pid, signal.SIGCONT)
 
     def kill(self) -> None:
-        """End it at once, with its guests."""
+        """Kill the daemon and its guests."""
         if self.process is not None:
             if self.process.poll() is None:
                 os.kill(self._init, signal.SIGKILL)
@@ -208,22 +204,22 @@ class Daemon:
 
 
 def _first_child(pid: int) -> int:
-    """The oldest one: guests become children of the first process too."""
+    """Return the ID of a process's oldest child. Later children of the init process may be guests."""
     return int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
 
 
 @contextmanager
 def directory() -> Iterator[Path]:
-    """A directory with a name that is short enough for sockets."""
+    """Create a temporary directory whose path is short enough for UNIX sockets."""
     with tempfile.TemporaryDirectory(prefix="lv") as path:
         yield Path(path)
 
 
 def migrate(source: Daemon, destination: Daemon, mib_per_s: int = 0) -> None:
-    """Have the guest moved, live and from daemon to daemon.
+    """Live-migrate the guest from one daemon to the other.
 
-    :param mib_per_s: a limit, 0 for none.
-    :raises libvirt.libvirtError: it does not succeed.
+    :param mib_per_s: the bandwidth limit, or 0 for none.
+    :raises libvirt.libvirtError: the migration failed.
     """
     parameters: dict[str, Any] = {"migrate_uri": f"tcp://127.0.0.1:{free_port()}"}
     if mib_per_s:

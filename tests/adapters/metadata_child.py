@@ -1,4 +1,4 @@
-"""Google's metadata service as a process of its own: prints where it listens, and says what it reads."""
+"""Run a fake Google Cloud metadata service as a process. It prints its URL, and serves values read from stdin."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.adapters.metadata_server import GcePages, MetadataServer
 
 
 class Values(LineOnlyReceiver):
-    """Each line is the next value of maintenance-event; the end of them is the end of the service."""
+    """A protocol that sets ``maintenance-event`` to each line received, and stops the service at end of input."""
 
     delimiter = b"\n"
 
@@ -28,7 +28,6 @@ class Values(LineOnlyReceiver):
 
 
 def main() -> None:
-    """Serve."""
     pages = GcePages()
     server = MetadataServer(pages)
     StandardIO(Values(pages))

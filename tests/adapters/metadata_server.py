@@ -1,7 +1,7 @@
-"""The metadata services of three clouds on a loopback port, as their documentation and logs show them; and broken.
+"""Fake metadata services of three clouds on a loopback port, modelled on their documentation and logs.
 
-A :class:`MetadataServer` answers over real connections with the pages of one cloud. While ``fault`` is set it
-does that instead. What was asked is kept, so that a test can wait for a question and look at it.
+A :class:`MetadataServer` serves one cloud's API over real connections, or injects a fault while ``fault`` is set. It
+records every request, so that tests can wait for requests and inspect them.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ from twisted.web.http_headers import Headers
 from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request, Site
 
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from txvbcast.adapters import polling
 from txvbcast.config import Address
 
-#: Far more than anybody reads.
+#: A size far above the client's limit.
 HUGE_BYTES = 16 << 20
 
-#: Does something to a request instead of answering it.
+#: A function that handles a request in place of the normal response.
 Fault = Callable[[Request], None]
 
 
 @attrs.frozen
-class Asked:
-    """A question that came in."""
+class RecordedRequest:
+    """A request that the server received."""
 
     method: str
     path: str
@@ -45,19 +45,19 @@ class Asked:
     body: bytes
 
     def header(self, name: str) -> str:
-        """A header, or nothing."""
+        """Return a header's first value, or an empty string if it is missing."""
         return (self.headers.getRawHeaders(name) or [""])[0]
 
 
 class Pages(Protocol):
-    """What one cloud answers."""
+    """The metadata API of one cloud."""
 
-    def answer(self, asked: Asked, request: Request) -> None:
-        """Answer, now or later."""
+    def answer(self, asked: RecordedRequest, request: Request) -> None:
+        """Respond to a request, immediately or later."""
 
 
 def reply(request: Request, body: object, status: int = 200, **headers: str) -> None:
-    """Answer with JSON, or with a text as it is."""
+    """Send a response. A string body is sent as it is, anything else as JSON."""
     request.setResponseCode(status)
     for name, value in headers.items():
         request.setHeader(name.replace("_", "-"), value)
@@ -66,17 +66,17 @@ def reply(request: Request, body: object, status: int = 200, **headers: str) -> 
 
 
 class MetadataServer(Resource):
-    """One service on a port of its own.
+    """A fake metadata service on an ephemeral port.
 
-    :ivar asked: every question, oldest first.
-    :ivar fault: done to questions while it is set, to those whose path contains ``at``.
+    :ivar asked: all requests received, oldest first.
+    :ivar fault: if set, handles the requests whose path contains ``at``.
     """
 
     isLeaf = True
 
     def __init__(self, pages: Pages, host: str = "127.0.0.1") -> None:
         super().__init__()
-        self.asked: list[Asked] = []
+        self.asked: list[RecordedRequest] = []
         self.fault: Fault | None = None
         self.at = ""
         self._pages = pages
@@ -85,45 +85,45 @@ class MetadataServer(Resource):
         self._port = reactor.listenTCP(0, self._connections, interface=host)
         self.endpoint = "http://" + str(Address(host, self._port.getHost().port))
 
-    def break_down(self, fault: Fault, at: str = "") -> None:
-        """From now on, until :meth:`mend`."""
+    def inject_fault(self, fault: Fault, at: str = "") -> None:
+        """Inject ``fault`` into requests whose path contains ``at``, until :meth:`clear_fault` is called."""
         self.fault, self.at = fault, at
 
-    def mend(self) -> None:
-        """Answer again."""
+    def clear_fault(self) -> None:
+        """Resume normal responses."""
         self.fault = None
 
     def until(self, condition: Callable[[], bool]) -> Deferred[None]:
-        """Fires as soon as ``condition`` holds after a question (or holds already)."""
+        """Return a Deferred that fires once ``condition`` is true. It is checked now and after each request."""
         waiting: Deferred[None] = Deferred()
         self._waiting.append((condition, waiting))
-        self._look()
+        self._check_waiters()
         return waiting
 
-    def until_asked(self, times: int = 1, path: str = "") -> Deferred[None]:
-        """Fires after so many more questions whose path contains ``path``."""
+    def until_requested(self, times: int = 1, path: str = "") -> Deferred[None]:
+        """Return a Deferred that fires after ``times`` more requests whose path contains ``path``."""
         before = self.count(path)
         return self.until(lambda: self.count(path) >= before + times)
 
     def count(self, path: str = "", method: str = "") -> int:
-        """How many questions there were."""
+        """Return the number of requests that match ``path`` and ``method``."""
         return sum(path in asked.path and asked.method.startswith(method) for asked in self.asked)
 
     @property
     def connections(self) -> int:
-        """How many are open now."""
+        """The number of open connections."""
         return len(self._connections.protocols)
 
     def close(self) -> Deferred[None]:
-        """Listen no more, and end every connection."""
+        """Stop listening and abort all connections."""
         for connection in self._connections.protocols:
             connection.transport.abortConnection()
         return self._port.stopListening()
 
     def render(self, request: Request) -> int:
-        """Called for every question."""
+        """Record a request, and respond to it or inject the fault."""
         query = {name.decode(): values[0].decode() for name, values in request.args.items()}
-        asked = Asked(
+        asked = RecordedRequest(
             request.method.decode(), request.path.decode(), query, request.requestHeaders, request.content.read()
         )
         self.asked.append(asked)
@@ -132,10 +132,10 @@ class MetadataServer(Resource):
             self.fault(request)
         else:
             self._pages.answer(asked, request)
-        self._look()
+        self._check_waiters()
         return NOT_DONE_YET
 
-    def _look(self) -> None:
+    def _check_waiters(self) -> None:
         ready = [waiting for condition, waiting in self._waiting if condition()]
         self._waiting = [pair for pair in self._waiting if pair[1] not in ready]
         for waiting in ready:
@@ -143,98 +143,98 @@ class MetadataServer(Resource):
 
 
 class _Site(Site):
-    """Writes no log."""
+    """A site without an access log."""
 
     def log(self, request: Request) -> None:
-        """Nothing."""
+        """Log nothing."""
 
 
 # --- faults ---------------------------------------------------------------------------------------
 
 
 def hang(request: Request) -> None:
-    """Say nothing, for ever."""
+    """Never respond."""
 
 
 def hang_in_body(request: Request) -> None:
-    """Begin an answer and say no more."""
+    """Send the start of a response, and never finish it."""
     request.setHeader("Content-Length", "1000")
     request.write(b'{"DocumentIncarnation": 1, ')
 
 
 def cut(request: Request) -> None:
-    """End the connection without a word."""
+    """Close the connection without responding."""
     request.transport.loseConnection()
 
 
 def cut_in_body(request: Request) -> None:
-    """End the connection in the middle of a JSON."""
+    """Close the connection in the middle of a JSON body."""
     hang_in_body(request)
     request.transport.loseConnection()
 
 
 def half_json(request: Request) -> None:
-    """A whole answer with half a JSON."""
+    """Send a complete response whose body is truncated JSON."""
     reply(request, '{"DocumentIncarnation": 1, "Events": [{"EventId": "A1')
 
 
 def garbage(request: Request) -> None:
-    """Bytes that are not HTTP."""
+    """Send bytes that are not HTTP."""
     request.transport.write(b"\x00\xff\xfe SSH-2.0-garbage\r\n\r\n" * 3)
     request.transport.loseConnection()
 
 
 def bad_encoding(request: Request) -> None:
-    """A body that is said to be compressed, and is not."""
+    """Send an uncompressed body that is labelled as gzip."""
     reply(request, "this is not gzip", Content_Encoding="gzip")
 
 
 def binary(request: Request) -> None:
-    """A body that is not text."""
+    """Send a body that is not valid UTF-8."""
     request.write(b"\xff\xfe\xfd")
     request.finish()
 
 
 def deep(request: Request) -> None:
-    """JSON that no parser follows down."""
+    """Send JSON that is nested too deeply to parse."""
     reply(request, "[" * 100_000)
 
 
 def deep_inside(request: Request) -> None:
-    """The same, in a place that nobody looks at."""
+    """Send JSON that is nested too deeply inside an unknown field."""
     reply(request, '{"new": ' + "[" * 100_000)
 
 
 def huge(request: Request) -> None:
-    """A body of 16 MB on one line, in small pieces, of which several come at a time."""
+    """Send a 16 MiB body in small chunks, so that several arrive in one read."""
     for _ in range(HUGE_BYTES >> 12):
         request.write(b" " * (1 << 12))
     request.finish()
 
 
 def until_closed(request: Request) -> None:
-    """A body whose length nobody tells: it lasts until the connection ends."""
+    """Send a body without a Content-Length, ended by closing the connection."""
     request.transport.write(b'HTTP/1.1 200 OK\r\n\r\n{"events": ["a"]}')
     request.transport.loseConnection()
 
 
 def huge_header(request: Request) -> None:
-    """A header of 16 MB."""
+    """Send a 16 MiB header."""
     request.transport.write(b"HTTP/1.1 200 OK\r\nX: " + b"x" * HUGE_BYTES + b"\r\n\r\n")
 
 
 def status(code: int, **headers: str) -> Fault:
-    """Only a status, and headers."""
+    """Return a fault that responds with an error status and the given headers."""
     return lambda request: reply(request, f"<html>error {code}</html>", code, **headers)
 
 
-def says(body: object, **headers: str) -> Fault:
-    """Something else."""
+def responds_with(body: object, **headers: str) -> Fault:
+    """Return a fault that responds with status 200 and the given body."""
     return lambda request: reply(request, body, **headers)
 
 
 def after(delay_s: float, fault: Fault) -> Fault:
-    """The same, but late."""
+    """Return a fault that runs ``fault`` after a delay."""
 
     def later(request: Request) -> None:
         call = reactor.callLater(delay_s, fault, request)
@@ -243,10 +243,12 @@ def after(delay_s: float, fault: Fault) -> Fault:
     return later
 
 
-class CloudTestCase(unittest.TestCase):
-    """An adapter, its sink, and the service that it asks.
+class CloudCase(unittest.TestCase):
+    """A base class that provides a cloud adapter, its sink and a fake metadata service.
 
-    :cvar adapter: the module; pages: what makes the service's pages; options: of every test.
+    :cvar adapter: the adapter's module.
+    :cvar pages_of: the factory of the fake cloud API.
+    :cvar options: the adapter options for every test.
     """
 
     adapter: Any
@@ -258,62 +260,62 @@ class CloudTestCase(unittest.TestCase):
         self.server = MetadataServer(self.pages)
         self.addCleanup(self.server.close)
         self.sink = RecordingSink()
-        # What is tested is what happens, and not when.
+        # Shorten the backoff, since these tests do not check its timing.
         self.patch(polling, "back_off_s", lambda failures: 0.005 * (1 + failures))
 
     def make(self, **options: object) -> Any:
-        """An adapter that is not started."""
+        """Create an adapter without starting it."""
         given = {"endpoint": self.server.endpoint, "timeout": "5s", **self.options, **options}
-        return self.adapter.make(given, surroundings(reactor))
+        return self.adapter.make(given, adapter_context(reactor))
 
     def start(self, **options: object) -> Any:
-        """One that is, until the test ends."""
+        """Create and start an adapter, which is stopped when the test ends."""
         adapter = self.make(**options)
         adapter.start(self.sink)
         self.addCleanup(adapter.stop)
         return adapter
 
     async def polled(self, times: int = 2) -> None:
-        """So many more polls have been answered: what a change of the pages leads to has happened."""
-        await self.sink.until_said("connected", len(self.sink.of("connected")) + times)
+        """Wait for ``times`` more successful polls, so that the adapter has processed any earlier change."""
+        await self.sink.until_called("connected", len(self.sink.of("connected")) + times)
 
     async def lost(self, fault: Fault, words: str, at: str = "") -> str:
-        """The service breaks down, which is said in these words; then it is mended, and heard again."""
+        """Inject a fault, check that the reported problem contains ``words``, then check that the adapter recovers."""
         before = len(self.sink.of("lost"))
-        self.server.break_down(fault, at)
-        await self.sink.until_said("lost", before + 2)
+        self.server.inject_fault(fault, at)
+        await self.sink.until_called("lost", before + 2)
         problems = [call[0] for call in self.sink.of("lost")[before:]]
         for problem in problems:
             self.assertIn(words, problem)
             self.assertIn(self.server.endpoint + at, problem)
             self.assertLess(len(problem), 500)
-        self.server.mend()
+        self.server.clear_fault()
         await self.polled()
         return problems[0]
 
     async def survives(self, at: str = "", json: bool = True) -> None:
-        """Whatever becomes of the page ``at``, it is said, and then all is well again."""
+        """Check that the adapter reports, and recovers from, each kind of fault on the path ``at``."""
         faults = [
-            (cut, "may it reach its metadata service?"),
-            (cut_in_body, "may it reach its metadata service?"),
-            (garbage, "may it reach its metadata service?"),
+            (cut, "can it reach the metadata service?"),
+            (cut_in_body, "can it reach the metadata service?"),
+            (garbage, "can it reach the metadata service?"),
             (huge, "more than 1MiB"),
-            (status(403), "answered 403: b'<html>error 403</html>'"),
-            (status(429, Retry_After="0"), "answered 429"),
-            (status(500), "answered 500"),
-            (binary, "nobody understands"),
+            (status(403), "returned status 403: b'<html>error 403</html>'"),
+            (status(429, Retry_After="0"), "returned status 429"),
+            (status(500), "returned status 500"),
+            (binary, "invalid response"),
         ]
         if json:
             faults += [
-                (half_json, "nobody understands"),
-                (deep, "nobody understands"),
-                (says("[]x"), "nobody understands"),
+                (half_json, "invalid response"),
+                (deep, "invalid response"),
+                (responds_with("[]x"), "invalid response"),
             ]
         for fault, words in faults:
             await self.lost(fault, words, at)
 
     def warnings(self) -> list[str]:
-        """What is logged as a warning from now on, as people see it."""
+        """Return a list that collects the text of all warnings logged from now on."""
         said: list[str] = []
 
         def observe(event: Mapping[str, Any]) -> None:
@@ -337,7 +339,7 @@ def azure_event(
     duration_s: object = 9,
     **other: object,
 ) -> dict[str, object]:
-    """An item of Azure's ``Events``; ``in_s``: NotBefore, from now."""
+    """Return an item for Azure's ``Events`` list, with NotBefore ``in_s`` seconds from now."""
     return {
         "EventId": event_id,
         "EventStatus": status,
@@ -353,10 +355,10 @@ def azure_event(
 
 
 class AzurePages:
-    """Scheduled Events, and the machine's name.
+    """A fake of Azure's Scheduled Events and instance metadata APIs.
 
-    :ivar approved: ids of events that the machine has approved.
-    :ivar starts: whether an approved event starts at once.
+    :ivar approved: the IDs of the events that the VM has approved.
+    :ivar starts: whether an approved event starts immediately.
     """
 
     def __init__(self, name: str = "vm1") -> None:
@@ -367,16 +369,15 @@ class AzurePages:
         self.starts = True
 
     def publish(self, *events: dict[str, object], incarnation: int | None = None) -> None:
-        """A new document; its number rises unless it is given."""
+        """Replace the events. The document's incarnation is incremented unless it is given."""
         self.events = list(events)
         self.incarnation = self.incarnation + 1 if incarnation is None else incarnation
 
     def start(self) -> None:
-        """All events start."""
+        """Mark all events as started."""
         self.publish(*({**event, "EventStatus": "Started", "NotBefore": ""} for event in self.events))
 
-    def answer(self, asked: Asked, request: Request) -> None:
-        """As the documentation says."""
+    def answer(self, asked: RecordedRequest, request: Request) -> None:
         if asked.header("Metadata") != "true" or not asked.query.get("api-version"):
             reply(request, {"error": "Bad request. Required metadata header not specified"}, 400)
         elif asked.path == "/metadata/instance":
@@ -388,7 +389,7 @@ class AzurePages:
         else:
             reply(request, {"DocumentIncarnation": self.incarnation, "Events": self.events})
 
-    def _approve(self, asked: Asked, request: Request) -> None:
+    def _approve(self, asked: RecordedRequest, request: Request) -> None:
         ids = [start["EventId"] for start in json.loads(asked.body)["StartRequests"]]
         if not set(ids) <= {event["EventId"] for event in self.events}:
             reply(request, {"error": "unknown event"}, 400)
@@ -403,9 +404,9 @@ class AzurePages:
 
 
 class GcePages:
-    """``maintenance-event`` and ``preempted``, with their long polls, and ``upcoming-maintenance``.
+    """A fake of Google's ``maintenance-event`` and ``preempted`` long polls, and of ``upcoming-maintenance``.
 
-    :ivar upcoming: what the last one says; most machines have none.
+    :ivar upcoming: the value of ``upcoming-maintenance``, or None for a 404, as on most machine types.
     """
 
     def __init__(self, value: str = "NONE") -> None:
@@ -417,28 +418,27 @@ class GcePages:
 
     @property
     def etag(self) -> str:
-        """Of the present value; sixteen hexadecimal digits, as on the real service."""
+        """The current value's ETag: 16 hexadecimal digits, as on the real service."""
         return f"{self.version:016x}"
 
     def set(self, value: str) -> None:
-        """A new value; whoever waits for a change hears it."""
+        """Set ``maintenance-event`` and complete its long polls."""
         self.value = value
         self.version += 1
         self.wake()
 
     def preempt(self, preempted: str = "TRUE") -> None:
-        """The machine is taken away within half a minute."""
+        """Set ``preempted`` and complete its long polls."""
         self.preempted = preempted
         self.wake("preempted")
 
     def wake(self, key: str = "maintenance-event") -> None:
-        """The time of all long polls of a value is over."""
+        """Complete all long polls for a key, as if they had timed out."""
         for request in list(self._polls):
             if request.path.decode().endswith(key):
-                self._tell(request)
+                self._respond(request)
 
-    def answer(self, asked: Asked, request: Request) -> None:
-        """As the documentation says."""
+    def answer(self, asked: RecordedRequest, request: Request) -> None:
         key = asked.path.removeprefix("/computeMetadata/v1/instance/")
         if asked.header("Metadata-Flavor") != "Google":
             reply(request, "Missing Metadata-Flavor:Google header.", 403)
@@ -447,18 +447,18 @@ class GcePages:
         elif key not in ("maintenance-event", "preempted"):
             reply(request, "not found", 404)
         elif asked.query.get("wait_for_change") == "true" and asked.query.get("last_etag") == self._state(request)[1]:
-            self._polls[request] = reactor.callLater(float(asked.query["timeout_sec"]), self._tell, request)
+            self._polls[request] = reactor.callLater(float(asked.query["timeout_sec"]), self._respond, request)
             request.notifyFinish().addErrback(lambda _gone: self._forget(request))
         else:
-            self._tell(request)
+            self._respond(request)
 
     def _state(self, request: Request) -> tuple[str, str]:
-        """The value that is asked for, and its ETag."""
+        """Return the requested value and its ETag."""
         if request.path.endswith(b"preempted"):
             return self.preempted, f"{len(self.preempted):016x}"
         return self.value, self.etag
 
-    def _tell(self, request: Request) -> None:
+    def _respond(self, request: Request) -> None:
         self._forget(request)
         value, etag = self._state(request)
         reply(request, value, ETag=etag, Metadata_Flavor="Google", Content_Type="application/text")
@@ -473,10 +473,12 @@ class GcePages:
 
 
 class AwsPages:
-    """IMDSv2: a token first, then events.
+    """A fake of EC2's IMDSv2, which requires a token for every request.
 
-    :ivar events: items of ``events/maintenance/scheduled``; history: of the other list.
-    :ivar spot: ``spot/instance-action``, if there is one; rebalance likewise.
+    :ivar events: the items of ``events/maintenance/scheduled``.
+    :ivar history: the items of ``events/maintenance/history``.
+    :ivar spot: the value of ``spot/instance-action``, if any.
+    :ivar rebalance: the rebalance recommendation, if any.
     """
 
     def __init__(self) -> None:
@@ -488,11 +490,10 @@ class AwsPages:
         self._valid = ""
 
     def expire(self) -> None:
-        """The token is good no more."""
+        """Invalidate the current token."""
         self._valid = ""
 
-    def answer(self, asked: Asked, request: Request) -> None:
-        """As the documentation says."""
+    def answer(self, asked: RecordedRequest, request: Request) -> None:
         if asked.path == "/latest/api/token":
             self._give_token(asked, request)
         elif not self._valid or asked.header("X-aws-ec2-metadata-token") != self._valid:
@@ -507,7 +508,7 @@ class AwsPages:
             page = pages.get(asked.path)
             reply(request, "" if page is None else page, 404 if page is None else 200)
 
-    def _give_token(self, asked: Asked, request: Request) -> None:
+    def _give_token(self, asked: RecordedRequest, request: Request) -> None:
         seconds = asked.header("X-aws-ec2-metadata-token-ttl-seconds")
         if asked.method != "PUT" or not seconds.isdecimal() or not 1 <= int(seconds) <= 21600:
             reply(request, "", 400)

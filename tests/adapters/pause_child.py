@@ -1,9 +1,10 @@
-"""The adapter ``pause`` in a process and a reactor of its own, for the tests that stop it or send it uevents.
+"""Run the ``pause`` adapter in its own process, for tests that send it SIGSTOP or uevents.
 
-``python -m tests.adapters.pause_child DATA_DIR OPTIONS`` takes the options as JSON, and prints a line of JSON for each
-call of the sink (a list that begins with the method's name) and each line of the log (``["log", TEXT]``).
-On its standard input it takes ``kernel TEXT`` (have the kernel send a uevent, in which ``|`` stands for the
-separator), ``program TEXT`` (send it from here) and ``flood NUMBER TEXT`` (as ``kernel``, so often).
+``python -m tests.adapters.pause_child DATA_DIR OPTIONS`` takes the options as JSON. It prints a JSON line for each sink
+call (a list that starts with the method's name) and for each log message (``["log", TEXT]``).
+
+Commands on stdin are ``kernel TEXT`` (make the kernel send a uevent, with ``|`` as the field separator), ``program
+TEXT`` (send it from this process) and ``flood NUMBER TEXT`` (repeat ``kernel`` NUMBER times).
 """
 
 from __future__ import annotations
@@ -19,40 +20,40 @@ from twisted.internet import reactor, stdio
 from twisted.logger import globalLogPublisher
 from twisted.protocols.basic import LineReceiver
 
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from txvbcast.adapters import pause
 from txvbcast.adapters.uevents import KERNEL_GROUP, NETLINK_KOBJECT_UEVENT
 
-#: Of linux/netlink.h: the header, the first type of message that a family defines, and "this is a request".
+#: From linux/netlink.h: the message header, NLMSG_MIN_TYPE and NLM_F_REQUEST.
 _HEADER = struct.Struct("=IHHII")
 _TYPE, _REQUEST = 0x10, 1
 
 
-def say(*words: Any) -> None:
-    """One line, in one write."""
+def print_line(*words: Any) -> None:
+    """Print a JSON line with a single write."""
     os.write(1, json.dumps(words).encode() + b"\n")
 
 
 class PrintingSink(RecordingSink):
-    """Says every call as well."""
+    """A recording sink that also prints each call."""
 
     def _add(self, *call: Any) -> None:
         super()._add(*call)
-        say(*call)
+        print_line(*call)
 
 
 class Sender(LineReceiver):
-    """Sends uevents into this process's network namespace, which must be its own."""
+    """A protocol that sends uevents on command. The process must have its own network namespace."""
 
     delimiter = b"\n"
 
     def connectionMade(self) -> None:
-        """Another address than the listener's."""
+        """Open a netlink socket separate from the adapter's."""
         self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_KOBJECT_UEVENT)
         self.socket.bind((0, 0))
 
     def lineReceived(self, line: bytes) -> None:
-        """One command."""
+        """Run one command."""
         command, _, text = line.partition(b" ")
         if command == b"program":
             self.socket.sendto(text.replace(b"|", b"\0") + b"\0", (0, KERNEL_GROUP))
@@ -64,22 +65,22 @@ class Sender(LineReceiver):
             self.socket.sendto(request, (0, 0))
 
     def connectionLost(self, reason: Any = None) -> None:
-        """The test is over."""
+        """Exit when the test closes stdin."""
         self.socket.close()
         if reactor.running:
             reactor.stop()
 
 
 def log(event: Any) -> None:
-    """A line of the log of the adapter."""
+    """Print the adapter's log messages."""
     if event.get("log_namespace", "").startswith("txvbcast"):
-        say("log", event["log_format"].format(**event))
+        print_line("log", event["log_format"].format(**event))
 
 
 def main(data_dir: str, options: str) -> None:
-    """Run until the standard input ends."""
+    """Run the adapter until stdin is closed."""
     globalLogPublisher.addObserver(log)
-    adapter = pause.make(json.loads(options), surroundings(reactor, data_dir))
+    adapter = pause.make(json.loads(options), adapter_context(reactor, data_dir))
     reactor.addSystemEventTrigger("before", "shutdown", adapter.stop)
     stdio.StandardIO(Sender())
     reactor.callWhenRunning(adapter.start, PrintingSink())

@@ -1,4 +1,4 @@
-"""A D-Bus message bus of a test's own, and services on it that the test plays itself."""
+"""A private D-Bus message bus for tests, and fake services on it."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ CONFIGURATION = """\
 
 
 class PrivateBus:
-    """dbus-daemon in a folder of its own; the path of a socket must be short.
+    """A dbus-daemon in its own temporary directory, which keeps the socket path short.
 
-    :ivar address: its D-Bus address.
+    :ivar address: the bus's D-Bus address.
     """
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class PrivateBus:
         self._process: subprocess.Popen[str] | None = None
 
     def start(self) -> None:
-        """Run it until it listens."""
+        """Start the daemon, and wait until it is listening."""
         configuration = self.folder / "bus.conf"
         configuration.write_text(CONFIGURATION.format(path=self.path))
         words = ["dbus-daemon", f"--config-file={configuration}", "--nofork", "--nopidfile", "--print-address"]
@@ -53,15 +53,15 @@ class PrivateBus:
             self._process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=errors, text=True)
         assert self._process.stdout is not None
         if not self._process.stdout.readline():
-            raise AssertionError(f"dbus-daemon has ended before it listened: {log.read_text()}")
+            raise AssertionError(f"dbus-daemon exited during startup: {log.read_text()}")
 
     def signal(self, number: int) -> None:
-        """Stop it, or let it go on, for example."""
+        """Send a signal, such as SIGSTOP, to the daemon."""
         assert self._process is not None
         self._process.send_signal(number)
 
     def stop(self) -> None:
-        """End it."""
+        """Kill the daemon."""
         if self._process is not None:
             assert self._process.stdout is not None
             self._process.stdout.close()
@@ -70,16 +70,16 @@ class PrivateBus:
             self._process = None
 
     def remove(self) -> None:
-        """End it, and remove what it had."""
+        """Kill the daemon and remove its directory."""
         self.stop()
         shutil.rmtree(self.folder)
 
 
 class Service:
-    """One connection to the bus, and the names and methods of a service on it.
+    """A fake service with its own connection to the bus.
 
-    :param methods: by member, what is called with the message and gives the reply; None for no reply.
-    :ivar calls: the members and bodies of the calls that came.
+    :param methods: handlers by method name. Each takes the message and returns the reply, or None to send none.
+    :ivar calls: the name and body of each call received.
     """
 
     def __init__(self, reactor: Any, address: str, methods: dict[str, Callable[[Message], Message | None]]) -> None:
@@ -90,12 +90,12 @@ class Service:
         reactor.addReader(self)
 
     def own(self, *names: str) -> None:
-        """Take names, from their owners if need be."""
+        """Acquire bus names, replacing their current owners."""
         for name in names:
             self.connection.send_and_get_reply(message_bus.RequestName(name, 3), timeout=10)
 
     def release(self, name: str) -> None:
-        """Give a name up."""
+        """Release a bus name."""
         self.connection.send_and_get_reply(message_bus.ReleaseName(name), timeout=10)
 
     def emit(self, address: DBusAddress, name: str, signature: str, *body: object, to: str | None = None) -> None:
@@ -106,11 +106,11 @@ class Service:
         self.connection.send(message)
 
     def close(self) -> None:
-        """Leave the bus."""
+        """Disconnect from the bus."""
         self._reactor.removeReader(self)
         self.connection.close()
 
-    # What the reactor asks of a reader.
+    # IReadDescriptor
 
     def fileno(self) -> int:
         return self.connection.sock.fileno()
@@ -119,13 +119,13 @@ class Service:
         return "service"
 
     def connectionLost(self, reason: object) -> None:
-        """The reactor has found it closed."""
+        """Do nothing; :meth:`close` cleans up."""
 
     def doRead(self) -> None:
-        """Answer one message."""
+        """Receive one message, and reply if it is a method call."""
         try:
             message = self.connection.receive(timeout=10)
-        except ConnectionResetError:  # the bus has ended
+        except ConnectionResetError:  # the bus has exited
             self._reactor.removeReader(self)
             return
         if message.header.message_type is not MessageType.method_call:
@@ -141,10 +141,10 @@ class Service:
 
 
 class Pipe:
-    """A lock that the test gives away as one end of a pipe.
+    """A fake inhibitor lock, handed out as the write end of a pipe.
 
-    :ivar taken: the end that is given away; to be closed here once it is.
-    :ivar released: fires when all who had that end have closed it.
+    :ivar taken: the descriptor to hand out. Close it in this process after sending it.
+    :ivar released: fires when every copy of that descriptor has been closed.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -155,11 +155,11 @@ class Pipe:
 
     @property
     def is_held(self) -> bool:
-        """As far as the reactor knows."""
+        """Whether the lock is still held, as of the last reactor turn."""
         return self._end >= 0 and not self.released.called
 
     def close(self) -> None:
-        """Look no more."""
+        """Stop watching the pipe."""
         if self._end >= 0:
             self._reactor.removeReader(self)
             os.close(self._end)
@@ -172,17 +172,17 @@ class Pipe:
         return "pipe"
 
     def connectionLost(self, reason: object) -> None:
-        """All who had the other end have closed it."""
+        """Fire ``released``, because every copy of the write end is closed."""
         if self.is_held:
             self.close()
             self.released.callback(None)
 
     def doRead(self) -> None:
-        """Nobody writes into it: there is nothing but its end to be read."""
+        """Handle end of file, the only possible event, since nothing writes to the pipe."""
         assert os.read(self._end, 1) == b""
         self.connectionLost(None)
 
 
 def reply(message: Message, signature: str | None = None, *body: object) -> Message:
-    """The answer to a call."""
+    """Create the reply to a method call."""
     return new_method_return(message, signature, body)

@@ -1,13 +1,12 @@
-"""Real virtual machines for tests: QEMU processes that end with their test.
+"""Real QEMU virtual machines for tests, which are killed when the test ends.
 
-Everything is emulated (``-accel tcg``), so that it works wherever QEMU is installed.  In a test case that
-inherits :class:`QemuCase`::
+They use emulation (``-accel tcg``), so they work wherever QEMU is installed. In a subclass of :class:`QemuCase`::
 
     source = await self.machine("source", fill_mib=16)
     destination = await self.machine("destination", incoming=True)
     await source.migrate_to(destination)
 
-A guest that moves again and again, and is found at one address all the time, is a :class:`Wanderer`.
+For a guest that migrates repeatedly and keeps one QMP address, use :class:`Wanderer`.
 """
 
 from __future__ import annotations
@@ -36,10 +35,10 @@ reactor = cast(Any, _reactor)
 
 PROGRAM: Final = "qemu-system-x86_64"
 
-#: Whatever takes longer has gone wrong: a guest is ready within three seconds on one slow core.
+#: Timeout for any operation. A guest boots within three seconds even on one slow core.
 TIMEOUT_S: Final = 45.0
 
-#: The machine of all tests: room to plug in memory and a CPU, a balloon, a disk and a network card.
+#: The hardware of every test VM: spare memory and CPU slots, a balloon, a disk and a network card.
 _HARDWARE: Final = (
     "-accel", "tcg", "-machine", "pc", "-m", "256M,slots=4,maxmem=1G",
     "-smp", "1,maxcpus=2,sockets=2,cores=1,threads=1",
@@ -52,20 +51,20 @@ _HARDWARE: Final = (
 _READY: Final = "guest-is-ready"
 
 
-def lack() -> str:
-    """Why no QEMU can be started here; empty if it can."""
+def missing_programs() -> str:
+    """Return why QEMU cannot run on this machine, or an empty string if it can."""
     missing = [program for program in (PROGRAM, "setpriv") if shutil.which(program) is None]
     return f"{' and '.join(missing)} not installed" if missing else ""
 
 
 class _Waiting:
-    """Those who wait for something to become true."""
+    """A set of Deferreds that each wait for a condition."""
 
     def __init__(self) -> None:
         self._waiting: list[tuple[Callable[[], bool], Deferred[None]]] = []
 
     def until(self, condition: Callable[[], bool], what: str) -> Deferred[None]:
-        """Fires when ``condition`` holds; fails with ``what`` in its text if that takes too long."""
+        """Return a Deferred that fires when ``condition`` is true, or times out with ``what`` in its message."""
         waiting: Deferred[None] = Deferred()
         if condition():
             waiting.callback(None)
@@ -73,8 +72,8 @@ class _Waiting:
         self._waiting.append((condition, waiting))
         return waiting.addTimeout(TIMEOUT_S, reactor, lambda _, timeout_s: _fail(f"{what}: not within {timeout_s} s"))
 
-    def look(self) -> None:
-        """Something has changed."""
+    def check(self) -> None:
+        """Fire the Deferreds whose conditions are now true."""
         ready = [each for each in self._waiting if each[0]()]
         self._waiting = [each for each in self._waiting if each not in ready]
         for _, waiting in ready:
@@ -88,11 +87,11 @@ def _fail(why: str) -> None:
 
 class _Process(ProcessProtocol):
     def __init__(self) -> None:
-        self.said = b""
+        self.stderr = b""
         self.ended: Deferred[None] = Deferred()
 
     def errReceived(self, data: bytes) -> None:
-        self.said = (self.said + data)[-10_000:]
+        self.stderr = (self.stderr + data)[-10_000:]
 
     def processEnded(self, reason: Failure) -> None:
         reason.trap(ProcessDone, ProcessTerminated)
@@ -100,7 +99,7 @@ class _Process(ProcessProtocol):
 
 
 class _Serial(Protocol):
-    """The guest's serial line: a shell."""
+    """The guest's serial console, which runs a shell."""
 
     def __init__(self) -> None:
         self.text = ""
@@ -108,14 +107,14 @@ class _Serial(Protocol):
 
     def dataReceived(self, data: bytes) -> None:
         self.text += data.decode(errors="replace")
-        self.waiting.look()
+        self.waiting.check()
 
 
 class Machine:
-    """A QEMU process, with a connection of the test's own to its machine protocol.
+    """A QEMU process, with a QMP control connection for the test.
 
-    :ivar address: where an adapter may watch it, as its option ``socket`` is written.
-    :ivar events: all that QEMU has told so far, oldest first.
+    :ivar address: a second QMP socket, formatted for the adapter's ``socket`` option.
+    :ivar events: all QMP events received so far, oldest first.
     """
 
     def __init__(self, name: str, folder: Path) -> None:
@@ -135,14 +134,14 @@ class Machine:
     async def start(
         self, *arguments: str, incoming: bool = False, guest: Guest | None = None, fill_mib: int = 0
     ) -> None:
-        """Start the process and take it over; with a ``guest`` that is not ``incoming``, until its shell answers."""
+        """Start QEMU and connect to it. With a ``guest`` that is not ``incoming``, also wait for its shell."""
         control, serial = self.folder / f"{self.name}.control", self.folder / f"{self.name}.serial"
         self._listen(control, self._new_control)
         self._listen(serial, lambda: self._serial)
-        # So that the machine ends with the process of the test, even if that is killed.
+        # Kill QEMU when the test process exits, even if that process is killed.
         command = ["setpriv", "--pdeathsig", "KILL", PROGRAM, *_HARDWARE, "-name", self.name]
         command += ["-chardev", f"socket,id=serial,path={serial}", "-serial", "chardev:serial"]
-        # This one first, so that it is there when the test's own connection comes.
+        # The adapter's socket comes first, so that it exists by the time the control connection is made.
         command += ["-qmp", f"unix:{self.socket},server=on,wait=off", "-qmp", f"unix:{control}"]
         command += guest.arguments(fill_mib) if guest else ()
         command += ["-incoming", "tcp:127.0.0.1:0"] if incoming else []
@@ -150,7 +149,7 @@ class Machine:
         self._process.ended.addCallback(self._has_ended)
         await self.until(lambda: self._control is not None or self.ended, "QEMU starts")
         if self._control is None:
-            raise AssertionError(f"QEMU ended: {self._process.said.decode()}")
+            raise AssertionError(f"QEMU ended: {self._process.stderr.decode()}")
         await self._control.greeted
         await self.execute("qmp_capabilities")
         if guest and not incoming:
@@ -166,68 +165,68 @@ class Machine:
         self._listening.append(cast(IReactorUNIX, reactor).listenUNIX(str(path), Connections()))
 
     def _new_control(self) -> QMP:
-        self._control = QMP(reactor, TIMEOUT_S, self._hear)
-        reactor.callLater(0, self._waiting.look)
+        self._control = QMP(reactor, TIMEOUT_S, self._on_event)
+        reactor.callLater(0, self._waiting.check)
         return self._control
 
-    def _hear(self, event: QmpEvent) -> None:
+    def _on_event(self, event: QmpEvent) -> None:
         self.events.append(event)
-        self._waiting.look()
+        self._waiting.check()
 
     def _has_ended(self, _: None) -> None:
         self.ended = True
-        self._waiting.look()
+        self._waiting.check()
 
-    # --- what a test does with it --------------------------------------------------------------
+    # --- operations for tests ------------------------------------------------------------------
 
     async def execute(self, command: str, arguments: Mapping[str, object] | None = None) -> Any:
-        """Perform a command of QEMU's machine protocol."""
+        """Run a QMP command and return its response."""
         assert self._control is not None
         return await self._control.execute(command, cast(Any, Any), arguments)
 
     async def shell(self, command: str) -> str:
-        """Perform a command in the guest's shell; what it says."""
+        """Run a command in the guest's shell and return its output."""
         self._commands += 1
         end = f"end-of-{self._commands}:"
         start = len(self._serial.text)
         assert self._serial.transport is not None
         self._serial.transport.write(f"{command}; echo end-of-$(({self._commands})):\n".encode())
-        await self._serial.waiting.until(lambda: end in self._serial.text[start:], f"the guest performs {command!r}")
+        await self._serial.waiting.until(lambda: end in self._serial.text[start:], f"the guest runs {command!r}")
         return self._serial.text[start:].split(end)[0].replace("\r", "").strip()
 
     def send_shell(self, command: str) -> None:
-        """Have the guest's shell perform a command; nobody waits for it."""
+        """Send a command to the guest's shell without waiting for it."""
         assert self._serial.transport is not None
         self._serial.transport.write(f"{command}\n".encode())
 
     def until(self, condition: Callable[[], bool], what: str) -> Deferred[None]:
-        """Fires as soon as ``condition`` holds after an event (or holds already)."""
+        """Return a Deferred that fires once ``condition`` is true. It is checked now and after each event."""
         return self._waiting.until(condition, f"{self.name}: {what}")
 
     def until_event(self, name: str, times: int = 1, **data: object) -> Deferred[None]:
-        """Fires when an event with ``data`` among its own has come so often."""
+        """Return a Deferred that fires once ``times`` events with this name and data have arrived."""
         return self.until(lambda: len(self.of(name, **data)) >= times, f"{name} {data}")
 
     def of(self, name: str, **data: object) -> list[QmpEvent]:
-        """The events of a name, with ``data`` among their own."""
+        """Return the events with this name whose data includes ``data``."""
         return [each for each in self.events if each.name == name and data.items() <= each.data.items()]
 
     async def enable(self, *capabilities: str) -> None:
-        """Switch capabilities of migrations on."""
+        """Enable migration capabilities."""
         wanted = [{"capability": name, "state": True} for name in capabilities]
         await self.execute("migrate-set-capabilities", {"capabilities": wanted})
 
     async def incoming_uri(self) -> str:
-        """Where it takes a migration in."""
+        """Return the URI on which this QEMU accepts an incoming migration."""
         (address,) = (await self.execute("query-migrate"))["socket-address"]
         return f"tcp:{address['host']}:{address['port']}"
 
     async def begin_migration_to(self, destination: Machine) -> None:
-        """Start to migrate; returns at once."""
+        """Start a migration without waiting for it."""
         await self.execute("migrate", {"uri": await destination.incoming_uri()})
 
     async def migrate_to(self, destination: Machine) -> None:
-        """Migrate, until the destination runs.  The source's process goes on, and stands still."""
+        """Migrate, and wait until the destination runs. The source process stays alive with its guest paused."""
         await self.enable("events")
         await destination.enable("events")
         resumed = len(destination.of("RESUME"))
@@ -242,7 +241,7 @@ class Machine:
                 self._process.transport.signalProcess(getattr(signal, f"SIG{name}"))
 
     async def stop(self) -> None:
-        """End the process, whatever it does."""
+        """Kill the process and close its sockets."""
         if self._process.transport is not None:
             self.signal("KILL")
             await self.until(lambda: self.ended, "QEMU ends")
@@ -254,10 +253,10 @@ class Machine:
 
 
 class Wanderer:
-    """A guest that moves, and is found at the same address before and after.
+    """A guest that can migrate repeatedly while keeping the same QMP address.
 
-    :ivar address: of whichever machine it is on.
-    :ivar machine: that machine.
+    :ivar address: the QMP address, which points to the current machine.
+    :ivar machine: the machine that currently runs the guest.
     """
 
     def __init__(self, case: QemuCase, machine: Machine) -> None:
@@ -269,43 +268,42 @@ class Wanderer:
         self._point()
 
     def _point(self) -> None:
-        """Atomically: whoever connects finds the old machine or the new one."""
+        """Point the address at the current machine, by replacing a symlink atomically."""
         new = self._link.with_suffix(".new")
         new.symlink_to(self.machine.socket)
         new.rename(self._link)
 
-    async def move(self, until_heard: Callable[[int], Awaitable[object]]) -> None:
-        """Migrate to a new machine, and end the old one when so many ends of moves have been heard of."""
+    async def move(self, until_reported: Callable[[int], Awaitable[object]]) -> None:
+        """Migrate to a new machine. Await ``until_reported`` with the number of moves so far, then stop the old one."""
         self._moves += 1
         source = self.machine
         destination = await self._case.machine(f"{self._link.name}{self._moves}", incoming=True)
         await source.migrate_to(destination)
         self.machine = destination
         self._point()
-        await until_heard(self._moves)
+        await until_reported(self._moves)
         await source.stop()
 
 
 class QemuCase(unittest.TestCase):
-    """Machines that end with the test; skipped with the reason where they cannot be had."""
+    """A base class for tests that start QEMU machines. The tests are skipped if QEMU is unavailable."""
 
     timeout = 60
 
     def setUp(self) -> None:
-        """Is there a QEMU?"""
-        self._skip_for(lack())
-        # A socket's path may have 107 bytes, and trial's own folders are deep.
+        self._skip_for(missing_programs())
+        # A socket path is limited to 107 bytes, and trial's temporary directories are deeply nested.
         self.folder = Path(tempfile.mkdtemp(prefix="qemu-"))
         self.addCleanup(shutil.rmtree, self.folder)
 
     def _skip_for(self, why: str) -> None:
         if why and is_reference():
-            raise AssertionError(f"{why}, and nothing may be missing on this machine")
+            raise AssertionError(f"{why}, but the reference machine must run every test")
         if why:
             raise unittest.SkipTest(why)
 
     def guest(self) -> Guest:
-        """The guest's Linux."""
+        """Return the Linux guest image, or skip the test if it is unavailable."""
         try:
             return guest()
         except GuestMissing as error:
@@ -313,12 +311,12 @@ class QemuCase(unittest.TestCase):
             raise
 
     async def machine(self, name: str, *arguments: str, **wanted: Any) -> Machine:
-        """A new machine; ``arguments`` are QEMU's own, ``wanted`` those of :meth:`Machine.start`."""
+        """Start a machine. ``arguments`` are passed to QEMU, and ``wanted`` to :meth:`Machine.start`."""
         machine = Machine(name, self.folder)
         self.addCleanup(lambda: Deferred.fromCoroutine(machine.stop()))
         await machine.start(*arguments, **wanted)
         return machine
 
     async def wanderer(self, **wanted: Any) -> Wanderer:
-        """A guest that can move."""
+        """Start a guest that can migrate repeatedly."""
         return Wanderer(self, await self.machine("wanderer0", **wanted))

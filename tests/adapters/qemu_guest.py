@@ -1,6 +1,6 @@
-"""A small Linux for virtual machines of tests: Debian's kernel for clouds, and busybox.
+"""A small Linux guest for test VMs, built from Debian's cloud kernel and busybox.
 
-Fetched once from Debian's archive (28 MB) by ``apt-get download``, which installs nothing, and kept in
+The packages (28 MB) are fetched once with ``apt-get download``, which installs nothing. The result is cached in
 ``$XDG_CACHE_HOME/txvbcast-tests``.
 """
 
@@ -30,7 +30,7 @@ _MODULES: Final = (
 
 _FOLDERS: Final = ("bin", "dev", "modules", "proc", "sys", "tmp")
 
-#: What runs in the guest: it fills as many MiB as it is told with what does not compress, then takes commands.
+#: The guest's init script. It fills ``fill`` MiB of memory with incompressible data, then starts a shell.
 _INIT: Final = f"""#!/bin/busybox sh
 /bin/busybox --install -s /bin
 mount -t devtmpfs dev /dev; mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t tmpfs -o size=90% tmp /tmp
@@ -41,32 +41,32 @@ echo guest-is-ready
 exec sh
 """
 
-#: Downloads take seconds where the archive is near.
+#: Timeout for each build command. With a nearby mirror, the downloads take seconds.
 _COMMAND_S_MAX: Final = 300.0
 
 
 class GuestMissing(Exception):
-    """The guest cannot be had here; the text says why."""
+    """The guest cannot be built on this machine. The message gives the reason."""
 
 
 @attrs.frozen
 class Guest:
-    """A Linux that starts in about three seconds and takes shell commands over its serial line."""
+    """A Linux guest that boots in about three seconds and runs a shell on its serial console."""
 
     kernel: Path
     initramfs: Path
 
     def arguments(self, fill_mib: int) -> tuple[str, ...]:
-        """For QEMU."""
+        """Return the QEMU arguments that boot this guest."""
         words = f"console=ttyS0 quiet panic=-1 memhp_default_state=online fill={fill_mib}"
         return ("-kernel", str(self.kernel), "-initrd", str(self.initramfs), "-append", words)
 
 
 @functools.cache
 def guest() -> Guest:
-    """The guest, fetched and built if the cache does not have it.
+    """Return the guest, downloading and building it if it is not cached.
 
-    :raises GuestMissing: this is not a Debian on x86-64, its package lists are missing, or its archive is out of reach.
+    :raises GuestMissing: this is not Debian on x86-64, the package lists are missing, or the archive is unreachable.
     """
     package = _kernel_package()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "txvbcast-tests"
@@ -74,15 +74,15 @@ def guest() -> Guest:
     built_of = zlib.crc32(f"{_INIT}{_MODULES}{_FOLDERS}".encode())
     folder = cache / f"{package}-{built_of:08x}"
     if not folder.exists():
-        with tempfile.TemporaryDirectory(dir=cache) as workshop:
-            built = _build(Path(workshop), package)
+        with tempfile.TemporaryDirectory(dir=cache) as build_dir:
+            built = _build(Path(build_dir), package)
             shutil.move(built, folder)
     return Guest(folder / "vmlinuz", folder / "initramfs")
 
 
 def _kernel_package() -> str:
-    said = _run(Path.cwd(), "apt-cache", "depends", "linux-image-cloud-amd64")
-    found = re.search(r"Depends: (linux-image-\S+-cloud-amd64)", said)
+    output = _run(Path.cwd(), "apt-cache", "depends", "linux-image-cloud-amd64")
+    found = re.search(r"Depends: (linux-image-\S+-cloud-amd64)", output)
     if found is None:
         raise GuestMissing("apt-cache knows no linux-image-cloud-amd64: run apt-get update")
     return found[1]
@@ -94,17 +94,17 @@ def _run(folder: Path, *command: str) -> str:
     try:
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=_COMMAND_S_MAX)
     except subprocess.TimeoutExpired as error:
-        raise GuestMissing(f"{command[0]} did not end within {_COMMAND_S_MAX:.0f} s") from error
+        raise GuestMissing(f"{command[0]} did not finish within {_COMMAND_S_MAX:.0f} s") from error
     if done.returncode != 0:
         raise GuestMissing(f"{' '.join(command)} failed: {done.stderr.strip()[-300:]}")
     return done.stdout
 
 
-def _build(workshop: Path, package: str) -> Path:
-    _run(workshop, "apt-get", "download", package, "busybox-static")
-    for archive in workshop.glob("*.deb"):
-        _run(workshop, "dpkg-deb", "-x", str(archive), "unpacked")
-    unpacked, built = workshop / "unpacked", workshop / "built"
+def _build(build_dir: Path, package: str) -> Path:
+    _run(build_dir, "apt-get", "download", package, "busybox-static")
+    for archive in build_dir.glob("*.deb"):
+        _run(build_dir, "dpkg-deb", "-x", str(archive), "unpacked")
+    unpacked, built = build_dir / "unpacked", build_dir / "built"
     built.mkdir()
     shutil.move(_only(unpacked, "boot/vmlinuz-*"), built / "vmlinuz")
     files = {"init": _INIT.encode(), "bin/busybox": _only(unpacked, "**/bin/busybox").read_bytes()}
@@ -124,7 +124,7 @@ def _only(folder: Path, pattern: str) -> Path:
 
 
 def _archive(folders: Iterable[str], files: Mapping[str, bytes]) -> bytes:
-    """In the format that the kernel unpacks: cpio's "newc"; everything may be executed."""
+    """Build an initramfs in cpio's "newc" format, with every entry executable."""
     entries = [(name, stat.S_IFDIR | 0o755, b"") for name in folders]
     entries += [(name, stat.S_IFREG | 0o755, content) for name, content in files.items()]
     entries.append(("TRAILER!!!", 0, b""))

@@ -1,4 +1,4 @@
-"""A sink that writes down what an adapter says, for tests of single adapters."""
+"""A sink that records an adapter's calls, for testing adapters without a node."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ from txvbcast.interfaces import AdapterContext, Clearance, IChangeSink
 
 @implementer(IChangeSink)
 class RecordingSink:
-    """Calls in order, each as a tuple that begins with the method's name.
+    """An :class:`IChangeSink` that records each call.
 
-    :ivar kinds: all that there are, unless a test wants fewer.
-    :ivar calls: what was said.
-    :ivar begun: per source id, the Deferred that ``begin`` returned: fire it with a Go to let the platform go.
+    :ivar kinds: the configured kinds of VM change; all of them by default.
+    :ivar calls: the calls in order, each as a tuple that starts with the method's name.
+    :ivar begun: the Deferred that ``begin`` returned, by source ID. Fire it with a Clearance to let the platform
+        proceed.
     """
 
     def __init__(self) -> None:
@@ -39,7 +40,6 @@ class RecordingSink:
         hold_s: float | None = None,
         member: int | None = None,
     ) -> Deferred[Clearance]:
-        """A change begins."""
         go: Deferred[Clearance] = Deferred()
         if source_id not in self._in_progress:
             self._in_progress.append(source_id)
@@ -49,51 +49,44 @@ class RecordingSink:
         return go
 
     def update(self, source_id: str, facts: Mapping[str, object], sequence: int | None = None) -> None:
-        """New facts."""
         self._add("update", source_id, dict(facts))
 
     def end(self, source_id: str, outcome: str, sequence: int | None = None) -> None:
-        """It is over."""
         if source_id in self._in_progress:
             self._in_progress.remove(source_id)
         self._add("end", source_id, outcome)
 
     def in_progress(self) -> tuple[str, ...]:
-        """Begun and not ended."""
         return tuple(self._in_progress)
 
     under_way = in_progress
 
     def connected(self, where: str) -> None:
-        """The platform is heard."""
         self._add("connected", where)
 
     def lost(self, problem: str) -> None:
-        """It is not."""
         self._add("lost", problem)
 
     def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
-        """The node was stopped; a machine that was loaded has a call of its own name."""
+        """Record a pause, under the name ``loaded`` if the VM was restored from a VM snapshot."""
         self._add("loaded" if loaded else "paused", pause_s, evidence)
 
     def doubted(self, evidence: str) -> None:
-        """The machine is another one."""
         self._add("doubted", evidence)
 
     def stop_node(self, reason: str) -> None:
-        """The node must stop."""
         self._add("stop_node", reason)
 
     def names(self, *but: str) -> list[str]:
-        """The methods' names in order, without those of ``but``."""
+        """Return the names of the methods called, in order, except those in ``but``."""
         return [call[0] for call in self.calls if call[0] not in but]
 
     def of(self, name: str) -> list[tuple[Any, ...]]:
-        """The calls of one method, without its name."""
+        """Return the arguments of each call to one method."""
         return [call[1:] for call in self.calls if call[0] == name]
 
     def until(self, condition: Callable[[], bool]) -> Deferred[None]:
-        """Fires as soon as ``condition`` holds after something was said (or holds already)."""
+        """Return a Deferred that fires once ``condition`` is true. It is checked now and after each call."""
         waiting: Deferred[None] = Deferred()
         if condition():
             waiting.callback(None)
@@ -101,8 +94,8 @@ class RecordingSink:
             self._waiting.append((condition, waiting))
         return waiting
 
-    def until_said(self, name: str, times: int = 1) -> Deferred[None]:
-        """Fires as soon as a method has been called so often."""
+    def until_called(self, name: str, times: int = 1) -> Deferred[None]:
+        """Return a Deferred that fires once a method has been called ``times`` times."""
         return self.until(lambda: len(self.of(name)) >= times)
 
     def _add(self, *call: Any) -> None:
@@ -113,8 +106,8 @@ class RecordingSink:
             waiting.callback(None)
 
 
-def surroundings(reactor: Any, data_dir: Path | str = ".", **changes: Any) -> AdapterContext:
-    """What an adapter of node 1, called node1, of three is given."""
+def adapter_context(reactor: Any, data_dir: Path | str = ".", **changes: Any) -> AdapterContext:
+    """Return the adapter context of node 1 ("node1") in a cluster of three."""
     values: dict[str, Any] = {
         "reactor": reactor,
         "node_id": 1,

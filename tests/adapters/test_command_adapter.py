@@ -1,4 +1,4 @@
-"""The adapter ``command``, with real programs."""
+"""Tests of the ``command`` adapter with real child processes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests import ROOT
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.tiers import extended
 from txvbcast.adapters import command
 from txvbcast.adapters.child import ChildProcess
@@ -27,8 +27,8 @@ from txvbcast.interfaces import Clearance, IChangeAdapter
 
 BEGIN = {"event": "begin", "id": "job-1", "kind": "snapshot"}
 
-#: Writes each line that it is told to the file of its first argument.
-NOTES_WHAT_IT_HEARS = """
+#: Python code that appends each stdin line to the file in its first argument, and ends a change on "go".
+RECORDS_STDIN = """
 with open(sys.argv[1], "a") as file:
     for line in sys.stdin:
         print(line, end="", file=file, flush=True)
@@ -37,13 +37,13 @@ with open(sys.argv[1], "a") as file:
 """
 
 
-class Case(unittest.TestCase):
-    """An adapter and the program that it runs."""
+class CommandCase(unittest.TestCase):
+    """A base class for tests that run the adapter with a program."""
 
     timeout = 60
 
     def make(self, program: str, *arguments: str, **options: object) -> RecordingSink:
-        """Run ``program``, in Python, with ``say`` to print a line of JSON."""
+        """Start the adapter with the Python code ``program``, which can call ``say`` to print a JSON line."""
         path = Path(self.mktemp())
         path.write_text(
             "import json, os, sys, time, signal\n"
@@ -52,8 +52,8 @@ class Case(unittest.TestCase):
         return self.run_argv([sys.executable, "-S", str(path), *arguments], **options)
 
     def run_argv(self, argv: list[str], **options: object) -> RecordingSink:
-        """Run a program."""
-        self.adapter: Any = command.make({"argv": argv, **options}, surroundings(reactor))
+        """Start the adapter with a command line, and return its sink."""
+        self.adapter: Any = command.make({"argv": argv, **options}, adapter_context(reactor))
         verifyObject(IChangeAdapter, self.adapter)
         self.sink = RecordingSink()
         self.adapter.start(self.sink)
@@ -61,11 +61,11 @@ class Case(unittest.TestCase):
         return self.sink
 
     def wait_for_file(self, path: Path, text: str) -> Deferred[None]:
-        """Fires when a file that another process writes has ``text``."""
+        """Return a Deferred that fires once a file written by another process contains ``text``."""
         return self.until(lambda: path.exists() and text in path.read_text())
 
     def until(self, condition: Callable[[], bool]) -> Deferred[None]:
-        """Fires as soon as something holds."""
+        """Return a Deferred that fires once ``condition`` is true."""
         return deferLater(reactor, 0.02).addCallback(lambda _: None if condition() else self.until(condition))
 
     def is_gone(self, pid: int) -> bool:
@@ -76,11 +76,11 @@ class Case(unittest.TestCase):
         return False
 
 
-class EventTests(Case):
-    """What the program may say."""
+class EventTests(CommandCase):
+    """The lines that the program prints and receives."""
 
     @inlineCallbacks
-    def test_every_field(self) -> Any:
+    def test_every_field_is_passed_to_sink(self) -> Any:
         sink = self.make(
             """
 say(event="begin", id="a", kind="migrate_out", facts={"remaining_bytes": 5, "host": "h2"}, holdable=True, hold="1500ms",
@@ -92,7 +92,7 @@ say(event="end", id="b")
 time.sleep(100)
 """
         )
-        yield sink.until_said("end", 2)
+        yield sink.until_called("end", 2)
         self.assertEqual(
             [call for call in sink.calls if call[0] not in ("connected", "lost")],
             [
@@ -107,14 +107,13 @@ time.sleep(100)
         self.assertEqual(sink.of("lost"), [])
 
     @inlineCallbacks
-    def test_refused_lines_are_said_once(self) -> Any:
-        """And the lines after them count."""
+    def test_invalid_lines_are_reported_once_and_later_lines_are_processed(self) -> Any:
         refused: list[tuple[dict[str, object] | str, str]] = [
             ({**BEGIN, "colour": 1}, "unknown field `colour`"),
             ({**BEGIN, "kind": "dance"}, "kind: expected one of migrate_out"),
             ({**BEGIN, "member": "node9"}, "member: expected one of node1, node2, node3, got 'node9'"),
             ({**BEGIN, "holdable": True, "hold": "10"}, "'10' has no unit"),
-            ({**BEGIN, "hold": "10s"}, "hold: only what is holdable"),
+            ({**BEGIN, "hold": "10s"}, "hold: allowed only if holdable is true"),
             ({**BEGIN, "id": ""}, "length >= 1 - at `$.id`"),
             ({**BEGIN, "id": "x" * 201}, "length <= 200 - at `$.id`"),
             ({**BEGIN, "facts": {"a": [1]}}, "got `array` - at `$.facts"),
@@ -133,99 +132,95 @@ time.sleep(100)
         path = Path(self.mktemp())
         path.write_text("\n".join([*lines, json.dumps(BEGIN), ""]), errors="surrogateescape")
         sink = self.make("os.write(1, open(sys.argv[1], 'rb').read()); time.sleep(100)", str(path), events_per_s=1000)
-        yield sink.until_said("begin")
-        said = [problem for (problem,) in sink.of("lost")]
-        self.assertEqual(len(said), len(refused), said)
-        for (_, expected), problem in zip(refused, said, strict=True):
+        yield sink.until_called("begin")
+        reported = [problem for (problem,) in sink.of("lost")]
+        self.assertEqual(len(reported), len(refused), reported)
+        for (_, expected), problem in zip(refused, reported, strict=True):
             self.assertIn(expected, problem)
             self.assertLess(len(problem), 1000)
-        yield sink.until_said("connected")
+        yield sink.until_called("connected")
         self.assertEqual(sink.names("lost"), ["begin", "connected"])
 
     @inlineCallbacks
-    def test_ever_new_nonsense(self) -> Any:
-        """Is said only so often."""
+    def test_distinct_errors_are_limited(self) -> Any:
         sink = self.make(
             f"for n in range(200): say(event='begin', id='a', **{{f'field{{n}}': 1}})\n"
             f"say(**{BEGIN!r}); time.sleep(100)",
             events_per_s=1000,
         )  # fmt: skip
-        yield sink.until_said("begin")
-        self.assertEqual(len(sink.of("lost")), command.COMPLAINTS_MAX)
+        yield sink.until_called("begin")
+        self.assertEqual(len(sink.of("lost")), command.LINE_ERRORS_MAX)
 
     @inlineCallbacks
-    def test_told_to_let_go(self) -> Any:
-        """The answer, once the cluster has agreed."""
-        heard = Path(self.mktemp())
-        sink = self.make(f"say(**{BEGIN!r}, holdable=True)\n" + NOTES_WHAT_IT_HEARS, str(heard))
-        yield sink.until_said("begin")
-        yield self.wait_for_file(heard, "under_way")
+    def test_clearance_is_written_to_stdin(self) -> Any:
+        received = Path(self.mktemp())
+        sink = self.make(f"say(**{BEGIN!r}, holdable=True)\n" + RECORDS_STDIN, str(received))
+        yield sink.until_called("begin")
+        yield self.wait_for_file(received, "under_way")
         self.assertEqual(
-            [json.loads(line) for line in heard.read_text().splitlines()], [{"event": "under_way", "ids": []}]
+            [json.loads(line) for line in received.read_text().splitlines()], [{"event": "under_way", "ids": []}]
         )
         sink.begun["job-1"].callback(Clearance(confirmed=False, unsafe="too few: node 2 is away"))
-        yield sink.until_said("end")
+        yield sink.until_called("end")
         self.assertEqual(
-            json.loads(heard.read_text().splitlines()[1]),
+            json.loads(received.read_text().splitlines()[1]),
             {"event": "go", "id": "job-1", "confirmed": False, "unsafe": "too few: node 2 is away"},
         )
 
 
-class ProgramTests(Case):
-    """Programs that end, hang, flood and fail."""
+class ProgramTests(CommandCase):
+    """Programs that exit, hang, flood or fail."""
 
     @inlineCallbacks
-    def test_runs_again(self) -> Any:
-        """How it ended is said, and the next run hears what is under way."""
-        heard = Path(self.mktemp())
+    def test_exit_is_reported_and_restarted_program_receives_changes_in_progress(self) -> Any:
+        received = Path(self.mktemp())
         sink = self.make(
             f"""
 if not os.path.exists(sys.argv[1]):
     open(sys.argv[1], "w")
     say(**{BEGIN!r})
     sys.exit("one\\nthe disk is on fire")
-{NOTES_WHAT_IT_HEARS}
+{RECORDS_STDIN}
 """,
-            str(heard),
+            str(received),
         )
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
         self.assertEqual(
             sink.of("lost"),
             [(f"the program {sys.executable}: it ended with exit code 1: the disk is on fire",)],
         )
-        yield self.wait_for_file(heard, "\n")
-        self.assertEqual(json.loads(heard.read_text()), {"event": "under_way", "ids": ["job-1"]})
-        yield sink.until_said("connected", 2)  # it says nothing, and runs
+        yield self.wait_for_file(received, "\n")
+        self.assertEqual(json.loads(received.read_text()), {"event": "under_way", "ids": ["job-1"]})
+        yield sink.until_called("connected", 2)  # it prints nothing, but keeps running
 
     @inlineCallbacks
-    def test_killed(self) -> Any:
+    def test_termination_by_signal_is_reported(self) -> Any:
         sink = self.make("os.kill(os.getpid(), signal.SIGABRT)")
-        yield sink.until_said("lost", 2)
+        yield sink.until_called("lost", 2)
         self.assertIn("it was ended by signal 6", sink.of("lost")[1][0])
         self.assertNotIn("connected", sink.names())
 
     @inlineCallbacks
-    def test_no_such_program(self) -> Any:
+    def test_missing_program_is_reported(self) -> Any:
         sink = self.run_argv(["/nonexistent/program"])
-        yield sink.until_said("lost", 2)
+        yield sink.until_called("lost", 2)
         self.assertEqual(
             set(sink.of("lost")),
             {("the program /nonexistent/program: '/nonexistent/program' cannot be run: No such file or directory",)},
         )
 
     @inlineCallbacks
-    def test_says_its_last_word_and_ends(self) -> Any:
-        """More than fits the pipe, and than may come in some seconds; all is heard before its end is."""
+    def test_all_output_is_processed_before_exit_is_reported(self) -> Any:
+        """The output exceeds both the pipe's capacity and several seconds of the rate limit."""
         line = f"say(**{{**{BEGIN!r}, 'id': str(n), 'facts': {{str(fact): 'x' * 900 for fact in range(32)}}}})"
         sink = self.make(f"for n in range(6): {line}", events_per_s=1)
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertEqual(sink.names("connected"), ["begin"] * 6 + ["lost"])
         self.assertIn("it ended with exit code 0", sink.of("lost")[0][0])
 
     @inlineCallbacks
-    def test_flood(self) -> Any:
-        """It is slowed down, and nothing is lost."""
+    def test_flood_is_rate_limited_without_losing_lines(self) -> Any:
         printed = Path(self.mktemp())
         sink = self.make(
             f"""
@@ -238,78 +233,73 @@ for n in range(10**6):
             events_per_s=200,
         )
         began_s = reactor.seconds()
-        yield sink.until_said("begin", 601)
+        yield sink.until_called("begin", 601)
         self.assertGreaterEqual(reactor.seconds() - began_s, 2.9)
         self.assertEqual([call[2] for call in sink.of("begin")], [str(n) for n in range(len(sink.of("begin")))])
         waiting_bytes = 50 * (int(printed.read_text()) - 601)
-        self.assertLess(waiting_bytes, 4 * 65536)  # in the pipe, and in what was read of it at once
+        self.assertLess(waiting_bytes, 4 * 65536)  # the pipe's content plus one read
 
     @inlineCallbacks
-    def test_endless_line(self) -> Any:
+    def test_endless_line_is_reported(self) -> Any:
         sink = self.make("while True: sys.stdout.write('x' * 1000)")
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertIn("a line of more than 65536 bytes", sink.of("lost")[0][0])
 
     @inlineCallbacks
-    def test_long_line(self) -> Any:
-        """One that ends is too long as well; what came before it counts."""
+    def test_overlong_line_is_reported_after_earlier_lines_are_processed(self) -> Any:
         sink = self.make(f"say(**{BEGIN!r}); print('x' * 70000, flush=True); time.sleep(100)")
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
         self.assertIn("a line of more than 65536 bytes", sink.of("lost")[0][0])
 
     @extended
     @inlineCallbacks
-    def test_does_not_listen(self) -> Any:
-        """Answers are not piled up for it."""
+    def test_program_that_does_not_read_stdin_is_killed(self) -> Any:
         sink = self.make(
             f"for n in range(5000): say(**{{**{BEGIN!r}, 'id': str(n)}})\ntime.sleep(100)", events_per_s=10_000
         )
-        yield sink.until_said("begin", 5000)
+        yield sink.until_called("begin", 5000)
         for go in sink.begun.values():
             go.callback(Clearance(confirmed=False, unsafe="x" * 100))
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertIn("it does not read its standard input", sink.of("lost")[0][0])
 
     @inlineCallbacks
-    def test_does_not_want_to_listen(self) -> Any:
-        """A closed input is its own affair."""
+    def test_program_may_close_stdin(self) -> Any:
         sink = self.make(
             f"os.close(0); say(**{BEGIN!r}); time.sleep(0.2); say(event='end', id='job-1'); time.sleep(100)"
         )
-        yield sink.until_said("begin")
+        yield sink.until_called("begin")
         sink.begun["job-1"].callback(Clearance(confirmed=True))
-        yield sink.until_said("end")
+        yield sink.until_called("end")
         self.assertEqual(sink.of("lost"), [])
 
     @inlineCallbacks
-    def test_go_after_its_end(self) -> Any:
-        """Nobody is there to be told."""
+    def test_clearance_after_exit_is_dropped(self) -> Any:
         sink = self.make(f"say(**{BEGIN!r})")
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         sink.begun["job-1"].callback(Clearance(confirmed=True))
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
 
     @inlineCallbacks
-    def test_others_hold_its_pipes(self) -> Any:
-        """A program that has left a child behind has ended all the same."""
+    def test_exit_is_reported_although_grandchild_holds_pipes(self) -> Any:
         sink = self.make(
             f"pid = os.fork()\nif not pid: time.sleep(100)\nsay(**{{**{BEGIN!r}, 'id': str(pid)}}); os._exit(3)"
         )
-        yield sink.until_said("begin")
+        yield sink.until_called("begin")
         self.addCleanup(os.kill, int(sink.of("begin")[0][2]), signal.SIGKILL)
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertIn("it ended with exit code 3", sink.of("lost")[0][0])
 
 
-class StopTests(Case):
-    """Nothing is left running."""
+class StopTests(CommandCase):
+    """Stopping the adapter terminates the program."""
 
     @inlineCallbacks
     def check(self, program: str, stop: str) -> Any:
-        """The program is gone when ``stop`` is done; returns how long that took."""
+        """Check that stopping the adapter terminates ``program``, and return how long that took."""
         sink = self.make(program + f"\nsay(**{{**{BEGIN!r}, 'id': str(os.getpid())}}); time.sleep(100)", stop=stop)
-        yield sink.until_said("begin")
+        yield sink.until_called("begin")
         pid = int(sink.of("begin")[0][2])
         self.assertFalse(self.is_gone(pid))
         began_s = reactor.seconds()
@@ -319,26 +309,26 @@ class StopTests(Case):
         return reactor.seconds() - began_s
 
     @inlineCallbacks
-    def test_asked(self) -> Any:
+    def test_stop_sends_sigterm(self) -> Any:
         path = Path(self.mktemp())
         end = f"signal.signal(signal.SIGTERM, lambda *_: (open({str(path)!r}, 'w'), sys.exit()))"
         yield self.check(end, "30s")
         self.assertTrue(path.exists())
 
     @inlineCallbacks
-    def test_killed_if_it_does_not_want_to(self) -> Any:
+    def test_program_that_ignores_sigterm_is_killed(self) -> Any:
         took_s = yield self.check("signal.signal(signal.SIGTERM, signal.SIG_IGN)", "300ms")
         self.assertGreaterEqual(took_s, 0.29)
 
     @extended
     @inlineCallbacks
-    def test_one_that_cannot_be_killed(self) -> Any:
-        """It belongs to somebody else, as one that was run by sudo does: it is left with closed pipes."""
+    def test_unkillable_program_is_abandoned_with_closed_pipes(self) -> Any:
+        """This happens when it runs as another user, for example through sudo."""
         if os.geteuid() != 0:
-            raise unittest.SkipTest("needs root, to run something that another user may not end")
+            raise unittest.SkipTest("needs root, to run a process that another user cannot kill")
         prints_on = f"\nwhile True: say(**{{**{BEGIN!r}, 'id': str(os.getpid())}}); time.sleep(0.5)"
         sink = self.make("signal.signal(signal.SIGTERM, signal.SIG_IGN)" + prints_on, stop="100ms")
-        yield sink.until_said("begin")
+        yield sink.until_called("begin")
         pid = int(sink.of("begin")[0][2])
         os.setresuid(65534, 65534, 0)
         try:
@@ -348,20 +338,19 @@ class StopTests(Case):
         yield self.until(lambda: self.is_gone(pid))
 
     @inlineCallbacks
-    def test_between_two_runs(self) -> Any:
+    def test_stop_between_restarts_returns_immediately(self) -> Any:
         sink = self.make("sys.exit(1)")
-        yield sink.until_said("lost")
+        yield sink.until_called("lost")
         self.assertIsNone(self.adapter.stop())
 
 
-class ChildTests(Case):
-    """What the adapters rely on, in orders that they meet only by chance."""
+class ChildTests(CommandCase):
+    """``ChildProcess`` with orders of events that adapters encounter only by chance."""
 
     @inlineCallbacks
-    def test_read_on_after_the_kill(self) -> Any:
-        """What is about to be closed is not read, although its end is there to be read."""
-        said: list[bytes] = []
-        child = ChildProcess(reactor, [sys.executable, "-S", "-c", "print(1)"], said.append)
+    def test_resume_after_kill_reads_nothing(self) -> Any:
+        reported: list[bytes] = []
+        child = ChildProcess(reactor, [sys.executable, "-S", "-c", "print(1)"], reported.append)
         child.start()
         child.pause()
         pid = child.transport.pid
@@ -369,68 +358,67 @@ class ChildTests(Case):
         child.kill()
         child.resume()
         ended = yield child.ended()
-        self.assertEqual((said, ended.code), ([], 0))
+        self.assertEqual((reported, ended.code), ([], 0))
         self.assertEqual((yield child.ended()), ended)
 
 
 class OptionTests(unittest.TestCase):
-    """What cannot be used is refused by name."""
+    """Option parsing."""
 
-    def test_refused(self) -> None:
+    def test_invalid_options_are_rejected(self) -> None:
         for options, expected in (
-            ({}, "argv: it must be given"),
-            ({"argv": []}, "argv: it must be given"),
-            ({"argv": "ls"}, "argv: expected a list of texts"),
-            ({"argv": ["ls", "a\0b"]}, "argv: it must be given"),
+            ({}, "argv: a value is required"),
+            ({"argv": []}, "argv: a value is required"),
+            ({"argv": "ls"}, "argv: expected a list of strings"),
+            ({"argv": ["ls", "a\0b"]}, "argv: a value is required"),
             ({"argv": ["ls"], "events_per_s": 0}, "events_per_s: expected a whole number from 1 to 10000"),
             ({"argv": ["ls"], "stop": "5"}, "stop: '5' has no unit"),
             (
                 {"argv": ["ls"], "shell": True},
-                "shell: there is no such option; expected one of: argv, events_per_s, stop",
+                "shell: unknown option; expected one of: argv, events_per_s, stop",
             ),
         ):
             with self.assertRaises(ValueError) as caught:
-                command.make(options, surroundings(reactor))
+                command.make(options, adapter_context(reactor))
             self.assertIn(expected, str(caught.exception))
 
-    def test_kinds(self) -> None:
-        self.assertEqual(command.make({"argv": ["ls"]}, surroundings(reactor)).kinds, CHANGE_KINDS)
+    def test_all_kinds_are_supported(self) -> None:
+        self.assertEqual(command.make({"argv": ["ls"]}, adapter_context(reactor)).kinds, CHANGE_KINDS)
 
 
-class DocsTests(Case):
+class DocsTests(CommandCase):
     """docs/adapters/command.md."""
 
     @inlineCallbacks
-    def test_lines(self) -> Any:
-        """Those that a program prints are understood; those that it is told have the fields that are sent."""
+    def test_documented_lines_match_protocol(self) -> Any:
         page = (ROOT / "docs" / "adapters" / "command.md").read_text()
-        printed, told = re.findall(r"^```json\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
+        printed, sent = re.findall(r"^```json\n(.*?)^```$", page, re.DOTALL | re.MULTILINE)
         path = Path(self.mktemp())
         path.write_text(printed)
         sink = self.make("print(open(sys.argv[1]).read(), end='', flush=True); time.sleep(100)", str(path))
-        yield sink.until_said("end")
+        yield sink.until_called("end")
         self.assertEqual(sink.names("connected"), ["begin", "update", "end"])
-        fields = [set(json.loads(line)) for line in told.splitlines()]
+        fields = [set(json.loads(line)) for line in sent.splitlines()]
         self.assertEqual(fields, [{"event", "ids"}, {"event", "id", "confirmed", "unsafe"}])
 
 
-class ExampleTests(Case):
-    """The example program, as docs/adapters/command.md shows it."""
+class ExampleTests(CommandCase):
+    """The example program shown in docs/adapters/command.md."""
 
     path = ROOT / "examples" / "watch_balloon.py"
 
     @inlineCallbacks
-    def test_balloon(self) -> Any:
+    def test_memory_changes_are_reported(self) -> Any:
         meminfo = Path(self.mktemp())
         self.set_memory(meminfo, 4_000_000)
         sink = self.run_argv([sys.executable, str(self.path), str(meminfo)])
-        yield sink.until_said("connected")
-        yield deferLater(reactor, 1.0)  # it looks twice a second, and says nothing while nothing changes
+        yield sink.until_called("connected")
+        yield deferLater(reactor, 1.0)  # it polls twice a second, and prints nothing while nothing changes
         self.set_memory(meminfo, 3_000_000)
-        yield sink.until_said("begin")
+        yield sink.until_called("begin")
         self.set_memory(meminfo, 2_500_000)
-        yield sink.until_said("update")
-        yield sink.until_said("end")
+        yield sink.until_called("update")
+        yield sink.until_called("end")
         facts = {"memory_bytes": 3_000_000 * 1024, "memory_delta_bytes": -1_000_000 * 1024}
         self.assertEqual(sink.of("begin"), [("memory", facts, "balloon-1", False, {})])
         facts = {"memory_bytes": 2_500_000 * 1024, "memory_delta_bytes": -500_000 * 1024}
@@ -439,17 +427,16 @@ class ExampleTests(Case):
         self.assertEqual(sink.of("lost"), [])
 
     def set_memory(self, path: Path, total_kib: int) -> None:
-        """As the kernel writes it, at once."""
+        """Replace the fake meminfo file atomically."""
         new = path.with_suffix(".new")
         new.write_text(f"MemTotal:       {total_kib} kB\nMemFree:         100 kB\n")
         new.rename(path)
 
-    def test_short(self) -> None:
+    def test_example_has_fewer_than_40_lines(self) -> None:
         self.assertLess(len(self.path.read_text().splitlines()), 40)
 
     @inlineCallbacks
-    def test_on_this_machine(self) -> Any:
-        """It reads what the kernel writes here."""
+    def test_example_reads_real_meminfo(self) -> Any:
         sink = self.run_argv([sys.executable, str(self.path)])
-        yield sink.until_said("connected")
+        yield sink.until_called("connected")
         self.assertEqual(sink.of("lost"), [])

@@ -1,4 +1,4 @@
-"""The example of an adapter of one's own."""
+"""Tests of the example adapter plugin, ``examples/adapter.py``."""
 
 from __future__ import annotations
 
@@ -14,22 +14,22 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests import ROOT
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from txvbcast.interfaces import Clearance, IChangeAdapter, IChangeAdapterFactory
 
 EXAMPLE = ROOT / "examples" / "adapter.py"
 
-#: Has a node's own code find the plugin, as a configuration that names it would.
+#: Python code that loads the plugin in the same way as a node whose configuration names it.
 FIND = """
-from tests.adapters.recording_sink import surroundings
+from tests.adapters.recording_sink import adapter_context
 from txvbcast.config import PluginConfig
 from txvbcast.adapters.supervisor import load
-print(load(0, PluginConfig(name="markers", plugin="markers", kinds=("custom",)), surroundings(None)).folder)
+print(load(0, PluginConfig(name="markers", plugin="markers", kinds=("custom",)), adapter_context(None)).folder)
 """
 
 
 class ExampleTests(unittest.SynchronousTestCase):
-    """It begins, lets go and ends."""
+    """The example adapter's behaviour."""
 
     def setUp(self) -> None:
         self.folder = Path(self.mktemp())
@@ -37,69 +37,68 @@ class ExampleTests(unittest.SynchronousTestCase):
         self.clock = Clock()
         factory = runpy.run_path(str(EXAMPLE))["Markers"]
         verifyObject(IChangeAdapterFactory, factory)
-        self.adapter: Any = factory.make({"folder": str(self.folder)}, surroundings(self.clock))
+        self.adapter: Any = factory.make({"folder": str(self.folder)}, adapter_context(self.clock))
         verifyObject(IChangeAdapter, self.adapter)
         self.sink = RecordingSink()
         self.adapter.start(self.sink)
 
-    def said(self) -> list[tuple[Any, ...]]:
-        """All but that the folder can be read."""
+    def reports(self) -> list[tuple[Any, ...]]:
+        """Return the sink's calls, except ``connected``."""
         return [call for call in self.sink.calls if call[0] != "connected"]
 
     def mark(self) -> Path:
-        """Make a marker; returns where the answer will be."""
+        """Create a marker file, and return the path of the file that will hold the clearance."""
         (self.folder / "disks.maintenance").touch()
         self.clock.advance(1.0)
         return self.folder / "disks.go"
 
-    def test_short(self) -> None:
+    def test_example_has_fewer_than_50_lines(self) -> None:
         self.assertLess(len(EXAMPLE.read_text().splitlines()), 50)
 
-    def test_maintenance(self) -> None:
+    def test_marker_begins_change_and_its_removal_ends_it(self) -> None:
         (self.folder / "else.txt").touch()
         answer = self.mark()
         begin = ("begin", "custom", {"expected_s": 60.0}, "disks.maintenance", True, {})
-        self.assertEqual(self.said(), [begin])
+        self.assertEqual(self.reports(), [begin])
         self.assertFalse(answer.exists())
         self.sink.begun["disks.maintenance"].callback(Clearance(confirmed=True))
         self.assertEqual(answer.read_text(), "confirmed\n")
         self.clock.advance(1.0)
-        self.assertEqual(self.said(), [begin])
+        self.assertEqual(self.reports(), [begin])
         (self.folder / "disks.maintenance").unlink()
         self.clock.advance(1.0)
-        self.assertEqual(self.said(), [begin, ("end", "disks.maintenance", "done")])
+        self.assertEqual(self.reports(), [begin, ("end", "disks.maintenance", "done")])
         self.assertEqual([path.name for path in self.folder.iterdir()], ["else.txt"])
 
-    def test_not_confirmed(self) -> None:
+    def test_unconfirmed_clearance_is_written_with_reason(self) -> None:
         answer = self.mark()
         self.sink.begun["disks.maintenance"].callback(Clearance(confirmed=False, unsafe="node 2 is away"))
         self.assertEqual(answer.read_text(), "not confirmed: node 2 is away\n")
 
-    def test_go_after_the_end(self) -> None:
-        """Leaves nothing behind for the next time."""
+    def test_clearance_after_end_writes_no_file(self) -> None:
         answer = self.mark()
         (self.folder / "disks.maintenance").unlink()
         self.clock.advance(1.0)
         self.sink.begun["disks.maintenance"].callback(Clearance(confirmed=False))
         self.assertFalse(answer.exists())
 
-    def test_folder_comes_and_goes(self) -> None:
+    def test_missing_folder_is_reported_until_it_returns(self) -> None:
         self.folder.rmdir()
         self.clock.advance(1.0)
-        self.assertEqual(self.said(), [("lost", f"{self.folder} cannot be read: No such file or directory")])
+        self.assertEqual(self.reports(), [("lost", f"{self.folder} cannot be read: No such file or directory")])
         self.folder.mkdir()
         self.mark()
         self.assertEqual(self.sink.calls[-2:][0][0], "connected")
 
-    def test_stop(self) -> None:
+    def test_stop_cancels_timers(self) -> None:
         self.adapter.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
 
 class PluginTests(unittest.SynchronousTestCase):
-    """Twisted finds it."""
+    """Discovery through Twisted's plugin system."""
 
-    def test_found(self) -> None:
+    def test_plugin_is_found_and_loaded(self) -> None:
         folder = Path(self.mktemp()).absolute()
         (folder / "twisted" / "plugins").mkdir(parents=True)
         shutil.copy(EXAMPLE, folder / "twisted" / "plugins" / "markers_plugin.py")

@@ -1,4 +1,4 @@
-"""Adapter ``libvirt`` and the hook against libvirt's real QEMU driver: two daemons, and guests that move."""
+"""Tests of the ``libvirt`` adapter and the hook against two real libvirt daemons with the QEMU driver."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.adapters.libvirt_daemons import (
     migrate,
     require,
 )
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.cluster.running import ClusterCase
 from tests.tiers import extended
 
@@ -43,7 +43,7 @@ if libvirt:
 
 
 class DaemonCase(unittest.TestCase):
-    """Two daemons, and an adapter for each."""
+    """A base class that starts a source and a destination daemon."""
 
     timeout = 180
 
@@ -58,17 +58,17 @@ class DaemonCase(unittest.TestCase):
         return gatherResults([deferToThread(daemon.start) for daemon in (self.source, self.destination)])
 
     async def listen(self, daemon: Daemon, **options: object) -> RecordingSink:
-        """What an adapter for a daemon says, from now on."""
+        """Start an adapter for a daemon, and return its sink once it is connected."""
         options = {"uri": daemon.uri, "interval": "100ms", **options}
-        made = adapter.make(options, surroundings(reactor))
+        made = adapter.make(options, adapter_context(reactor))
         sink = RecordingSink()
         made.start(sink)
         self.addCleanup(made.stop)
-        await sink.until_said("connected")
+        await sink.until_called("connected")
         return sink
 
     async def create(self, daemon: Daemon, memory_mib: int = 64) -> None:
-        """Have the guest run."""
+        """Start the guest on a daemon."""
 
         def create() -> None:
             with daemon.connection() as connection:
@@ -86,102 +86,101 @@ class DaemonCase(unittest.TestCase):
         await deferToThread(run)
 
     def of_guest(self, sink: RecordingSink) -> list[tuple[str, ...]]:
-        """What was said of the guest: begin and end, kind and outcome."""
-        said = []
+        """Return the kind of each ``begin`` call for the guest, and the kind and outcome of each ``end`` call."""
+        reports = []
         for call in sink.calls:
             if call[0] == "begin":
                 self.assertEqual(call[3], f"{call[1]} {GUEST_UUID}")
-                said.append(("begin", call[1]))
+                reports.append(("begin", call[1]))
             elif call[0] == "end":
-                said.append(("end", call[1].partition(" ")[0], call[2]))
-        return said
+                reports.append(("end", call[1].partition(" ")[0], call[2]))
+        return reports
 
 
 @extended
 class MigrationTests(DaemonCase):
-    """Guests that move, or do not get far."""
+    """Migrations that complete, are cancelled or fail."""
 
-    async def test_moves(self) -> None:
+    async def test_migration_is_reported_on_both_sides(self) -> None:
         source, destination = await self.listen(self.source), await self.listen(self.destination)
         await self.create(self.source)
         await deferToThread(migrate, self.source, self.destination)
-        await gatherResults([source.until_said("end"), destination.until_said("end")])
+        await gatherResults([source.until_called("end"), destination.until_called("end")])
         self.assertEqual(self.of_guest(source), [("begin", "migrate_out"), ("end", "migrate_out", "done")])
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "done")])
 
-    async def test_facts(self) -> None:
-        """A slow one: what is left to be copied is told, and gets less."""
+    async def test_slow_migration_reports_decreasing_remaining_bytes(self) -> None:
         source = await self.listen(self.source)
         await self.create(self.source, memory_mib=1500)
         moving = deferToThread(migrate, self.source, self.destination, 1)
         await source.until(lambda: len([facts for _, facts in source.of("update") if "remaining_bytes" in facts]) >= 3)
         await moving
-        await source.until_said("end")
-        told = [facts for _, facts in source.of("update") if "bandwidth_bytes_per_s" in facts]
-        remaining = [facts["remaining_bytes"] for facts in told]
+        await source.until_called("end")
+        reported = [facts for _, facts in source.of("update") if "bandwidth_bytes_per_s" in facts]
+        remaining = [facts["remaining_bytes"] for facts in reported]
         self.assertEqual(remaining, sorted(remaining, reverse=True))
         self.assertGreater(remaining[0], remaining[-1])
-        for facts in told:
+        for facts in reported:
             self.assertGreater(facts["memory_bytes"], 1500 * 2**20)
             self.assertGreater(facts["bandwidth_bytes_per_s"], 0)
 
-    async def test_cancelled(self) -> None:
-        """The source has no event for it: a look finds that there is no job any more."""
+    async def test_cancelled_migration_is_detected(self) -> None:
+        """The source has no event for this; a poll finds that the job is gone."""
         source, destination = await self.listen(self.source), await self.listen(self.destination)
         await self.create(self.source, memory_mib=3000)
         moving = deferToThread(migrate, self.source, self.destination, 1)
-        await destination.until_said("begin")
+        await destination.until_called("begin")
         await self.do(self.source, lambda guest: guest.abortJob())
         await self.assertFailure(moving, libvirt.libvirtError)
-        await gatherResults([source.until_said("end"), destination.until_said("end")])
+        await gatherResults([source.until_called("end"), destination.until_called("end")])
         self.assertEqual(self.of_guest(source), [("begin", "migrate_out"), ("end", "migrate_out", "cancelled")])
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "failed")])
 
-    async def test_destination_dies(self) -> None:
-        """Looks go on meanwhile, so that most often one finds the job that has failed before libvirt forgets it."""
+    async def test_destination_crash_ends_migration_on_both_sides(self) -> None:
+        """Polls are frequent, so that one usually sees the failed job before libvirt discards it."""
         source = await self.listen(self.source, interval="50ms")
         destination = await self.listen(self.destination)
         await self.create(self.source, memory_mib=3000)
         moving = deferToThread(migrate, self.source, self.destination, 1)
-        await gatherResults([source.until_said("update"), destination.until_said("begin")])
+        await gatherResults([source.until_called("update"), destination.until_called("begin")])
         await deferToThread(self.destination.kill)
         await self.assertFailure(moving, libvirt.libvirtError)
-        await gatherResults([source.until_said("end"), destination.until_said("lost")])
+        await gatherResults([source.until_called("end"), destination.until_called("lost")])
         self.assertEqual(self.of_guest(source), [("begin", "migrate_out"), ("end", "migrate_out", "cancelled")])
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in")])
         self.destination.start()
-        await destination.until_said("end")
+        await destination.until_called("end")
         self.assertEqual(self.of_guest(destination), [("begin", "migrate_in"), ("end", "migrate_in", "failed")])
 
-    async def test_node_in_the_guest(self) -> None:
-        """It hears of its own suspension when it runs again, over there: before the source says that it is done."""
+    async def test_node_in_guest_ends_migration_before_host_does(self) -> None:
+        """The node receives its guest's suspend event when it resumes at the destination."""
         sink = await self.listen(self.source, members=[f"{GUEST}=node1"])
         host = await self.listen(self.source)
         await self.create(self.source)
         moving = deferToThread(migrate, self.source, self.destination)
-        await sink.until_said("end")
+        await sink.until_called("end")
         self.assertEqual(self.of_guest(sink), [("begin", "migrate_out"), ("end", "migrate_out", "done")])
         self.assertEqual(host.of("end"), [])
         await moving
-        await host.until_said("end")
+        await host.until_called("end")
         self.assertEqual(len(self.of_guest(sink)), 2)
 
-    async def test_events(self) -> None:
-        """libvirt's own order, which all the rest relies on."""
+    async def test_libvirt_sends_events_in_expected_order(self) -> None:
+        """The change tracker relies on this order."""
         order: list[tuple[str, str, tuple[Any, ...]]] = []
         for letter, daemon in (("S", self.source), ("D", self.destination)):
             self.record(letter, daemon, order)
         await self.create(self.source)
         await deferToThread(migrate, self.source, self.destination)
-        while ("S", "JOB_COMPLETED") not in [(place, event) for place, event, _ in order]:
+        while ("S", "JOB_COMPLETED") not in [(side, event) for side, event, _ in order]:
             await deferLater(reactor, 0.01)
         self.assertEqual(
-            [(event, facts) for place, event, facts in order if place == "D"],
+            [(event, facts) for side, event, facts in order if side == "D"],
             [("LIFECYCLE", (2, 1)), ("LIFECYCLE", (4, 1))],
         )
-        of_source = [(event, facts) for place, event, facts in order if place == "S"]
+        of_source = [(event, facts) for side, event, facts in order if side == "S"]
         lifecycle = [facts for event, facts in of_source if event == "LIFECYCLE"]
-        self.assertEqual(sorted(lifecycle[:2]), [(2, 0), (4, 0)])  # its start, in one order or the other
+        self.assertEqual(sorted(lifecycle[:2]), [(2, 0), (4, 0)])  # the guest's start, in either order
         self.assertEqual(lifecycle[2:], [(3, 1), (5, 3)])
         names = [event for event, facts in of_source if (event, facts) != ("LIFECYCLE", (4, 0))]
         self.assertEqual(names[1], "MIGRATION_ITERATION")
@@ -191,27 +190,27 @@ class MigrationTests(DaemonCase):
         self.assertLess(order.index(("D", "LIFECYCLE", (4, 1))), gone)
 
     def record(self, letter: str, daemon: Daemon, order: list[tuple[str, str, tuple[Any, ...]]]) -> None:
-        """Write a daemon's events down."""
+        """Append a daemon's events to ``order``, labelled with ``letter``."""
 
-        def on_mail(mail: DomainEvent) -> None:
-            order.append((letter, mail.event, mail.facts))
+        def on_event(received: DomainEvent) -> None:
+            order.append((letter, received.event, received.facts))
 
         event_thread.acquire()
         self.addCleanup(event_thread.release)
-        connection, lane = LibvirtConnection(daemon.uri, 5.0, EventQueue(reactor, on_mail)), Lane(reactor)
+        connection, lane = LibvirtConnection(daemon.uri, 5.0, EventQueue(reactor, on_event)), Lane(reactor)
         lane.call(connection.open)
         self.addCleanup(lambda: lane.finish(connection.close))
 
 
 @extended
 class GuestTests(DaemonCase):
-    """What else happens to guests."""
+    """Other VM changes, and daemons that are busy, old or frozen."""
 
-    async def test_memory_and_cpus(self) -> None:
+    async def test_memory_and_vcpu_hotplug_are_reported(self) -> None:
         sink = await self.listen(self.source, settle="100ms", hotplug=True)
         await self.create(self.source)
         await self.do(self.source, lambda guest: guest.attachDevice(DIMM))
-        # The event comes first, with the next look the size: of the same change, if it has not settled meanwhile.
+        # The event arrives first. The next poll adds the size, to the same change unless that has already ended.
         await sink.until(lambda: self.deltas(sink, "memory_delta_bytes") == [128 * 2**20])
         await sink.until(lambda: sink.in_progress() == ())
         # libvirt has no event for this one
@@ -223,12 +222,11 @@ class GuestTests(DaemonCase):
         self.assertEqual(self.deltas(sink, "vcpu_delta"), [1])
 
     def deltas(self, sink: RecordingSink, fact: str) -> list[object]:
-        """What was said of how much is added, as a change began or after that."""
-        told = [call[2] for call in sink.calls if call[0] in ("begin", "update")]
-        return [facts[fact] for facts in told if fact in facts]
+        """Return the values of a fact in all ``begin`` and ``update`` calls."""
+        reported = [call[2] for call in sink.calls if call[0] in ("begin", "update")]
+        return [facts[fact] for facts in reported if fact in facts]
 
-    async def test_saved_and_restored(self) -> None:
-        """Of a member in a guest, by the word of its host."""
+    async def test_save_and_restore_of_member_is_a_suspend(self) -> None:
         sink = await self.listen(self.source, members=[f"{GUEST_UUID}=node2"])
         await self.create(self.source)
         file = str(self.source.directory / "saved")
@@ -241,109 +239,106 @@ class GuestTests(DaemonCase):
                 connection.restore(file)
 
         await deferToThread(restore)
-        await sink.until_said("end")
+        await sink.until_called("end")
         self.assertEqual(self.of_guest(sink), [("begin", "suspend"), ("end", "suspend", "done")])
 
-    async def test_slow_disk(self) -> None:
-        """A dump is completed, and its job is there as long as its file is being written: that is not a second one."""
+    async def test_completed_dump_still_being_written_does_not_begin_again(self) -> None:
         sink = await self.listen(self.source)
         await self.create(self.source)
         file = str(self.source.directory / "dump")
-        os.mkfifo(file)  # a pipe that nobody reads takes for ever
+        os.mkfifo(file)  # writing to an unread FIFO blocks forever
         reading = os.open(file, os.O_RDONLY | os.O_NONBLOCK)
         dumping = Deferred.fromCoroutine(self.do(self.source, lambda guest: guest.coreDump(file, 0)))
         jobs: list[dict[str, int]] = [{}]
         while jobs[-1].get("type") != libvirt.VIR_DOMAIN_JOB_COMPLETED:
             await self.do(self.source, lambda guest: jobs.append(guest.jobStats(0)))
         await sink.until(lambda: sink.in_progress() == ())
-        said = self.of_guest(sink)
-        await deferLater(reactor, 0.5)  # some looks
-        self.assertEqual(self.of_guest(sink), said)
+        reports = self.of_guest(sink)
+        await deferLater(reactor, 0.5)  # several polls
+        self.assertEqual(self.of_guest(sink), reports)
         os.close(reading)
         await self.assertFailure(dumping, libvirt.libvirtError)
 
-    async def test_missed_events(self) -> None:
-        """What began before the adapter, and what ended while it could not hear."""
+    async def test_suspend_from_before_start_is_reported(self) -> None:
         await self.create(self.source)
         await self.do(self.source, lambda guest: guest.suspend())
         sink = await self.listen(self.source, members=[f"{GUEST}=node2"])
-        await sink.until_said("begin")
+        await sink.until_called("begin")
         self.assertEqual(self.of_guest(sink), [("begin", "suspend")])
 
     async def busy(self, connection: Any, count: int) -> Callable[[], Deferred[Any]]:
-        """Create guests about which libvirt answers nothing for 30 s, and return how to end that."""
-        processes, asking = [], []
+        """Create guests for which libvirt's queries block for 30 s. Return a function that unblocks them."""
+        processes, blocked_calls = [], []
         for number in range(1, count + 1):
             name, uuid = f"busy{number}", f"44444444-4444-4444-8444-44444444444{number}"
             guest = await deferToThread(connection.createXML, guest_xml(name=name, uuid=uuid))
             (process,) = guest_processes(uuid)
             os.kill(process, signal.SIGSTOP)
             processes.append(process)
-            asking.append(deferToThread(guest.memoryStats))  # it waits for QEMU, and everybody else for it
+            # This call waits for QEMU, and blocks all others for the guest.
+            blocked_calls.append(deferToThread(guest.memoryStats))
 
-        def go_on() -> Deferred[Any]:
-            self.assertEqual([each.called for each in asking], [False] * count)
+        def unblock() -> Deferred[Any]:
+            self.assertEqual([each.called for each in blocked_calls], [False] * count)
             for process in processes:
                 os.kill(process, signal.SIGCONT)
-            return gatherResults(asking)
+            return gatherResults(blocked_calls)
 
-        return go_on
+        return unblock
 
-    async def test_busy_guest(self) -> None:
-        """Of the others everything is heard, also what only a look finds."""
+    async def test_busy_guest_does_not_block_polls_of_others(self) -> None:
         connection = await deferToThread(libvirt.open, self.source.uri)
         self.addCleanup(connection.close)
         await self.create(self.source)
-        go_on = await self.busy(connection, 1)
+        unblock = await self.busy(connection, 1)
         sink = await self.listen(self.source, hotplug=True, timeout="1s")
         await deferLater(reactor, 2)
         await self.do(self.source, lambda guest: guest.setVcpus(2))
         await sink.until(lambda: "vcpu" in [kind for kind, *_ in sink.of("begin")])
         self.assertEqual(sink.of("lost"), [])
-        await go_on()
+        await unblock()
 
-    async def test_too_many_busy_guests(self) -> None:
-        """When others cannot be asked about because of them, that is said, until it is over."""
+    async def test_too_many_busy_guests_are_reported_until_they_recover(self) -> None:
         connection = await deferToThread(libvirt.open, self.source.uri)
         self.addCleanup(connection.close)
-        go_on = await self.busy(connection, adapter.LOOKS_AT_ONCE + 1)
+        unblock = await self.busy(connection, adapter.INSPECTIONS_AT_ONCE + 1)
         sink = await self.listen(self.source, timeout="1s")
-        await sink.until_said("lost")
+        await sink.until_called("lost")
         ((problem,), *_) = sink.of("lost")
-        self.assertRegex(problem, r"it is busy with busy\d, busy\d, busy\d, and does not answer about other guests$")
-        await go_on()
-        await sink.until_said("connected", 2)
+        self.assertRegex(
+            problem, r"libvirt is busy with busy\d, busy\d, busy\d and is not responding for other guests$"
+        )
+        await unblock()
+        await sink.until_called("connected", 2)
 
-    async def test_older_daemon(self) -> None:
-        """It refuses events that it does not know; the others are heard."""
+    async def test_events_rejected_by_older_daemon_are_listed_and_others_work(self) -> None:
         socket = str(self.source.directory / "older")
         port = reactor.listenUNIX(socket, OlderDaemon(str(self.source.socket)))
         self.addCleanup(port.stopListening)
         sink = await self.listen(self.source, uri=f"qemu+unix:///session?socket={socket}", members=[f"{GUEST}=node2"])
         ((where,),) = sink.of("connected")
-        self.assertIn("whose daemon refuses to tell of DEVICE_REMOVED, MEMORY_DEVICE_SIZE_CHANGE", where)
+        self.assertIn("the daemon rejected these events: DEVICE_REMOVED, MEMORY_DEVICE_SIZE_CHANGE", where)
         await self.create(self.source)
         await self.do(self.source, lambda guest: guest.suspend())
-        await sink.until_said("begin")
+        await sink.until_called("begin")
         self.assertEqual(self.of_guest(sink), [("begin", "suspend")])
 
-    async def test_frozen_daemon(self) -> None:
-        """It is lost, and found again; the reactor goes on, and a stop is not held up."""
+    async def test_frozen_daemon_is_lost_then_reconnected_and_does_not_block_stop(self) -> None:
         await self.create(self.source)
         sink = await self.listen(self.source, members=[f"{GUEST}=node2"], timeout="300ms")
         self.source.freeze()
-        await sink.until_said("lost")
-        self.assertEqual(sink.of("lost")[0], ("no answer within 300ms",))
+        await sink.until_called("lost")
+        self.assertEqual(sink.of("lost")[0], ("no response within 300ms",))
         self.source.thaw()
-        await sink.until_said("connected", 2)
+        await sink.until_called("connected", 2)
         await self.do(self.source, lambda guest: guest.suspend())
-        await sink.until_said("begin")
+        await sink.until_called("begin")
         self.source.freeze()
         self.addCleanup(self.source.thaw)
 
 
 class OlderConnection(Protocol):
-    """A connection to a daemon that does not know some events: their numbers are replaced by one that none knows."""
+    """A proxy connection that simulates an older daemon, by replacing some event IDs with an invalid one."""
 
     UNKNOWN = (15, 26)
     REGISTER = 316  # REMOTE_PROC_CONNECT_DOMAIN_EVENT_CALLBACK_REGISTER_ANY
@@ -360,7 +355,7 @@ class OlderConnection(Protocol):
         return daemon
 
     def dataReceived(self, data: bytes) -> None:
-        """Pass on whole messages: length, program, version, procedure, type, serial, status, and what belongs to it."""
+        """Forward complete messages: length, program, version, procedure, type, serial, status and payload."""
         self._received += data
         while len(self._received) >= 4 and len(self._received) >= (length := int.from_bytes(self._received[:4], "big")):
             message, self._received = self._received[:length], self._received[length:]
@@ -374,14 +369,13 @@ class OlderConnection(Protocol):
         return daemon
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The client is gone."""
         self.daemon.addCallback(lambda daemon: daemon.transport.loseConnection())
 
 
 class OlderDaemon(Factory):
-    """Stands before a daemon.
+    """A proxy in front of a libvirt daemon.
 
-    :ivar socket: where the daemon listens.
+    :ivar socket: the path of the real daemon's socket.
     """
 
     protocol = OlderConnection
@@ -391,34 +385,33 @@ class OlderDaemon(Factory):
         self.socket = socket
 
 
-#: How a change that is done is told.
+#: The sink calls for a change that completes.
 PAIR = (("begin",), ("end", "done"))
 
 
 @extended
 class HookTests(DaemonCase, ClusterCase):
-    """A real cluster, whose node 2 is told by the hook of the destination's daemon."""
+    """A real cluster whose node 2 is notified by the destination daemon's hook."""
 
     def setUp(self) -> Deferred[Any]:
         ClusterCase.setUp(self)
         return DaemonCase.setUp(self)
 
-    async def test_holds_a_migration(self) -> None:
+    async def test_hook_announces_incoming_migration(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("5s", cluster[2].api.url)
         await self.create(self.source)
         await deferToThread(migrate, self.source, self.destination)
         changes = cluster[2].api.get("/v1/inactive").field("changes", list)
         self.assertEqual([(each["kind"], each["confirmed"]) for each in changes], [("migrate_in", True)])
-        # no hook tells the end of a migration that ended well, and this node does not listen to libvirt
+        # No hook runs at the end of a successful migration, and this node has no libvirt adapter.
         self.assertEqual(changes[0]["outcome"], None)
         (note,) = (self.destination.directory / "state").iterdir()
         self.assertEqual(json.loads(note.read_text())["change_id"], changes[0]["change_id"])
         await self.do(self.destination, lambda guest: guest.destroy())
         await deferToThread(self.wait_until, "the change is over", lambda: self.outcomes() == ["failed"])
 
-    async def test_hands_over(self) -> None:
-        """A node that listens to libvirt itself tells the true end; the hook's word is not needed any more then."""
+    async def test_adapter_takes_over_change_from_hook(self) -> None:
         cluster = self.make()
         text = f"adapters:\n  - plugin: libvirt\n    options: {{uri: '{self.destination.uri}', interval: 100ms}}\n"
         with cluster[2].config.open("a") as config:
@@ -434,8 +427,7 @@ class HookTests(DaemonCase, ClusterCase):
         ended = {each["began"] + each["actual_ms"] / 1000: each["source"] for each in (by_hook, by_adapter)}
         self.assertEqual([ended[end_s] for end_s in sorted(ended)], ["hook", "libvirt"])
 
-    async def test_holds_until_confirmed(self) -> None:
-        """While nobody confirms, nothing of the guest is at the destination."""
+    async def test_hook_blocks_migration_until_cluster_confirms(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("30s", cluster[2].api.url)
         source = await self.listen(self.source)
@@ -443,8 +435,8 @@ class HookTests(DaemonCase, ClusterCase):
         for other in (1, 3):
             cluster[other].freeze()
         moving = deferToThread(migrate, self.source, self.destination)
-        await source.until_said("begin")  # libvirt has begun, and waits for the hook
-        await deferToThread(self.wait_until, "the hook has asked", lambda: self.daemon_runs_hook())
+        await source.until_called("begin")  # libvirt has started, and is waiting for the hook
+        await deferToThread(self.wait_until, "the hook is running", lambda: self.daemon_runs_hook())
         self.assertEqual(guest_processes(GUEST_UUID, "-incoming"), [])
         self.assertFalse(moving.called)
         for other in (1, 3):
@@ -455,8 +447,7 @@ class HookTests(DaemonCase, ClusterCase):
         self.assertEqual((change["kind"], change["confirmed"]), ("migrate_in", True))
         await self.do(self.destination, lambda guest: guest.destroy())
 
-    async def test_refuses(self) -> None:
-        """The guest stays where it is, and nothing is left of it here."""
+    async def test_veto_leaves_guest_at_source(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("1s", cluster[2].api.url, "--veto")
         await self.create(self.source)
@@ -468,8 +459,7 @@ class HookTests(DaemonCase, ClusterCase):
         self.assertEqual(self.outcomes(), ["cancelled"])
         cluster[3].api.send("DELETE", f"/v1/inactive/{away.field('change_id', int)}")
 
-    async def test_offline_migration(self) -> None:
-        """Only a description moves; and when the guest is started there, it does not move in either."""
+    async def test_offline_migration_leaves_no_change_in_progress(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("5s", cluster[2].api.url)
         flags = libvirt.VIR_MIGRATE_OFFLINE | libvirt.VIR_MIGRATE_PERSIST_DEST | libvirt.VIR_MIGRATE_PEER2PEER
@@ -483,8 +473,7 @@ class HookTests(DaemonCase, ClusterCase):
         await self.do(self.destination, lambda guest: guest.create())
         self.assertNotIn(None, self.outcomes())
 
-    async def test_node_that_hangs(self) -> None:
-        """It holds nothing longer than the bound."""
+    async def test_hung_node_delays_migration_only_up_to_bound(self) -> None:
         cluster = await deferToThread(self.start)
         await self.install("500ms", cluster[2].api.url)
         await self.create(self.source)
@@ -495,18 +484,18 @@ class HookTests(DaemonCase, ClusterCase):
         cluster[2].thaw()
 
     def guests_at_destination(self) -> list[str]:
-        """Names of those that run there."""
+        """Return the names of the destination's guests."""
         with self.destination.connection() as connection:
             return [domain.name() for domain in connection.listAllDomains()]
 
     def daemon_runs_hook(self) -> bool:
-        """Whether a child of the destination's daemon is its hook."""
+        """Return whether the destination's daemon is currently running its hook."""
         pid = self.destination.pid
         children = Path(f"/proc/{pid}/task").glob("*/children")
         return any(b"hooks/qemu.d" in _command(child) for path in children for child in path.read_text().split())
 
     async def install(self, bound: str, url: str, *options: str) -> None:
-        """Give the destination's daemon its hook."""
+        """Install the hook for the destination's daemon, and restart the daemon."""
         await deferToThread(self.destination.kill)
         state = self.destination.directory / "state"
         words = [VBCAST, "hook", "libvirt", "--install", "--path", str(self.destination.hook)]
@@ -515,7 +504,7 @@ class HookTests(DaemonCase, ClusterCase):
         await deferToThread(self.destination.start)
 
     def outcomes(self) -> list[str | None]:
-        """Of the changes of node 2."""
+        """Return the outcomes of node 2's VM changes."""
         return [each["outcome"] for each in self.cluster[2].api.get("/v1/inactive").field("changes", list)]
 
 
@@ -523,4 +512,4 @@ def _command(pid: str) -> bytes:
     try:
         return Path(f"/proc/{pid}/cmdline").read_bytes()
     except FileNotFoundError:
-        return b""  # it has ended
+        return b""  # the process has exited

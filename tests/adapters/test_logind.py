@@ -1,4 +1,4 @@
-"""The adapter ``logind``, on a real message bus, with a logind that the test plays, and with the real one."""
+"""Tests of the ``logind`` adapter on a private message bus, with both a fake logind and the real one."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from twisted.trial import unittest
 from zope.interface.verify import verifyObject
 
 from tests.adapters.private_bus import Pipe, PrivateBus, Service, reply
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.blackbox.machine import is_reference
 from tests.tiers import extended
 from txvbcast.adapters import logind
@@ -42,7 +42,7 @@ LOGIND = Path("/lib/systemd/systemd-logind")
 
 
 def needs(what: str, is_there: bool) -> None:
-    """Skip a test, or fail where nothing may be missing."""
+    """Skip the test if a requirement is missing. On the reference machine, fail instead."""
     if not is_there and is_reference():
         raise AssertionError(f"{what} is missing on the reference machine")
     if not is_there:
@@ -50,10 +50,10 @@ def needs(what: str, is_there: bool) -> None:
 
 
 class FakeLogind(Service):
-    """What the adapter needs of logind, as org.freedesktop.login1(5) describes it.
+    """The parts of logind that the adapter uses, as described in org.freedesktop.login1(5).
 
-    :ivar locks: what was given.
-    :ivar properties: what it says of itself.
+    :ivar locks: the locks handed out so far.
+    :ivar properties: logind's D-Bus properties.
     """
 
     def __init__(self, address: str) -> None:
@@ -83,12 +83,12 @@ class FakeLogind(Service):
         reactor.callLater(0, os.close, pipe.taken)  # once the reply is sent
         return reply(message, "h", pipe.taken)
 
-    def prepare(self, what: str, begins: bool, is_told: bool = True, kind: str = "") -> None:
-        """Begin to sleep or to shut down, or go on after it; ``kind``: as since version 255, which says more."""
+    def prepare(self, what: str, begins: bool, sends_signal: bool = True, kind: str = "") -> None:
+        """Begin or end a sleep or shutdown. With ``kind``, also send the metadata signal of systemd 255 and later."""
         self.properties[f"PreparingFor{what}"] = ("b", begins)
         if kind:
             self.emit(MANAGER, "PrepareForShutdownWithMetadata", "ba{sv}", begins, {"type": ("s", kind)})
-        if is_told:
+        if sends_signal:
             self.emit(MANAGER, f"PrepareFor{what}", "b", begins)
 
     def close(self) -> None:
@@ -98,8 +98,8 @@ class FakeLogind(Service):
 
 
 @extended
-class Case(unittest.TestCase):
-    """An adapter and its bus."""
+class LogindCase(unittest.TestCase):
+    """A base class that provides a private bus for the adapter."""
 
     timeout = 60
 
@@ -110,73 +110,72 @@ class Case(unittest.TestCase):
         self.bus.start()
         self.sink = RecordingSink()
 
-    def play(self) -> FakeLogind:
-        """Have a logind on the bus."""
-        played = FakeLogind(self.bus.address)
-        self.addCleanup(played.close)
-        return played
+    def start_logind(self) -> FakeLogind:
+        """Start a fake logind on the bus."""
+        fake = FakeLogind(self.bus.address)
+        self.addCleanup(fake.close)
+        return fake
 
     def start(self, **options: object) -> None:
-        """A new adapter."""
-        self.adapter: Any = logind.make({"bus": self.bus.address, **options}, surroundings(reactor))
+        """Start an adapter, which is stopped when the test ends."""
+        self.adapter: Any = logind.make({"bus": self.bus.address, **options}, adapter_context(reactor))
         verifyObject(IChangeAdapter, self.adapter)
         self.adapter.start(self.sink)
         self.addCleanup(self.adapter.stop)
 
-    def said(self, name: str, times: int = 1) -> Deferred[None]:
-        """Fires when the adapter has said something, and has left the reactor's turn in which it did."""
-        return self.sink.until_said(name, times).addCallback(lambda _: deferLater(reactor, 0))
+    def wait_for(self, name: str, times: int = 1) -> Deferred[None]:
+        """Return a Deferred that fires one reactor turn after a sink method has been called ``times`` times."""
+        return self.sink.until_called(name, times).addCallback(lambda _: deferLater(reactor, 0))
 
     def until(self, condition: Callable[[], bool]) -> Deferred[None]:
-        """Fires as soon as something holds."""
+        """Return a Deferred that fires once ``condition`` is true."""
         return deferLater(reactor, 0.01).addCallback(lambda _: None if condition() else self.until(condition))
 
-    def pass_by(self) -> Deferred[None]:
-        """Long enough for anything that would happen now to have happened; for things that must not."""
+    def wait_briefly(self) -> Deferred[None]:
+        """Wait long enough to be able to assert that something did not happen."""
         return deferLater(reactor, 0.3)
 
 
-class LockTests(Case):
-    """The machine is held until the cluster says Go."""
+class LockTests(LogindCase):
+    """The delay lock, which is held until the node gives clearance."""
 
     @inlineCallbacks
     def check(self, what: str, kind: str, outcome: str) -> Any:
-        played = self.play()
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         self.assertEqual(
-            played.calls[-1], ("Inhibit", ("sleep:shutdown", "txvbcast", "node node1 announces its absence", "delay"))
+            fake.calls[-1], ("Inhibit", ("sleep:shutdown", "txvbcast", "node node1 announces its absence", "delay"))
         )
         for time in range(2):
-            lock = played.locks[time]
-            played.prepare(what, True)
-            yield self.said("begin", time + 1)
+            lock = fake.locks[time]
+            fake.prepare(what, True)
+            yield self.wait_for("begin", time + 1)
             self.assertEqual(self.sink.of("begin")[time], (kind, {}, what.lower(), True, {"hold_s": 4.5}))
-            yield self.pass_by()
+            yield self.wait_briefly()
             self.assertTrue(lock.is_held)
-            self.assertEqual(len(played.locks), time + 1)
+            self.assertEqual(len(fake.locks), time + 1)
             self.sink.begun[what.lower()].callback(Clearance(confirmed=True))
             yield lock.released
-            played.prepare(what, False)
-            yield self.said("end", time + 1)
-            yield self.until(lambda count=time + 2: len(played.locks) == count)
+            fake.prepare(what, False)
+            yield self.wait_for("end", time + 1)
+            yield self.until(lambda count=time + 2: len(fake.locks) == count)
         self.assertEqual(self.sink.of("end"), [(what.lower(), outcome)] * 2)
         self.assertEqual(self.sink.names(), ["connected", "begin", "end", "begin", "end"])
-        self.assertEqual([lock.is_held for lock in played.locks], [False, False, True])
+        self.assertEqual([lock.is_held for lock in fake.locks], [False, False, True])
 
-    def test_sleep(self) -> Deferred[Any]:
+    def test_sleep_is_delayed_until_clearance(self) -> Deferred[Any]:
         return self.check("Sleep", "suspend", "done")
 
-    def test_shutdown(self) -> Deferred[Any]:
-        """One that does not happen: otherwise there is nobody to hear of its end."""
+    def test_shutdown_is_delayed_until_clearance(self) -> Deferred[Any]:
+        """The shutdown is then cancelled, since the adapter could not see it end otherwise."""
         return self.check("Shutdown", "reboot", "cancelled")
 
     @inlineCallbacks
-    def test_which_shutdown(self) -> Any:
-        """Somebody has to switch the machine on after a power-off; a reboot comes back by itself."""
-        played = self.play()
+    def test_power_off_is_a_redeploy_and_other_shutdowns_are_reboots(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         off = {"expected_s": logind.POWER_OFF_S}
         for number, (type_, kind, facts) in enumerate(
             (
@@ -187,290 +186,278 @@ class LockTests(Case):
                 ("halt", "redeploy", off),
             )
         ):
-            played.prepare("Shutdown", True, kind=type_)
-            yield self.said("begin", number + 1)
+            fake.prepare("Shutdown", True, kind=type_)
+            yield self.wait_for("begin", number + 1)
             self.assertEqual(self.sink.of("begin")[number][:2], (kind, {"shutdown": type_, **facts}))
-            played.prepare("Shutdown", False, kind=type_)
-            yield self.said("end", number + 1)
+            fake.prepare("Shutdown", False, kind=type_)
+            yield self.wait_for("end", number + 1)
         self.sink.kinds = ("suspend", "reboot")
-        played.prepare("Shutdown", True, kind="power-off")
-        yield self.said("begin", 6)
+        fake.prepare("Shutdown", True, kind="power-off")
+        yield self.wait_for("begin", 6)
         self.assertEqual(self.sink.of("begin")[5][:2], ("reboot", {"shutdown": "power-off", **off}))
-        played.prepare("Shutdown", False, kind="power-off")
-        played.prepare("Shutdown", True)  # as an older logind that has taken its place
-        yield self.said("begin", 7)
+        fake.prepare("Shutdown", False, kind="power-off")
+        fake.prepare("Shutdown", True)  # as if an older logind had replaced it
+        yield self.wait_for("begin", 7)
         self.assertEqual(self.sink.of("begin")[6][:2], ("reboot", {}))
 
     @inlineCallbacks
-    def test_configuration_read_anew(self) -> Any:
-        """Logind does that on SIGHUP, and tells nobody."""
-        played = self.play()
+    def test_changed_delay_is_picked_up(self) -> Any:
+        """logind reloads its configuration on SIGHUP, without any signal."""
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
-        played.properties["InhibitDelayMaxUSec"] = ("t", 15_000_000)
-        played.prepare("Sleep", True)
-        yield self.said("begin")
+        yield self.wait_for("connected")
+        fake.properties["InhibitDelayMaxUSec"] = ("t", 15_000_000)
+        fake.prepare("Sleep", True)
+        yield self.wait_for("begin")
         self.assertEqual(self.sink.of("begin")[0][4], {"hold_s": 14.5})
 
     @inlineCallbacks
-    def test_no_answer_while_it_prepares(self) -> Any:
-        """What is known from before counts."""
+    def test_previous_delay_is_used_if_query_fails(self) -> Any:
         for number, answer in enumerate((lambda message: None, lambda message: reply(message, "v", ("s", "soon")))):
-            played = self.play()
-            played.methods["Get"] = answer
+            fake = self.start_logind()
+            fake.methods["Get"] = answer
             self.start()
-            yield self.said("connected", number + 1)
-            played.prepare("Sleep", True)
-            yield self.said("begin", number + 1)
+            yield self.wait_for("connected", number + 1)
+            fake.prepare("Sleep", True)
+            yield self.wait_for("begin", number + 1)
             self.assertEqual(self.sink.of("begin")[number][4], {"hold_s": 4.5})
             yield self.adapter.stop()
         self.assertEqual(self.sink.of("lost"), [])
 
     @inlineCallbacks
-    def test_called_off_at_once(self) -> Any:
-        """Nothing was announced yet, and there is a new lock."""
-        played = self.play()
+    def test_immediately_cancelled_sleep_is_not_announced(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
-        played.prepare("Sleep", True)
-        played.prepare("Sleep", False)
-        yield self.until(lambda: len(played.locks) == 2)
-        yield self.pass_by()
+        yield self.wait_for("connected")
+        fake.prepare("Sleep", True)
+        fake.prepare("Sleep", False)
+        yield self.until(lambda: len(fake.locks) == 2)
+        yield self.wait_briefly()
         self.assertEqual(self.sink.names(), ["connected"])
-        self.assertTrue(played.locks[1].is_held)
+        self.assertTrue(fake.locks[1].is_held)
 
     @inlineCallbacks
-    def test_called_off(self) -> Any:
-        """Before there was a Go: a new lock takes the place of the old one."""
-        played = self.play()
+    def test_sleep_cancelled_before_clearance_replaces_lock(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
-        played.prepare("Sleep", True)
-        yield self.said("begin")
-        played.prepare("Sleep", False)
-        yield self.said("end")
-        yield played.locks[0].released
-        yield self.until(lambda: len(played.locks) == 2)
+        yield self.wait_for("connected")
+        fake.prepare("Sleep", True)
+        yield self.wait_for("begin")
+        fake.prepare("Sleep", False)
+        yield self.wait_for("end")
+        yield fake.locks[0].released
+        yield self.until(lambda: len(fake.locks) == 2)
         self.sink.begun["sleep"].callback(Clearance(confirmed=True))
-        yield self.pass_by()
-        self.assertTrue(played.locks[1].is_held)
+        yield self.wait_briefly()
+        self.assertTrue(fake.locks[1].is_held)
 
     @inlineCallbacks
-    def test_programs_do_not_inherit_it(self) -> Any:
-        """One that the node runs meanwhile must not hold the machine."""
-        played = self.play()
+    def test_child_processes_do_not_inherit_lock(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         process = subprocess.Popen(["sleep", "1000"], close_fds=False)
         self.addCleanup(process.wait)
         self.addCleanup(process.kill)
-        played.prepare("Sleep", True)
-        yield self.said("begin")
+        fake.prepare("Sleep", True)
+        yield self.wait_for("begin")
         self.sink.begun["sleep"].callback(Clearance(confirmed=True))
-        yield played.locks[0].released
+        yield fake.locks[0].released
 
     @inlineCallbacks
-    def test_how_long(self) -> Any:
+    def test_hold_time_is_delay_minus_margin_within_limits(self) -> Any:
         for given, margin, expected in ((5_000_000, "1s", 4.0), (300_000, "500ms", 0.0), (2**64 - 1, "500ms", 3600.0)):
-            played = self.play()
-            played.properties["InhibitDelayMaxUSec"] = ("t", given)
+            fake = self.start_logind()
+            fake.properties["InhibitDelayMaxUSec"] = ("t", given)
             sink = self.sink = RecordingSink()
             self.start(margin=margin)
-            yield self.said("connected")
-            played.prepare("Sleep", True)
-            yield self.said("begin")
+            yield self.wait_for("connected")
+            fake.prepare("Sleep", True)
+            yield self.wait_for("begin")
             self.assertEqual(sink.of("begin")[0][4], {"hold_s": expected})
             yield self.adapter.stop()
 
     @inlineCallbacks
-    def test_stop_lets_go(self) -> Any:
-        """Also while the machine is held."""
+    def test_stop_releases_lock(self) -> Any:
         for is_holding in (False, True):
-            played = self.play()
+            fake = self.start_logind()
             self.start()
-            yield self.said("connected", is_holding + 1)
+            yield self.wait_for("connected", is_holding + 1)
             if is_holding:
-                played.prepare("Sleep", True)
-                yield self.said("begin")
+                fake.prepare("Sleep", True)
+                yield self.wait_for("begin")
             yield self.adapter.stop()
-            yield played.locks[0].released
+            yield fake.locks[0].released
         self.assertEqual(self.sink.of("lost"), [])
 
     @inlineCallbacks
-    def test_lock_refused(self) -> Any:
-        played = self.play()
-        played.methods["Inhibit"] = lambda message: new_error(
+    def test_denied_lock_is_reported_and_retried(self) -> Any:
+        fake = self.start_logind()
+        fake.methods["Inhibit"] = lambda message: new_error(
             message, "org.freedesktop.DBus.Error.AccessDenied", "s", ("Permission denied",)
         )
         self.start()
-        yield self.said("lost")
+        yield self.wait_for("lost")
         self.assertIn(
-            "AccessDenied: Permission denied: run the node as root, or have polkit", self.sink.of("lost")[0][0]
+            "AccessDenied: Permission denied; run the node as root, or allow it in polkit", self.sink.of("lost")[0][0]
         )
-        played.methods["Inhibit"] = played.inhibit
-        yield self.said("connected")
+        fake.methods["Inhibit"] = fake.inhibit
+        yield self.wait_for("connected")
 
     @inlineCallbacks
-    def test_no_lock_for_a_lock(self) -> Any:
-        played = self.play()
-        played.methods["Inhibit"] = lambda message: reply(message, "s", "have fun")
+    def test_reply_without_descriptor_is_reported(self) -> Any:
+        fake = self.start_logind()
+        fake.methods["Inhibit"] = lambda message: reply(message, "s", "have fun")
         self.start()
-        yield self.said("lost")
-        self.assertIn("it gives ('have fun',) for a delay lock", self.sink.of("lost")[0][0])
-        played.methods["Inhibit"] = lambda message: reply(message)
-        yield self.said("lost", 2)
-        self.assertIn("it gives () for a delay lock", self.sink.of("lost")[1][0])
+        yield self.wait_for("lost")
+        self.assertIn("received ('have fun',) instead of a delay lock", self.sink.of("lost")[0][0])
+        fake.methods["Inhibit"] = lambda message: reply(message)
+        yield self.wait_for("lost", 2)
+        self.assertIn("received () instead of a delay lock", self.sink.of("lost")[1][0])
 
     @inlineCallbacks
-    def test_begins_between_the_state_and_the_lock(self) -> Any:
-        """Logind gives no lock then, and says so only to this call."""
-        played = self.play()
+    def test_sleep_that_begins_before_lock_is_acquired_is_not_holdable(self) -> Any:
+        fake = self.start_logind()
 
         def begin_first(message: Message) -> Message | None:
-            played.prepare("Sleep", True)
-            return played.inhibit(message)
+            fake.prepare("Sleep", True)
+            return fake.inhibit(message)
 
-        played.methods["Inhibit"] = begin_first
+        fake.methods["Inhibit"] = begin_first
         self.start()
-        yield self.said("connected")
-        yield self.said("begin")
+        yield self.wait_for("connected")
+        yield self.wait_for("begin")
         self.assertEqual(self.sink.of("begin"), [("suspend", {}, "sleep", False, {})])
-        played.methods["Inhibit"] = played.inhibit
-        played.prepare("Sleep", False)
-        yield self.until(lambda: len(played.locks) == 1)
+        fake.methods["Inhibit"] = fake.inhibit
+        fake.prepare("Sleep", False)
+        yield self.until(lambda: len(fake.locks) == 1)
         self.assertEqual(self.sink.of("end"), [("sleep", "done")])
         self.assertEqual(self.sink.of("lost"), [])
 
 
-class ConnectionTests(Case):
-    """A bus and a logind that come and go."""
+class ConnectionTests(LogindCase):
+    """A bus or a logind that is missing, restarts or hangs."""
 
     @inlineCallbacks
-    def test_no_bus(self) -> Any:
+    def test_missing_bus_is_reported_and_retried(self) -> Any:
         self.bus.stop()
         self.start()
-        yield self.said("lost", 2)
+        yield self.wait_for("lost", 2)
         self.assertEqual(len(set(self.sink.of("lost"))), 1)
         self.assertIn(str(self.bus.path), self.sink.of("lost")[0][0])
         self.bus.start()
-        self.play()
-        yield self.said("connected")
+        self.start_logind()
+        yield self.wait_for("connected")
 
     @inlineCallbacks
-    def test_bus_ends(self) -> Any:
-        """The idle lock is let go of, and all is taken up again with another bus."""
-        played = self.play()
+    def test_bus_exit_releases_idle_lock_and_adapter_reconnects(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         self.bus.stop()
-        yield played.locks[0].released
-        yield self.said("lost")
+        yield fake.locks[0].released
+        yield self.wait_for("lost")
         self.bus.start()
-        self.play()
-        yield self.said("connected", 2)
+        self.start_logind()
+        yield self.wait_for("connected", 2)
 
     @inlineCallbacks
-    def test_no_logind(self) -> Any:
+    def test_missing_logind_is_reported_and_retried(self) -> Any:
         self.start()
-        yield self.said("lost")
+        yield self.wait_for("lost")
         self.assertIn("ServiceUnknown", self.sink.of("lost")[0][0])
-        self.play()
-        yield self.said("connected")
+        self.start_logind()
+        yield self.wait_for("connected")
 
     @inlineCallbacks
-    def test_logind_starts_anew(self) -> Any:
-        """What has ended meanwhile is ended."""
-        played = self.play()
+    def test_sleep_that_ended_during_logind_restart_is_ended(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
-        played.prepare("Sleep", True)
-        yield self.said("begin")
-        played.release(NAME)
-        yield self.said("lost")
+        yield self.wait_for("connected")
+        fake.prepare("Sleep", True)
+        yield self.wait_for("begin")
+        fake.release(NAME)
+        yield self.wait_for("lost")
         self.assertIn("logind has left the bus", self.sink.of("lost")[0][0])
-        self.assertTrue(played.locks[0].is_held)  # the machine waits on for the cluster
-        again = self.play()
-        yield self.said("connected", 2)
+        self.assertTrue(fake.locks[0].is_held)  # the machine is still waiting for the cluster
+        again = self.start_logind()
+        yield self.wait_for("connected", 2)
         self.assertEqual(self.sink.of("end"), [("sleep", "done")])
-        yield played.locks[0].released
+        yield fake.locks[0].released
         self.assertTrue(again.locks[0].is_held)
 
     @inlineCallbacks
-    def test_still_held_after_a_new_connection(self) -> Any:
-        """The lock of before holds the machine until the Go."""
-        played = self.play()
+    def test_lock_is_held_across_reconnect_until_clearance(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
-        played.prepare("Sleep", True)
-        yield self.said("begin")
-        played.release(NAME)
-        yield self.said("lost")
-        played.own(NAME)
-        yield self.said("connected", 2)
+        yield self.wait_for("connected")
+        fake.prepare("Sleep", True)
+        yield self.wait_for("begin")
+        fake.release(NAME)
+        yield self.wait_for("lost")
+        fake.own(NAME)
+        yield self.wait_for("connected", 2)
         self.assertEqual(self.sink.of("begin"), [("suspend", {}, "sleep", True, {"hold_s": 4.5})] * 2)
-        self.assertEqual([lock.is_held for lock in played.locks], [True])
+        self.assertEqual([lock.is_held for lock in fake.locks], [True])
         self.sink.begun["sleep"].callback(Clearance(confirmed=True))
-        yield played.locks[0].released
-        played.release(NAME)
-        yield self.said("lost", 2)
-        played.own(NAME)
-        yield self.said("connected", 3)
+        yield fake.locks[0].released
+        fake.release(NAME)
+        yield self.wait_for("lost", 2)
+        fake.own(NAME)
+        yield self.wait_for("connected", 3)
         self.assertEqual(self.sink.of("begin")[2], ("suspend", {}, "sleep", False, {}))
 
     @inlineCallbacks
-    def test_missed_signal(self) -> Any:
-        """Begun before the adapter, or while it heard nothing: it cannot be held any more."""
-        played = self.play()
-        played.prepare("Shutdown", True, is_told=False)
+    def test_shutdown_from_before_start_is_not_holdable(self) -> Any:
+        fake = self.start_logind()
+        fake.prepare("Shutdown", True, sends_signal=False)
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         self.assertEqual(self.sink.of("begin"), [("reboot", {}, "shutdown", False, {})])
-        self.assertEqual(played.locks, [])
-        played.prepare("Shutdown", False)
-        yield self.until(lambda: len(played.locks) == 1)
+        self.assertEqual(fake.locks, [])
+        fake.prepare("Shutdown", False)
+        yield self.until(lambda: len(fake.locks) == 1)
         self.assertEqual(self.sink.of("end"), [("shutdown", "cancelled")])
 
     @inlineCallbacks
-    def test_missed_which_shutdown(self) -> Any:
-        """Since version 257 logind can be asked for it."""
-        played = self.play()
-        said = {"preparing": ("b", True), "type": ("s", "poweroff")}
-        played.properties["PreparingForShutdownWithMetadata"] = ("a{sv}", said)
-        played.prepare("Shutdown", True, is_told=False)
+    def test_type_of_missed_shutdown_is_read_from_property(self) -> Any:
+        """The property exists since systemd 257."""
+        fake = self.start_logind()
+        metadata = {"preparing": ("b", True), "type": ("s", "poweroff")}
+        fake.properties["PreparingForShutdownWithMetadata"] = ("a{sv}", metadata)
+        fake.prepare("Shutdown", True, sends_signal=False)
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         facts = {"shutdown": "poweroff", "expected_s": logind.POWER_OFF_S}
         self.assertEqual(self.sink.of("begin"), [("redeploy", facts, "shutdown", False, {})])
 
     @inlineCallbacks
-    def test_hangs(self) -> Any:
+    def test_hung_logind_times_out(self) -> Any:
         for name in ("GetAll", "Inhibit"):
-            played = self.play()
-            before = played.methods[name]
-            played.methods[name] = lambda message: None
+            fake = self.start_logind()
+            before = fake.methods[name]
+            fake.methods[name] = lambda message: None
             sink = self.sink = RecordingSink()
             self.start(timeout="300ms")
-            yield self.said("lost")
-            self.assertIn("no answer within 300ms", sink.of("lost")[0][0])
-            played.methods[name] = before
-            yield self.said("connected")
+            yield self.wait_for("lost")
+            self.assertIn("no response within 300ms", sink.of("lost")[0][0])
+            fake.methods[name] = before
+            yield self.wait_for("connected")
             yield self.adapter.stop()
 
     @inlineCallbacks
-    def test_bus_hangs(self) -> Any:
-        """It takes the connection, and nothing else."""
-        self.play()
+    def test_hung_bus_times_out(self) -> Any:
+        self.start_logind()
         self.bus.signal(signal.SIGSTOP)
         self.start(timeout="300ms")
-        yield self.said("lost", 2)
-        self.assertIn("no answer within 300ms", self.sink.of("lost")[1][0])
+        yield self.wait_for("lost", 2)
+        self.assertIn("no response within 300ms", self.sink.of("lost")[1][0])
         self.bus.signal(signal.SIGCONT)
-        yield self.said("connected")
+        yield self.wait_for("connected")
 
     @inlineCallbacks
-    def test_stop_at_any_time(self) -> Any:
-        """Nothing is left of it, wherever it was."""
-        self.play()
+    def test_stop_at_any_point_of_connecting_is_clean(self) -> Any:
+        self.start_logind()
         for turns in range(12):
             self.start()
             for _ in range(turns):
@@ -479,109 +466,105 @@ class ConnectionTests(Case):
         self.assertEqual(self.sink.of("lost"), [])
 
     @inlineCallbacks
-    def test_a_defect(self) -> Any:
-        """Is said, and does not end the adapter."""
-        self.play()
-        once = iter([KeyError("a defect")])
-        heard = self.sink.connected
+    def test_bug_is_reported_and_adapter_recovers(self) -> Any:
+        self.start_logind()
+        once = iter([KeyError("a bug")])
+        original = self.sink.connected
 
         def connected(where: str) -> None:
             for error in once:
                 raise error
-            heard(where)
+            original(where)
 
         self.sink.connected = connected  # type: ignore[method-assign]
         self.start()
-        yield self.said("lost")
-        self.assertIn("a defect of the adapter, see the log", self.sink.of("lost")[0][0])
+        yield self.wait_for("lost")
+        self.assertIn("bug in the adapter (see this node's log)", self.sink.of("lost")[0][0])
         self.assertEqual(len(self.flushLoggedErrors(KeyError)), 1)
-        yield self.said("connected")
+        yield self.wait_for("connected")
 
 
-class GarbageTests(Case):
-    """What does not make sense is said, or passed over."""
+class GarbageTests(LogindCase):
+    """Invalid data on the bus, which is reported or ignored."""
 
     @inlineCallbacks
     def check_properties(self, expected: str, **properties: tuple[str, object] | None) -> Any:
-        played = self.play()
-        good = dict(played.properties)
+        fake = self.start_logind()
+        good = dict(fake.properties)
         for name, value in properties.items():
-            del played.properties[name]
+            del fake.properties[name]
             if value is not None:
-                played.properties[name] = value
+                fake.properties[name] = value
         self.start()
-        yield self.said("lost")
+        yield self.wait_for("lost")
         self.assertIn(expected, self.sink.of("lost")[0][0])
-        played.properties = good
-        yield self.said("connected")
+        fake.properties = good
+        yield self.wait_for("connected")
 
-    def test_property_missing(self) -> Deferred[Any]:
-        return self.check_properties("says None for its property PreparingForSleep", PreparingForSleep=None)
+    def test_missing_property_is_reported(self) -> Deferred[Any]:
+        return self.check_properties("invalid value None for property PreparingForSleep", PreparingForSleep=None)
 
-    def test_property_of_another_type(self) -> Deferred[Any]:
+    def test_property_of_wrong_type_is_reported(self) -> Deferred[Any]:
         return self.check_properties(
-            "says ('s', 'yes') for its property PreparingForSleep", PreparingForSleep=("s", "yes")
+            "invalid value ('s', 'yes') for property PreparingForSleep", PreparingForSleep=("s", "yes")
         )
 
     @inlineCallbacks
-    def test_no_properties(self) -> Any:
-        played = self.play()
+    def test_invalid_properties_reply_is_reported(self) -> Any:
+        fake = self.start_logind()
         for number, body in enumerate((("as", ["x"]), (None,))):
-            played.methods["GetAll"] = lambda message, body=body: reply(message, *body)
+            fake.methods["GetAll"] = lambda message, body=body: reply(message, *body)
             if not number:
                 self.start()
-            yield self.said("lost", number + 1)
-            self.assertIn("says None for its property InhibitDelayMaxUSec", self.sink.of("lost")[number][0])
+            yield self.wait_for("lost", number + 1)
+            self.assertIn("invalid value None for property InhibitDelayMaxUSec", self.sink.of("lost")[number][0])
 
     @inlineCallbacks
-    def test_signals_that_are_none(self) -> Any:
-        """Of other shapes, names and interfaces."""
-        played = self.play()
+    def test_signals_with_other_signature_name_or_interface_are_ignored(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
-        played.emit(MANAGER, "PrepareForSleep", "s", "soon")
-        played.emit(MANAGER, "PrepareForSleep", "bb", True, True)
-        played.emit(MANAGER, "SeatNew", "so", "seat0", "/org/freedesktop/login1/seat/seat0")
-        for number in range(10):  # to the adapter as well, which has not asked for it
-            played.emit(MANAGER.with_interface("org.example.Other"), "PrepareForSleep", "b", True, to=f":1.{number}")
-        played.prepare("Shutdown", True)
-        yield self.said("begin")
+        yield self.wait_for("connected")
+        fake.emit(MANAGER, "PrepareForSleep", "s", "soon")
+        fake.emit(MANAGER, "PrepareForSleep", "bb", True, True)
+        fake.emit(MANAGER, "SeatNew", "so", "seat0", "/org/freedesktop/login1/seat/seat0")
+        for number in range(10):  # also directly to the adapter, which has not subscribed to it
+            fake.emit(MANAGER.with_interface("org.example.Other"), "PrepareForSleep", "b", True, to=f":1.{number}")
+        fake.prepare("Shutdown", True)
+        yield self.wait_for("begin")
         self.assertEqual(self.sink.names(), ["connected", "begin"])
         self.assertEqual(self.sink.of("begin")[0][0], "reboot")
 
     @inlineCallbacks
-    def test_somebody_else(self) -> Any:
-        """Anyone may send a signal to a connection; only logind's counts."""
-        played = self.play()
+    def test_signals_from_other_senders_are_ignored(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         stranger = Service(reactor, self.bus.address, {})
         self.addCleanup(stranger.close)
         bus = DBusAddress("/org/freedesktop/DBus", "org.freedesktop.DBus", "org.freedesktop.DBus")
         for number in range(10):
             stranger.emit(MANAGER, "PrepareForSleep", "b", True, to=f":1.{number}")
             stranger.emit(bus, "NameOwnerChanged", "sss", NAME, "x", "", to=f":1.{number}")
-        yield self.pass_by()
-        played.prepare("Shutdown", True)
-        yield self.said("begin")
+        yield self.wait_briefly()
+        fake.prepare("Shutdown", True)
+        yield self.wait_for("begin")
         self.assertEqual(self.sink.names(), ["connected", "begin"])
         self.assertEqual(self.sink.of("begin")[0][0], "reboot")
 
     @inlineCallbacks
-    def test_calls_to_the_node(self) -> Any:
-        """Are not answered."""
-        played = self.play()
+    def test_method_calls_to_node_are_ignored(self) -> Any:
+        fake = self.start_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         for number in range(10):
             address = DBusAddress("/", f":1.{number}", "org.freedesktop.DBus.Peer")
-            played.connection.send(new_method_call(address, "Ping"))
-        yield self.pass_by()
+            fake.connection.send(new_method_call(address, "Ping"))
+        yield self.wait_briefly()
         self.assertEqual(self.sink.names(), ["connected"])
 
 
-class Pretender(Protocol):
-    """Listens where a bus should, and says what it was told to: in the greeting, and after it."""
+class ScriptedBus(Protocol):
+    """A fake bus that sends the next scripted reply each time it receives data."""
 
     def __init__(self, answers: list[bytes]) -> None:
         self.answers = answers
@@ -591,8 +574,8 @@ class Pretender(Protocol):
             self.transport.write(self.answers.pop(0))
 
 
-class PretenderTests(unittest.TestCase):
-    """Something that is not a bus."""
+class ScriptedBusTests(unittest.TestCase):
+    """A server on the bus's socket that is not a working bus."""
 
     timeout = 60
 
@@ -603,13 +586,13 @@ class PretenderTests(unittest.TestCase):
 
     @inlineCallbacks
     def check(self, answers: list[bytes], expected: str) -> Any:
-        factory = Factory.forProtocol(lambda: Pretender(list(answers)))  # type: ignore[arg-type]
+        factory = Factory.forProtocol(lambda: ScriptedBus(list(answers)))  # type: ignore[arg-type]
         port = yield UNIXServerEndpoint(reactor, str(self.bus.path)).listen(factory)
         self.addCleanup(port.stopListening)
-        adapter: Any = logind.make({"bus": self.bus.address}, surroundings(reactor))
+        adapter: Any = logind.make({"bus": self.bus.address}, adapter_context(reactor))
         self.addCleanup(adapter.stop)
         adapter.start(self.sink)
-        yield self.sink.until_said("lost", 2).addCallback(lambda _: deferLater(reactor, 0))
+        yield self.sink.until_called("lost", 2).addCallback(lambda _: deferLater(reactor, 0))
         self.assertEqual(set(self.sink.names()), {"lost"})
         self.assertEqual(len(set(self.sink.of("lost"))), 1)
         self.assertIn(expected, self.sink.of("lost")[0][0])
@@ -618,28 +601,28 @@ class PretenderTests(unittest.TestCase):
     def check_message(self, message: bytes, expected: str) -> Deferred[Any]:
         return self.check([b"OK 1234\r\n", b"AGREE_UNIX_FD\r\n", message], expected)
 
-    def test_not_let_in(self) -> Deferred[Any]:
-        return self.check([b"REJECTED ANONYMOUS\r\n"], "does not let this node in: Authentication failed")
+    def test_rejected_authentication_is_reported(self) -> Deferred[Any]:
+        return self.check([b"REJECTED ANONYMOUS\r\n"], "the bus rejected this node: Authentication failed")
 
-    def test_no_descriptors(self) -> Deferred[Any]:
+    def test_missing_descriptor_support_is_reported(self) -> Deferred[Any]:
         return self.check([b"OK 1234\r\n", b"ERROR\r\n"], "File descriptor support not available")
 
-    def test_endless_greeting(self) -> Deferred[Any]:
+    def test_endless_handshake_line_is_reported(self) -> Deferred[Any]:
         return self.check([b"x" * 10_000], "Too much data received without line ending")
 
-    def test_no_messages(self) -> Deferred[Any]:
-        return self.check_message(b"HTTP/1.1 400 Bad Request\r\n\r\n", "it does not speak D-Bus: KeyError")
+    def test_invalid_message_is_reported(self) -> Deferred[Any]:
+        return self.check_message(b"HTTP/1.1 400 Bad Request\r\n\r\n", "received invalid D-Bus data: KeyError")
 
-    def test_message_too_large(self) -> Deferred[Any]:
+    def test_oversized_message_is_reported(self) -> Deferred[Any]:
         start = struct.pack("<cBBBIII", b"l", 2, 0, 1, 2**27, 1, 8)
-        return self.check_message(start, "it sends a message of 134217752 bytes; 1048576 are accepted")
+        return self.check_message(start, "received a message of 134217752 bytes; the limit is 1048576")
 
 
 class ParserTests(unittest.TestCase):
-    """A connection without a bus: every broken message ends it, and nothing else does."""
+    """Message parsing on an in-memory transport. Only a malformed message closes the connection."""
 
     def connection(self) -> tuple[Bus, StringTransport, list[str], list[str]]:
-        """Greeted; and what it says of signals and of its end."""
+        """Return an authenticated connection, its transport, and lists that collect its signals and problems."""
         signals: list[str] = []
         problems: list[str] = []
         bus = Bus(lambda message: signals.append(member(message)[1]), problems.append)
@@ -660,17 +643,16 @@ class ParserTests(unittest.TestCase):
         data: bytes = new_signal(MANAGER, "Test", "a{sv}(ib)v", body).serialise(serial=7)
         return data
 
-    def test_whole_and_byte_by_byte(self) -> None:
+    def test_messages_parse_in_chunks_of_any_size(self) -> None:
         data = self.signal() * 2
         for size in (len(data), 1, 7):
             bus, transport, signals, problems = self.connection()
             for start in range(0, len(data), size):
                 bus.dataReceived(data[start : start + size])
             self.assertEqual((signals, transport.disconnected), (["Test"] * 2, False))
-            self.assertIn("the connection has ended", self.end(bus, problems))
+            self.assertIn("connection closed", self.end(bus, problems))
 
-    def test_broken(self) -> None:
-        """However it is broken; the parser has many ways to say so."""
+    def test_corrupt_messages_close_connection_without_raising(self) -> None:
         random = Random(1)
         data = self.signal()
         seen = set()
@@ -682,12 +664,12 @@ class ParserTests(unittest.TestCase):
             bus.dataReceived(bytes(broken))
             bus.dataReceived(data)
             problem = self.end(bus, problems)
-            self.assertEqual(transport.disconnected, not problem.startswith("the connection has ended"))
+            self.assertEqual(transport.disconnected, not problem.startswith("connection closed"))
             seen.add(problem.partition("(")[0])
         kinds = ("UnicodeDecodeError", "AssertionError", "KeyError", "ValueError", "IndexError", "error", "TypeError")
-        self.assertLessEqual({f"it does not speak D-Bus: {kind}" for kind in kinds}, seen)
+        self.assertLessEqual({f"received invalid D-Bus data: {kind}" for kind in kinds}, seen)
 
-    def test_too_deep(self) -> None:
+    def test_deeply_nested_message_closes_connection(self) -> None:
         depth = 5000
         signature = b"\x01v\x00" * depth + b"\x01y\x00" + b"\x00"
         header = new_signal(MANAGER, "Test", "v", (("y", 0),)).serialise(serial=1)[:-4]
@@ -695,29 +677,28 @@ class ParserTests(unittest.TestCase):
         bus, transport, _, problems = self.connection()
         bus.dataReceived(broken)
         self.assertTrue(transport.disconnected)
-        self.assertIn("it does not speak D-Bus: RecursionError", self.end(bus, problems))
+        self.assertIn("received invalid D-Bus data: RecursionError", self.end(bus, problems))
 
-    def test_nothing_after_the_end(self) -> None:
-        """What came with the message after which it was closed does not count."""
+    def test_messages_after_close_are_dropped(self) -> None:
         bus, _, signals, _ = self.connection()
         bus.dataReceived(self.signal() + b"?" * 16 + self.signal())
         self.assertEqual(signals, ["Test"])
-        heard: list[Message] = []
-        bus = Bus(lambda message: (heard.append(message), bus.close("enough"))[0], lambda problem: None)
+        original: list[Message] = []
+        bus = Bus(lambda message: (original.append(message), bus.close("enough"))[0], lambda problem: None)
         bus.ready.addErrback(lambda failure: failure.trap(PlatformUnreachable))
         bus.makeConnection(StringTransport())
         for data in (b"OK 1234\r\n", b"AGREE_UNIX_FD\r\n", self.signal() * 2):
             bus.dataReceived(data)
-        self.assertEqual(len(heard), 1)
+        self.assertEqual(len(original), 1)
 
 
-class RealTests(Case):
-    """systemd-logind itself, with a bus, a /run and a service manager of the test's own."""
+class RealTests(LogindCase):
+    """The real systemd-logind, with a private bus, a private /run and a fake service manager."""
 
     def setUp(self) -> None:
         super().setUp()
         needs(f"{LOGIND}", LOGIND.exists())
-        needs("the right to mount (root)", os.geteuid() == 0)
+        needs("permission to mount (root)", os.geteuid() == 0)
         self.started: list[str] = []
         manager = "org.freedesktop.systemd1"
         self.systemd = DBusAddress("/org/freedesktop/systemd1", manager, f"{manager}.Manager")
@@ -731,12 +712,12 @@ class RealTests(Case):
         self.service.own(manager)
 
     def start_unit(self, message: Message) -> Message:
-        """Where the machine would sleep or go down."""
+        """Record the unit that would have suspended or shut down the machine."""
         self.started.append(message.body[0])
         return reply(message, "o", "/org/freedesktop/systemd1/job/7")
 
     def run_logind(self) -> None:
-        """Run it so that it can reach nothing of this machine's own service manager."""
+        """Start logind, isolated from this machine's real service manager."""
         state = self.bus.folder / "state"
         state.write_text("mem\n")
         script = """
@@ -757,93 +738,91 @@ class RealTests(Case):
         self.locks = self.state / "inhibit"
 
     def announced(self, method: str, kind: str) -> tuple[str, dict[str, object]]:
-        """The kind of change and its facts: since version 255 logind tells one shutdown from another."""
-        said = subprocess.run([LOGIND, "--version"], capture_output=True, check=True, text=True).stdout
-        if int(said.split()[1]) < 255 or method == "Suspend":
+        """Return the expected kind and facts. Since systemd 255, logind reports the type of shutdown."""
+        version = subprocess.run([LOGIND, "--version"], capture_output=True, check=True, text=True).stdout
+        if int(version.split()[1]) < 255 or method == "Suspend":
             return kind, {}
         if method == "PowerOff":
             return "redeploy", {"shutdown": "poweroff", "expected_s": logind.POWER_OFF_S}
         return kind, {"shutdown": method.lower()}
 
     def is_locked(self) -> bool:
-        """Whether logind has a lock of anyone's."""
+        """Return whether logind has any inhibitor lock."""
         return any(self.locks.iterdir())
 
     @inlineCallbacks
-    def check(self, method: str, kind: str, source_id: str, outcome: str, says_go: bool) -> Any:
+    def check(self, method: str, kind: str, source_id: str, outcome: str, gives_clearance: bool) -> Any:
         announced = self.announced(method, kind)
         self.start()
-        yield self.said("lost")
+        yield self.wait_for("lost")
         self.run_logind()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         for time in range(2):
             began_s = reactor.seconds()
             self.service.connection.send(new_method_call(MANAGER, method, "b", (False,)))
-            yield self.said("begin", time + 1)
+            yield self.wait_for("begin", time + 1)
             self.assertEqual(self.sink.of("begin")[time], (*announced, source_id, True, {"hold_s": 1.5}))
-            if says_go:
-                yield self.pass_by()
+            if gives_clearance:
+                yield self.wait_briefly()
                 self.assertEqual(len(self.started), time)
                 self.sink.begun[source_id].callback(Clearance(confirmed=True))
             yield self.until(lambda count=time + 1: len(self.started) == count)
-            if not says_go:
+            if not gives_clearance:
                 self.assertGreaterEqual(reactor.seconds() - began_s, 1.9)
             job = (7, "/org/freedesktop/systemd1/job/7", self.started[-1], "done")
             self.service.emit(self.systemd, "JobRemoved", "uoss", *job)
-            yield self.said("end", time + 1)
+            yield self.wait_for("end", time + 1)
             yield self.until(self.is_locked)
         self.assertEqual(self.sink.of("end"), [(source_id, outcome)] * 2)
         self.assertEqual(len(self.sink.of("connected")), 1)
 
     @inlineCallbacks
-    def test_reboot(self) -> Any:
-        yield self.check("Reboot", "reboot", "shutdown", "cancelled", says_go=True)
+    def test_reboot_waits_for_clearance(self) -> Any:
+        yield self.check("Reboot", "reboot", "shutdown", "cancelled", gives_clearance=True)
         self.assertEqual(self.started, ["reboot.target"] * 2)
 
     @inlineCallbacks
-    def test_suspend(self) -> Any:
+    def test_suspend_waits_for_clearance(self) -> Any:
         needs("/sys/power/state", Path("/sys/power/state").exists())
-        yield self.check("Suspend", "suspend", "sleep", "done", says_go=True)
+        yield self.check("Suspend", "suspend", "sleep", "done", gives_clearance=True)
         self.assertEqual(self.started, ["suspend.target"] * 2)
 
     @inlineCallbacks
-    def test_configuration_read_anew(self) -> Any:
-        """As ``systemctl reload systemd-logind`` has it do."""
+    def test_reloaded_delay_is_picked_up(self) -> Any:
         self.run_logind()
         self.start()
-        yield self.said("connected")
+        yield self.wait_for("connected")
         (self.state / "logind.conf.d/test.conf").write_text("[Login]\nNAutoVTs=0\nInhibitDelayMaxSec=7\n")
         self.process.send_signal(signal.SIGHUP)
         asked = new_method_call(PROPERTIES, "Get", "ss", (MANAGER.interface, "InhibitDelayMaxUSec"))
         with open_dbus_connection(self.bus.address) as connection:
             yield self.until(lambda: connection.send_and_get_reply(asked).body == (("t", 7_000_000),))
         self.service.connection.send(new_method_call(MANAGER, "Reboot", "b", (False,)))
-        yield self.said("begin")
+        yield self.wait_for("begin")
         self.assertEqual(self.sink.of("begin")[0][4], {"hold_s": 6.5})
 
-    def test_goes_on_by_itself(self) -> Deferred[Any]:
-        """When nobody says Go in time."""
-        return self.check("PowerOff", "reboot", "shutdown", "cancelled", says_go=False)
+    def test_power_off_proceeds_after_delay_without_clearance(self) -> Deferred[Any]:
+        return self.check("PowerOff", "reboot", "shutdown", "cancelled", gives_clearance=False)
 
 
 class OptionTests(unittest.TestCase):
-    """What cannot be used is refused by name."""
+    """Option parsing."""
 
-    def test_refused(self) -> None:
+    def test_invalid_options_are_rejected(self) -> None:
         for options, expected in (
             ({"bus": "/run/dbus/system_bus_socket"}, "bus: expected a D-Bus address such as unix:path=/run"),
             ({"bus": "tcp:host=localhost,port=1"}, "bus: expected a D-Bus address"),
             ({"bus": f"unix:path=/{'x' * 107}"}, "bus: expected a path of at most 107 bytes"),
-            ({"bus": ""}, "bus: expected a text that is not empty"),
+            ({"bus": ""}, "bus: expected a string that is not empty"),
             ({"timeout": 5}, "timeout: expected a duration"),
             ({"margin": "-1s"}, "margin: "),
-            ({"mode": "block"}, "mode: there is no such option; expected one of: bus, timeout, margin"),
+            ({"mode": "block"}, "mode: unknown option; expected one of: bus, timeout, margin"),
         ):
             with self.assertRaises(ValueError) as caught:
-                logind.make(options, surroundings(reactor))
+                logind.make(options, adapter_context(reactor))
             self.assertIn(expected, str(caught.exception))
 
-    def test_defaults(self) -> None:
-        adapter = logind.make({}, surroundings(reactor))
+    def test_default_options_create_adapter(self) -> None:
+        adapter = logind.make({}, adapter_context(reactor))
         self.assertEqual(tuple(adapter.kinds), ("suspend", "reboot", "redeploy"))
         self.assertIsNone(self.successResultOf(adapter.stop()) if adapter.stop() is not None else None)

@@ -1,4 +1,4 @@
-"""The adapter ``pause``: pages as a hypervisor writes them, processes that are stopped, uevents of the kernel."""
+"""Tests of the ``pause`` adapter with fake vmclock pages, stopped processes and kernel uevents."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from twisted.logger import LogLevel, globalLogPublisher
 from twisted.trial import unittest
 
 from tests import ROOT
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.blackbox.machine import failure, is_reference, isolated
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN, generation, pause, uevents, vmclock
@@ -29,12 +29,12 @@ from txvbcast.adapters.pause import Clocks, PauseAdapter
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.runtime import machine_id as machines
 
-#: How long a process is stopped, and what is told at the least.
+#: How long a process is stopped, and the shortest pause that is reported.
 STOPPED_S, SHORTEST = 0.6, "200ms"
 
 
 class Hypervisor:
-    """Writes a page as linux/vmclock-abi.h lays it out, in the order that it demands."""
+    """A fake hypervisor that writes a vmclock page, following the layout and protocol of linux/vmclock-abi.h."""
 
     def __init__(self, path: Path | str, flags: int = vmclock.GENERATION_PRESENT) -> None:
         self.path = path = Path(path)
@@ -47,7 +47,7 @@ class Hypervisor:
             self.memory = mmap.mmap(file.fileno(), 0x1000)
 
     def close(self) -> None:
-        """The machine is gone."""
+        """Unmap the page."""
         self.memory.close()
 
     def put(self, form: str, at: int, value: int) -> None:
@@ -59,15 +59,15 @@ class Hypervisor:
             field[0] = value
 
     def number(self, form: str, at: int) -> int:
-        """Read one."""
+        """Read one number from the page."""
         return int(struct.unpack_from(form, self.memory, at)[0])
 
     def count(self) -> None:
-        """Raise the sequence count."""
+        """Increment the sequence count."""
         self.put("<I", 0x0C, (self.number("<I", 0x0C) + 1) & 0xFFFFFFFF)
 
     def update(self, disruption: int | None = None, generation: int | None = None) -> None:
-        """As at the end of a migration, or when a snapshot was loaded."""
+        """Update the page, as after a migration or the restore of a VM snapshot."""
         self.count()
         if disruption is not None:
             self.put("<Q", 0x10, disruption)
@@ -77,7 +77,7 @@ class Hypervisor:
 
 
 class PauseCase(unittest.TestCase):
-    """An adapter on a clock of its own; what the reactor must watch itself is tested with processes."""
+    """A base class for tests on a fake clock. Tests that need a real reactor use :class:`ProcessCase`."""
 
     timeout = 60
 
@@ -102,143 +102,135 @@ class PauseCase(unittest.TestCase):
             self.logged.append(event["log_format"].format(**event))
 
     def machine(self, **more: Any) -> Hypervisor:
-        """A hypervisor's page at ``vmclock0``."""
+        """Create a vmclock page at ``vmclock0``."""
         hypervisor = Hypervisor(self.folder / "vmclock0", **more)
         self.addCleanup(hypervisor.close)
         return hypervisor
 
     def make(self, **options: object) -> PauseAdapter:
-        """An adapter with this test's clocks."""
+        """Create an adapter that uses this test's fake clocks."""
         quiet = {"uevents": False, "proc_stat": str(self.folder / "stat"), "vmclock": str(self.folder / "vmclock0")}
         if not (self.folder / "vmclock0").exists() and "vmclock" not in options:
             del quiet["vmclock"]
             self.patch(pause, "VMCLOCK", str(self.folder / "vmclock0"))
-        adapter = pause.make({**quiet, **options}, surroundings(self.clock, self.data_dir))
+        adapter = pause.make({**quiet, **options}, adapter_context(self.clock, self.data_dir))
         adapter._clocks = Clocks(self.clock.seconds, lambda: self.clock.seconds() + 1000.0 + self.slept_s)
         self.addCleanup(adapter.stop)
         return adapter
 
     def begin(self, **options: object) -> PauseAdapter:
-        """One that runs; the node stops before the next begins."""
+        """Create and start an adapter."""
         adapter = self.make(**options)
         adapter.start(self.sink)
         return adapter
 
-    def again(self, **options: object) -> PauseAdapter:
-        """The next run of the node."""
+    def restart(self, **options: object) -> PauseAdapter:
+        """Start a new adapter with a new sink, as after a restart of the node."""
         self.sink = RecordingSink()
         return self.begin(**options)
 
-    def go_on(self, seconds: float = 1.0) -> None:
-        """Time goes by, and every timer is punctual."""
+    def advance(self, seconds: float = 1.0) -> None:
+        """Advance the clock in small steps, so that every timer fires on time."""
         for _ in range(round(seconds * 100)):
             self.clock.advance(0.01)
 
     def seen(self) -> dict[str, Any]:
-        """The record."""
+        """Return the content of the generation record."""
         content: dict[str, Any] = json.loads(self.record.read_text())
         return content
 
     def assert_loaded(self, *signs: str) -> None:
-        """The node has heard of each sign in a call of its own, and of nothing else; the adapter goes on watching."""
+        """Assert that exactly these restores were reported, one call each, and that the adapter keeps running."""
         self.assertEqual(self.sink.of("loaded"), [(0.0, sign) for sign in signs])
         self.assertEqual(self.sink.names("connected", "lost"), ["loaded"] * len(signs))
-        self.go_on(5)
+        self.advance(5)
         self.assertEqual((len(self.sink.of("loaded")), self.sink.names()[-1]), (len(signs), "connected"))
 
 
-class StandstillTests(PauseCase):
-    """That this node stood still."""
+class PauseDetectionTests(PauseCase):
+    """Detecting that this node was paused."""
 
-    def test_all_is_well(self) -> None:
-        """A machine that offers nothing has its clocks; nothing is written, and a minute brings no news."""
+    def test_no_pause_reports_and_writes_nothing(self) -> None:
         self.begin()
-        self.go_on(60)
-        self.assertEqual({*self.sink.calls}, {("connected", "the clocks of this machine")})
+        self.advance(60)
+        self.assertEqual({*self.sink.calls}, {("connected", "the system clocks")})
         self.assertEqual((self.logged, os.listdir(self.data_dir)), ([], []))
 
-    def test_late(self) -> None:
-        """The core's ticks were late too, so it is only written down; once."""
+    def test_late_timer_is_only_logged_once(self) -> None:
+        """The core's ticks are late too, so the node already knows."""
         self.begin(shortest="500ms")
-        self.go_on()
+        self.advance()
         self.clock.advance(0.49)
         self.assertEqual(self.logged, [])
         self.clock.advance(2.6)
-        self.go_on()
-        (text,) = self.logged  # up to the interval of 0.1 s of the 2.6 s is not a delay
-        self.assertRegex(text, r"^this node stood still for about 2\.[56] s: a timer came 2\.[56] s late$")
+        self.advance()
+        (text,) = self.logged  # up to one interval (0.1 s) of the 2.6 s is not a delay
+        self.assertRegex(text, r"^this node was paused for about 2\.[56] s: a timer fired 2\.[56] s late$")
         self.assertEqual(self.sink.of("paused"), [])
 
-    def test_slept(self) -> None:
-        """CLOCK_MONOTONIC saw nothing of it."""
+    def test_system_suspend_is_reported(self) -> None:
         self.begin()
-        self.go_on()
+        self.advance()
         self.slept_s += 0.4
-        self.go_on()
+        self.advance()
         self.assertEqual(self.sink.of("paused"), [])
         self.slept_s += 12.3
-        self.go_on()
-        evidence = "this machine slept: CLOCK_BOOTTIME went 12.3 s further than CLOCK_MONOTONIC"
+        self.advance()
+        evidence = "this machine was suspended: CLOCK_BOOTTIME advanced 12.3 s further than CLOCK_MONOTONIC"
         self.assertEqual([(round(pause_s, 1), why) for pause_s, why in self.sink.of("paused")], [(12.3, evidence)])
 
-    def test_slept_and_late(self) -> None:
-        """All evidence in one call, and the whole time."""
+    def test_suspend_and_late_timer_are_reported_together(self) -> None:
         self.begin()
-        self.go_on()
+        self.advance()
         self.slept_s += 10
         self.clock.advance(2.1)
-        self.go_on()
+        self.advance()
         ((pause_s, evidence),) = self.sink.of("paused")
         self.assertApproximates(pause_s, 12.05, 0.06)
-        self.assertRegex(evidence, r"went 10\.0 s further than CLOCK_MONOTONIC; a timer came 2\.[01] s late$")
+        self.assertRegex(evidence, r"advanced 10\.0 s further than CLOCK_MONOTONIC; a timer fired 2\.[01] s late$")
         self.assertEqual(self.logged, [])
 
-    def test_interrupted_between_two_readings(self) -> None:
-        """A process that is stopped right there has not slept."""
+    def test_interrupted_clock_reading_is_retried(self) -> None:
         readings = iter([10.0, 13.0, 13.0, 13.001, 13.001, 13.002])  # monotonic, boottime, monotonic, and again
         clocks = Clocks(lambda: next(readings), lambda: next(readings) + 100)
         self.assertAlmostEqual(clocks.ahead_s(), 100.0)
 
-    def test_interrupted_always(self) -> None:
-        """Then the last is as good as any."""
+    def test_last_reading_is_used_if_all_are_interrupted(self) -> None:
         readings = iter(range(100))
         clocks = Clocks(lambda: float(next(readings)), lambda: next(readings) + 100.0)
         self.assertEqual(clocks.ahead_s(), 101.0)
         self.assertEqual(next(readings), 3 * pause._AT_ONCE_TRIES)
 
-    def test_clocks_of_this_machine(self) -> None:
-        """The same difference every time."""
+    def test_real_clock_difference_is_stable(self) -> None:
         clocks = Clocks()
         self.assertAlmostEqual(clocks.ahead_s(), clocks.ahead_s(), places=2)
 
     def steal(self, text: str) -> None:
-        """What /proc/stat says."""
+        """Write the fake /proc/stat."""
         (self.folder / "stat").write_text(text)
 
-    def test_stolen(self) -> None:
-        """Above its threshold it is evidence, and no pause by itself."""
+    def test_steal_time_at_threshold_is_only_supporting_evidence(self) -> None:
         self.steal("cpu  100 0 100 800 0 0 0 0 0 0\ncpu0 1 2 3\n")
         self.begin(steal_percent=20)
-        self.go_on(1.005)
+        self.advance(1.005)
         self.steal("cpu  110 0 110 840 0 0 0 15 0 0\n")  # 15 of 75
-        self.go_on(0.5)
+        self.advance(0.5)
         self.assertEqual((self.sink.of("paused"), self.logged), ([], []))
         self.slept_s += 5
-        self.go_on(0.1)
+        self.advance(0.1)
         ((_, evidence),) = self.sink.of("paused")
-        self.assertIn("; the host took 20 % of the CPU time that this machine wanted to have", evidence)
+        self.assertIn("; CPU steal time was 20 %", evidence)
 
-    def test_stolen_a_little(self) -> None:
+    def test_steal_time_below_threshold_is_omitted(self) -> None:
         self.steal("cpu  100 0 100 800 0 0 0 0 0 0\n")
         self.begin(steal_percent=21)
-        self.go_on(1.005)
+        self.advance(1.005)
         self.steal("cpu  110 0 110 840 0 0 0 15 0 0\n")
         self.slept_s += 5
-        self.go_on(0.1)
-        self.assertNotIn("the host took", self.sink.of("paused")[0][1])
+        self.advance(0.1)
+        self.assertNotIn("CPU steal time", self.sink.of("paused")[0][1])
 
-    def test_steal_is_not_told(self) -> None:
-        """By a system without it, a file with something else, or when no time went by."""
+    def test_steal_time_is_unknown_without_valid_increasing_counters(self) -> None:
         steal = pause._Steal(str(self.folder / "stat"))
         for text in (
             None,
@@ -259,7 +251,7 @@ class StandstillTests(PauseCase):
         self.steal("cpu 0 0 0 0 0 0 0 0\n")
         self.assertIsNone(steal.percent())
 
-    def test_steal_of_this_machine(self) -> None:
+    def test_real_steal_time_is_a_percentage(self) -> None:
         steal = pause._Steal("/proc/stat")
         steal.sample()
         until_s = time.monotonic() + 20
@@ -268,232 +260,220 @@ class StandstillTests(PauseCase):
         assert percent is not None
         self.assertTrue(0 <= percent <= 100, percent)
 
-    def test_disrupted(self) -> None:
-        """Migrated: the generation is the same. Its length is not known."""
+    def test_changed_disruption_marker_is_reported_as_pause(self) -> None:
+        """This is a migration: the generation stays the same, and the pause's length is unknown."""
         machine = self.machine()
         self.begin()
-        self.go_on()
+        self.advance()
         machine.update(disruption=1)
-        self.go_on()
+        self.advance()
         self.clock.advance(0.1)
-        evidence = f"the disruption marker of {machine.path} changed: this machine was moved or loaded"
+        evidence = f"the disruption marker of {machine.path} changed: this machine was migrated or restored"
         self.assertEqual([(round(pause_s), why) for pause_s, why in self.sink.of("paused")], [(0, evidence)])
         machine.update(disruption=0)
         self.clock.advance(2.1)
-        self.go_on()
+        self.advance()
         self.assertEqual(len(self.sink.of("paused")), 2)
-        self.assertIn(f"{evidence}; a timer came 2.", self.sink.of("paused")[1][1])
+        self.assertIn(f"{evidence}; a timer fired 2.", self.sink.of("paused")[1][1])
 
-    def test_disrupted_before_the_start(self) -> None:
-        """The node was not there."""
+    def test_disruption_before_start_is_ignored(self) -> None:
         machine = self.machine()
         machine.update(disruption=17)
         self.begin()
-        self.go_on()
+        self.advance()
         self.assertEqual(self.sink.of("paused"), [])
 
-    def test_written_to_at_the_start(self) -> None:
-        """The first that can be read is what later ones are compared with."""
+    def test_first_consistent_reading_becomes_baseline(self) -> None:
         machine = self.machine()
         machine.count()
         self.begin()
         self.assertEqual(self.sink.names(), ["lost"])
         machine.put("<Q", 0x10, 8)
         machine.count()
-        self.go_on(3)
+        self.advance(3)
         self.assertEqual({*self.sink.names()}, {"lost", "connected"})
 
-    def test_a_write_that_takes_long(self) -> None:
-        """What stands there meanwhile is not believed; that it goes on is said, and the rest is known afterwards."""
+    def test_unfinished_update_is_reported_and_its_values_ignored(self) -> None:
         machine = self.machine()
         self.begin()
-        self.go_on(0.5)
+        self.advance(0.5)
         machine.count()
         machine.put("<Q", 0x10, 1)
         machine.put("<Q", 0x68, 99)
-        self.go_on()
+        self.advance()
         self.assertEqual(self.sink.of("paused"), [])
         self.assertEqual(self.sink.names()[-1], "lost")
-        self.assertEqual(self.sink.calls[-1][1], f"{machine.path} is being written to, and is not done")
+        self.assertEqual(
+            self.sink.calls[-1][1], f"{machine.path} cannot be read: the hypervisor has not finished updating it"
+        )
         machine.put("<Q", 0x68, 0)
         machine.count()
-        self.go_on(3)
+        self.advance(3)
         self.assertEqual(len(self.sink.of("paused")), 1)
         self.assertEqual(self.sink.names()[-1], "connected")
 
 
 class GenerationTests(PauseCase):
-    """That this machine was loaded from a saved state."""
+    """Detecting that this VM was restored from a VM snapshot."""
 
-    def test_same_machine(self) -> None:
-        """Run after run."""
+    def test_unchanged_generation_reports_nothing_across_restarts(self) -> None:
         machine = self.machine()
         machine.update(generation=5)
         for _ in range(3):
-            adapter = self.again()
-            self.go_on(2)
-            self.assertEqual({*self.sink.calls}, {("connected", f"the clocks of this machine, {machine.path}")})
+            adapter = self.restart()
+            self.advance(2)
+            self.assertEqual({*self.sink.calls}, {("connected", f"the system clocks, {machine.path}")})
             adapter.stop()
         self.assertEqual(self.seen(), {"generations": {str(machine.path): "5"}, "changed": ""})
         self.assertEqual(os.listdir(self.data_dir), ["pause.json"])
 
-    def test_loaded_while_it_runs(self) -> None:
-        """At the next tick, with all that is known of it in one call; the new generation is remembered."""
+    def test_restore_while_running_is_reported_at_next_tick_and_recorded(self) -> None:
         machine = self.machine()
         adapter = self.begin(interval="10ms")
-        self.go_on(0.5)
+        self.advance(0.5)
         machine.update(disruption=1, generation=1)
         self.clock.advance(0.01)
         self.assert_loaded(
-            f"the disruption marker of {machine.path} changed: this machine was moved or loaded; "
-            f"the generation counter of {machine.path} is 1 and was 0"
+            f"the disruption marker of {machine.path} changed: this machine was migrated or restored; "
+            f"the generation counter of {machine.path} changed from 0 to 1"
         )
         adapter.stop()
-        self.again()
-        self.go_on()
+        self.restart()
+        self.advance()
         self.assertEqual({*self.sink.names()}, {"connected"})
 
-    def test_loaded_and_late(self) -> None:
-        """Whichever timer is the first to fire tells the whole, and the others have nothing to add."""
+    def test_restore_with_late_timers_is_reported_once(self) -> None:
         machine = self.machine()
         for interval, read_interval in (("100ms", "1s"), ("1s", "100ms")):
-            adapter = self.again(interval=interval, read_interval=read_interval)
-            self.go_on(0.05)
+            adapter = self.restart(interval=interval, read_interval=read_interval)
+            self.advance(0.05)
             machine.update(generation=machine.number("<Q", 0x68) + 1)
             self.clock.advance(5)
-            self.go_on(5)
+            self.advance(5)
             ((pause_s, evidence),) = self.sink.of("loaded")
             self.assertApproximates(pause_s, 4.5, 0.6)
-            self.assertRegex(evidence, r"^the generation counter of .* is \d and was \d; a timer came [45]\.\d s late$")
+            self.assertRegex(
+                evidence, r"^the generation counter of .* changed from \d to \d; a timer fired [45]\.\d s late$"
+            )
             self.assertEqual((self.sink.of("paused"), self.logged), ([], []))
             adapter.stop()
 
-    def test_loaded_again_and_again(self) -> None:
-        """Each time is told; a pause after it is one as any other."""
+    def test_each_restore_is_reported_and_later_pause_is_ordinary(self) -> None:
         machine = self.machine()
         self.begin()
         for counter in (1, 2, 3):
             machine.update(generation=counter)
-            self.go_on(0.2)
+            self.advance(0.2)
         self.assert_loaded(
-            *(f"the generation counter of {machine.path} is {now} and was {now - 1}" for now in (1, 2, 3))
+            *(f"the generation counter of {machine.path} changed from {now - 1} to {now}" for now in (1, 2, 3))
         )
         self.slept_s += 5
-        self.go_on(0.2)
+        self.advance(0.2)
         self.assertEqual(len(self.sink.of("paused")), 1)
 
-    def test_loaded_between_two_runs(self) -> None:
-        """Before anything else is said."""
+    def test_restore_between_runs_is_reported_first(self) -> None:
         machine = self.machine()
         machine.update(generation=4)
         self.begin().stop()
         machine.update(generation=3)
-        self.again()
+        self.restart()
         self.assertEqual(self.sink.names(), ["loaded", "connected"])
-        self.assert_loaded(f"the generation counter of {machine.path} is 3 and was 4")
+        self.assert_loaded(f"the generation counter of {machine.path} changed from 4 to 3")
 
-    def test_switched_off_and_on(self) -> None:
-        """A machine that was started, and not loaded, counts from 0 again."""
+    def test_counter_reset_by_power_cycle_is_not_a_restore(self) -> None:
         machine = self.machine()
         machine.update(generation=4)
         self.begin().stop()
         machine.update(generation=0)
-        self.again()
-        self.go_on()
+        self.restart()
+        self.advance()
         self.assertEqual({*self.sink.names()}, {"connected"})
         self.assertEqual(self.seen()["generations"], {str(machine.path): "0"})
         machine.update(generation=1)
-        self.go_on()
-        self.assert_loaded(f"the generation counter of {machine.path} is 1 and was 0")
+        self.advance()
+        self.assert_loaded(f"the generation counter of {machine.path} changed from 0 to 1")
 
-    def test_counter_0_in_the_middle(self) -> None:
-        """No machine is switched on while a node runs."""
+    def test_counter_reset_while_running_is_a_restore(self) -> None:
         machine = self.machine()
         machine.update(generation=4)
         self.begin()
         machine.update(generation=0)
-        self.go_on()
-        self.assert_loaded(f"the generation counter of {machine.path} is 0 and was 4")
+        self.advance()
+        self.assert_loaded(f"the generation counter of {machine.path} changed from 4 to 0")
 
-    def test_no_counter(self) -> None:
-        """What stands in its place is not looked at; nor is there a reason to forget the last one."""
+    def test_counter_is_ignored_and_record_kept_while_flag_is_unset(self) -> None:
         machine = self.machine(flags=~vmclock.GENERATION_PRESENT & 0xFFFF_FFFF_FFFF_FFFF)
         self.record.write_text(json.dumps({"generations": {str(machine.path): "9"}, "changed": ""}))
         self.begin()
         machine.update(generation=7)
-        self.go_on()
+        self.advance()
         self.assertEqual({*self.sink.names()}, {"connected"})
         self.assertEqual(self.seen()["generations"], {str(machine.path): "9"})
         machine.put("<Q", 0x18, vmclock.GENERATION_PRESENT)
-        self.go_on()
-        self.assert_loaded(f"the generation counter of {machine.path} is 7 and was 9")
+        self.advance()
+        self.assert_loaded(f"the generation counter of {machine.path} changed from 9 to 7")
 
-    def test_counter_that_comes_later(self) -> None:
-        """It is kept."""
+    def test_counter_that_appears_later_is_recorded(self) -> None:
         machine = self.machine(flags=0)
         self.begin()
         machine.update(generation=7)
         machine.put("<Q", 0x18, vmclock.GENERATION_PRESENT)
-        self.go_on(2)
+        self.advance(2)
         self.assertEqual(self.seen()["generations"], {str(machine.path): "7"})
 
-    def test_files(self) -> None:
-        """Another content, while the node runs or between two runs; only a fingerprint of it is kept."""
+    def test_changed_generation_file_is_reported_and_only_its_hash_stored(self) -> None:
         first, second = self.folder / "product_uuid", self.folder / "instance-id"
         first.write_text("2f1c6cbe\n")
         second.write_bytes(b"\0\xff" * 100_000)
         files = {"generation_files": [str(first), str(second)]}
         adapter = self.begin(**files)
-        self.go_on(2)
-        self.assertEqual({*self.sink.calls}, {("connected", f"the clocks of this machine, {first}, {second}")})
+        self.advance(2)
+        self.assertEqual({*self.sink.calls}, {("connected", f"the system clocks, {first}, {second}")})
         self.assertNotIn("2f1c", self.record.read_text())
         first.write_text("77c0ffee\n")
-        self.go_on(2)
-        self.assert_loaded(f"the content of {first} is another than before")
+        self.advance(2)
+        self.assert_loaded(f"the content of {first} changed")
         adapter.stop()
         first.write_text("2f1c6cbe\n")
         self.record.unlink()
-        self.again(**files).stop()
+        self.restart(**files).stop()
         first.write_text("77c0ffee\n")
-        self.again(**files)
+        self.restart(**files)
         self.assertEqual(self.sink.names(), ["loaded", "connected"])
-        self.assert_loaded(f"the content of {first} is another than before")
+        self.assert_loaded(f"the content of {first} changed")
 
-    def test_all_changed(self) -> None:
-        """One call is enough."""
+    def test_several_changed_sources_are_reported_in_one_call(self) -> None:
         machine, one, two = self.machine(), self.folder / "one", self.folder / "two"
         for counter, content in enumerate("ab"):
             machine.update(generation=counter)
             one.write_text(content)
             two.write_text(content)
-            self.again(generation_files=[str(one), str(two)]).stop()
+            self.restart(generation_files=[str(one), str(two)]).stop()
         self.assertEqual(self.sink.names(), ["loaded", "connected"])
         ((_, evidence),) = self.sink.of("loaded")
         self.assertEqual(evidence.count("; "), 2)
 
-    def test_file_not_there(self) -> None:
-        """Said, and tried again; what can be looked at is."""
+    def test_unreadable_generation_files_are_reported_and_retried(self) -> None:
         machine, missing = self.machine(), self.folder / "missing"
         pipe = self.folder / "pipe"
         os.mkfifo(pipe)
         self.begin(generation_files=[str(missing), str(pipe)])
-        self.go_on(5)
+        self.advance(5)
         self.assertEqual(
             {*self.sink.calls},
-            {("lost", f"generation_files: there is no {missing}; generation_files: {pipe} is not a file")},
+            {("lost", f"generation_files: {missing} does not exist; generation_files: {pipe} is not a file")},
         )
         missing.write_text("a")
         pipe.unlink()
         pipe.write_text("b")
-        self.go_on(31)
+        self.advance(31)
         self.assertEqual(self.sink.names()[-1], "connected")
         self.assertEqual(set(self.seen()["generations"]), {str(machine.path), str(missing), str(pipe)})
         machine.update(generation=1)
-        self.go_on(0.2)  # the next tick is due within 0.1 s, and comes at the step of this clock behind that
-        self.assert_loaded(f"the generation counter of {machine.path} is 1 and was 0")
+        self.advance(0.2)  # the next tick is due within 0.1 s, and fires at the following clock step
+        self.assert_loaded(f"the generation counter of {machine.path} changed from 0 to 1")
 
-    def test_record_damaged(self) -> None:
-        """It was written whole, so something is wrong: the node compares, and has a new one."""
+    def test_corrupt_record_counts_as_restore_and_is_rewritten(self) -> None:
         machine = self.machine()
         for content in (
             b"",
@@ -505,87 +485,81 @@ class GenerationTests(PauseCase):
             b"\xff" * 9,
         ):
             self.record.write_bytes(content)
-            self.again().stop()
+            self.restart().stop()
             self.assertEqual(self.sink.names(), ["loaded", "connected"])
             ((_, evidence),) = self.sink.of("loaded")
-            self.assertIn(f"{self.record} holds something else than what was written: ", evidence)
-            self.assertIn(", so it is not known which generation of this machine ran last", evidence)
+            self.assertIn(f"{self.record} is corrupt: ", evidence)
+            self.assertIn(", so the previous VM generation is unknown", evidence)
             self.assertEqual(self.seen()["generations"], {str(machine.path): "0"})
-            self.again().stop()
+            self.restart().stop()
             self.assertEqual(self.sink.names(), ["connected"])
 
-    def test_record_damaged_and_nothing_to_remember(self) -> None:
-        """It is told once all the same."""
+    def test_corrupt_record_is_rewritten_even_without_generations(self) -> None:
         self.record.write_bytes(b"{")
         self.begin().stop()
         self.assertEqual(self.sink.names(), ["loaded", "connected"])
         self.assertEqual(self.seen(), {"generations": {}, "changed": ""})
 
-    def test_record_not_readable(self) -> None:
-        """Nor can it be replaced, which is said until somebody does it."""
+    def test_directory_in_place_of_record_is_reported_until_removed(self) -> None:
         self.record.mkdir()
         self.begin()
         self.assertEqual(self.sink.names(), ["loaded", "lost"])
-        self.assertTrue(self.sink.of("loaded")[0][1].startswith(f"{self.record} is not a file, so it is not known"))
+        self.assertTrue(self.sink.of("loaded")[0][1].startswith(f"{self.record} is not a file, so the previous VM"))
         self.assertEqual(self.sink.of("lost"), [(f"{self.record} cannot be written: Is a directory",)])
         self.record.rmdir()
-        self.go_on(5)
+        self.advance(5)
         self.assertEqual((len(self.sink.of("loaded")), self.sink.names()[-1]), (1, "connected"))
 
-    def test_record_not_opened(self) -> None:
+    def test_record_that_cannot_be_opened_counts_as_restore(self) -> None:
         self.record.symlink_to(self.record)
         self.begin()
         self.assertIn(f"{self.record} cannot be opened: Too many levels", self.sink.of("loaded")[0][1])
         self.assertEqual(self.seen()["generations"], {})
 
-    def test_note_of_an_earlier_program(self) -> None:
-        """That one stopped the node for good; this one tells it, and goes on."""
+    def test_change_recorded_by_earlier_version_marks_disk_untrusted_once(self) -> None:
         note = "this virtual machine was reverted to an earlier state, or cloned: the kernel has a new VM generation id"
         self.record.write_text(json.dumps({"generations": {}, "changed": note}))
         adapter = self.begin()
-        self.assertEqual(self.seen()["changed"], note)  # until the node has had time to write what it makes of it
-        self.go_on(2)
+        self.assertEqual(self.seen()["changed"], note)  # kept until the node has had time to persist the consequence
+        self.advance(2)
         self.assertEqual((self.sink.of("doubted"), {*self.sink.names()}), ([(note,)], {"connected", "doubted"}))
         self.assertEqual(self.seen()["changed"], "")
         adapter.stop()
-        self.again()
-        self.go_on(2)
+        self.restart()
+        self.advance(2)
         self.assertEqual({*self.sink.names()}, {"connected"})
 
-    def test_read_error(self) -> None:
-        """The kernel opens this file and does not read it."""
+    def test_read_error_is_reported(self) -> None:
+        """/proc/self/mem can be opened, but reading it fails."""
         with self.assertRaisesRegex(PlatformUnreachable, "/proc/self/mem cannot be read: Input/output error"):
             generation.read_file("/proc/self/mem")
 
-    def test_record_not_written(self) -> None:
-        """Said, and tried again."""
+    def test_failed_record_write_is_reported_and_retried(self) -> None:
         machine = self.machine()
         self.data_dir.rmdir()
         self.begin()
         self.assertEqual(self.sink.calls, [("lost", f"{self.record} cannot be written: No such file or directory")])
         self.data_dir.mkdir()
-        self.go_on(5)
+        self.advance(5)
         self.assertEqual(self.sink.names()[-1], "connected")
         self.assertEqual(self.seen()["generations"], {str(machine.path): "0"})
 
-    def test_change_not_written(self) -> None:
-        """The node hears of it all the same, and again at its next start."""
+    def test_restore_is_reported_again_after_restart_if_record_write_failed(self) -> None:
         machine = self.machine()
         adapter = self.begin()
         content = self.record.read_bytes()
         self.record.unlink()
         self.data_dir.rmdir()
         machine.update(generation=1)
-        self.go_on(1.2)
+        self.advance(1.2)
         self.assertEqual((len(self.sink.of("loaded")), self.sink.names()[-1]), (1, "lost"))
         adapter.stop()
         self.data_dir.mkdir()
         self.record.write_bytes(content)
-        self.again()
-        self.assert_loaded(f"the generation counter of {machine.path} is 1 and was 0")
+        self.restart()
+        self.assert_loaded(f"the generation counter of {machine.path} changed from 0 to 1")
 
-    def test_on_the_disk(self) -> None:
-        """The file before its name."""
+    def test_record_is_synced_before_rename_and_directory_after(self) -> None:
         self.machine()
         order: list[Any] = []
         fsync, replace = os.fsync, Path.replace
@@ -601,67 +575,63 @@ class GenerationTests(PauseCase):
         self.patch(os, "fsync", synced)
         self.patch(Path, "replace", replaced)
         self.begin()
-        self.go_on(5)
+        self.advance(5)
         (new, written), then, (folder, _) = order
         self.assertEqual((new, written, then, folder), (f"{self.record}.new", True, "replace", str(self.data_dir)))
 
 
 class MachineTests(PauseCase):
-    """That this machine is another one while it runs."""
+    """Detecting that the machine ID changes while the node runs."""
 
-    def test_another_id(self) -> None:
-        """Each change is told once; an id that cannot be read for a while has not changed."""
+    def test_each_id_change_is_reported_once_and_missing_id_is_ignored(self) -> None:
         self.machine_id.write_text("11\n")
         self.begin()
-        self.go_on(2)
+        self.advance(2)
         self.machine_id.unlink()
-        self.go_on(2)
+        self.advance(2)
         self.machine_id.write_text("11\n")
-        self.go_on(2)
+        self.advance(2)
         self.assertEqual({*self.sink.names()}, {"connected"})
         for text in ("22", "33"):
             self.machine_id.unlink()
-            self.go_on(2)
+            self.advance(2)
             self.machine_id.write_text(text)
-            self.go_on(2)
+            self.advance(2)
         self.assertEqual(
             self.sink.of("doubted"),
             [(f"{self.machine_id} was '11' and is '22'",), (f"{self.machine_id} was '22' and is '33'",)],
         )
         self.assertEqual(self.sink.names()[-1], "connected")
 
-    def test_all_ids_at_once(self) -> None:
-        """That is one change."""
+    def test_simultaneous_id_changes_are_reported_once(self) -> None:
         for text in ("11", "22"):
             self.machine_id.write_text(text)
             self.board.write_text(text)
             if text == "11":
                 self.begin()
-        self.go_on(2)
+        self.advance(2)
         self.assertEqual(len(self.sink.of("doubted")), 1)
 
-    def test_id_that_comes_later(self) -> None:
-        """Its first content is not a change."""
+    def test_id_that_appears_later_is_not_a_change(self) -> None:
         self.begin()
         self.board.write_text("11")
-        self.go_on(2)
+        self.advance(2)
         self.assertEqual({*self.sink.names()}, {"connected"})
         self.board.write_text("22")
-        self.go_on(2)
+        self.advance(2)
         self.assertEqual(self.sink.of("doubted"), [(f"{self.board} was '11' and is '22'",)])
 
-    def test_another_id_between_two_runs(self) -> None:
-        """That is the store's to notice."""
+    def test_id_change_between_runs_is_left_to_the_store(self) -> None:
         self.machine_id.write_text("11")
         self.begin().stop()
         self.machine_id.write_text("22")
-        self.again()
-        self.go_on(2)
+        self.restart()
+        self.advance(2)
         self.assertEqual({*self.sink.names()}, {"connected"})
 
 
 class StoppingSink(RecordingSink):
-    """Stands for a node that stops as soon as it hears of a sign."""
+    """A sink that stops the adapter on its first report, as a stopping node would."""
 
     adapter: PauseAdapter
 
@@ -672,61 +642,59 @@ class StoppingSink(RecordingSink):
 
 
 class StoppedTests(PauseCase):
-    """A node that stops in the middle of what it is told: no timer is left behind."""
+    """Stopping the adapter from within a report leaves no timer behind."""
 
     def begin_stopping(self) -> None:
-        """A run of such a node."""
+        """Start an adapter with a :class:`StoppingSink`."""
         self.sink = sink = StoppingSink()
         sink.adapter = self.make()
         sink.adapter.start(sink)
 
     def assert_stopped_by(self, name: str) -> None:
-        """It has heard of this."""
+        """Assert that ``name`` was the only report, and that no timer remains."""
         self.assertEqual(self.sink.names("connected"), [name])
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_at_the_start(self) -> None:
+    def test_stop_during_start_leaves_no_timer(self) -> None:
         self.record.write_bytes(b"{")
         self.begin_stopping()
         self.assert_stopped_by("loaded")
 
-    def test_by_a_tick(self) -> None:
+    def test_stop_during_tick_leaves_no_timer(self) -> None:
         self.begin_stopping()
         self.slept_s += 5
-        self.go_on(0.2)
+        self.advance(0.2)
         self.assert_stopped_by("paused")
 
-    def test_by_a_round(self) -> None:
+    def test_stop_during_poll_leaves_no_timer(self) -> None:
         self.machine_id.write_text("11")
         self.begin_stopping()
         self.machine_id.write_text("22")
-        self.go_on(2)
+        self.advance(2)
         self.assert_stopped_by("doubted")
 
 
-class PageTests(PauseCase):
-    """Pages that are none, and one that is written while it is read."""
+class VmclockPageTests(PauseCase):
+    """Invalid vmclock pages, and reading a page during updates."""
 
     def problem(self) -> str:
-        """What is lost."""
+        """Start an adapter and return the problem that it reports."""
         self.sink.calls.clear()
         self.begin(vmclock=str(self.folder / "vmclock0")).stop()
         ((problem,),) = self.sink.of("lost")
         return str(problem)
 
-    def test_not_there(self) -> None:
-        """One that was asked for is missed."""
+    def test_missing_configured_vmclock_is_reported(self) -> None:
         self.assertEqual(self.problem(), f"{self.folder}/vmclock0 cannot be opened: No such file or directory")
 
-    def test_comes_later(self) -> None:
-        """One that was not asked for is used when it comes, as with a driver that is loaded."""
+    def test_default_vmclock_is_used_once_it_appears(self) -> None:
         self.begin()
-        self.go_on(2)
+        self.advance(2)
         machine = self.machine()
-        self.go_on(2)
-        self.assertEqual(self.sink.calls[-1], ("connected", f"the clocks of this machine, {machine.path}"))
+        self.advance(2)
+        self.assertEqual(self.sink.calls[-1], ("connected", f"the system clocks, {machine.path}"))
 
-    def test_something_else(self) -> None:
+    def test_unmappable_path_is_reported(self) -> None:
         path = self.folder / "vmclock0"
         path.mkdir()
         self.assertEqual(self.problem(), f"{path} is neither a device nor a file")
@@ -741,7 +709,7 @@ class PageTests(PauseCase):
         path.symlink_to("/dev/null")
         self.assertIn(f"{path} cannot be mapped into memory: ", self.problem())
 
-    def test_no_vmclock(self) -> None:
+    def test_invalid_header_is_reported(self) -> None:
         machine = self.machine()
         for form, at, value, text in (
             ("<I", 0, 0, "magic 0x0, version 1, size 4096"),
@@ -750,11 +718,10 @@ class PageTests(PauseCase):
         ):
             before = machine.number(form, at)
             machine.put(form, at, value)
-            self.assertEqual(self.problem(), f"{machine.path} is not a vmclock of version 1: it begins with {text}")
+            self.assertEqual(self.problem(), f"{machine.path} is not a version 1 vmclock: its header has {text}")
             machine.put(form, at, before)
 
-    def test_too_small_for_a_generation(self) -> None:
-        """A page of before there was one, whatever its flags say."""
+    def test_short_structure_has_no_generation_despite_flag(self) -> None:
         machine = self.machine()
         machine.update(disruption=3, generation=4)
         for size_bytes, expected in ((0x20, None), (0x6F, None), (0x70, 4), (0x1000, 4)):
@@ -763,8 +730,8 @@ class PageTests(PauseCase):
             self.addCleanup(page.close)
             self.assertEqual(page.read(), vmclock.VmclockReading(3, expected))
 
-    def test_read_while_it_is_written(self) -> None:
-        """Two numbers that are always written together are never seen apart; the count passes its end meanwhile."""
+    def test_concurrent_updates_are_never_read_torn(self) -> None:
+        """The sequence count also wraps around during the test."""
         machine = self.machine()
         machine.put("<I", 0x0C, 0xFFFF_FF00)
         page = vmclock.VmclockPage(str(machine.path))
@@ -782,11 +749,11 @@ class PageTests(PauseCase):
             try:
                 read.add(page.read())
             except PlatformUnreachable:
-                continue  # the writer was put aside in the middle
+                continue  # the writer was preempted during an update
         self.assertGreaterEqual(len(read), 5000)
         self.assertEqual([reading for reading in read if reading.disruption != reading.generation], [])
 
-    def test_nothing_is_kept_open(self) -> None:
+    def test_stop_closes_all_descriptors(self) -> None:
         self.machine()
         before = len(os.listdir("/proc/self/fd"))
         adapter = self.begin()
@@ -796,10 +763,10 @@ class PageTests(PauseCase):
 
 
 class OptionsTests(PauseCase):
-    """What can be configured."""
+    """Option parsing, and sources that are unavailable."""
 
-    def test_defaults(self) -> None:
-        adapter = BUILT_IN["pause"].make({}, surroundings(Clock()))
+    def test_default_options_create_adapter(self) -> None:
+        adapter = BUILT_IN["pause"].make({}, adapter_context(Clock()))
         self.assertEqual(
             adapter._settings,
             pause.PauseSettings(0.1, 1.0, 0.5, 10, "/proc/stat", True, False, "/dev/vmclock0", False, ()),
@@ -807,50 +774,46 @@ class OptionsTests(PauseCase):
         self.assertEqual(adapter.kinds, ())
         self.assertIsNone(adapter.stop())
 
-    def test_refused(self) -> None:
+    def test_invalid_options_are_rejected(self) -> None:
         for options, text in (
             ({"interval": "1ms"}, "interval: expected at least 0.01s"),
             ({"read_interval": 5}, "read_interval: expected a duration"),
             ({"shortest": "soon"}, "shortest: "),
             ({"steal_percent": 0}, "steal_percent: expected a whole number from 1 to 100"),
-            ({"proc_stat": ""}, "proc_stat: expected a text that is not empty"),
+            ({"proc_stat": ""}, "proc_stat: expected a string that is not empty"),
             ({"uevents": "no"}, "uevents: expected true or false"),
-            ({"vmclock": False}, "vmclock: expected a text"),
-            ({"generation_files": "/x"}, "generation_files: expected a list of texts"),
-            ({"vmgenid": True}, "vmgenid: there is no such option; expected one of: interval, "),
+            ({"vmclock": False}, "vmclock: expected a string"),
+            ({"generation_files": "/x"}, "generation_files: expected a list of strings"),
+            ({"vmgenid": True}, "vmgenid: unknown option; expected one of: interval, "),
         ):
             with self.assertRaises(ValueError) as caught:
-                pause.make(options, surroundings(Clock()))
+                pause.make(options, adapter_context(Clock()))
             self.assertIn(text, str(caught.exception))
 
-    def test_another_system(self) -> None:
+    def test_system_without_boottime_is_rejected(self) -> None:
         self.patch(pause, "time", object())
-        with self.assertRaisesRegex(ValueError, "^it needs the clocks of Linux$"):
-            pause.make({}, surroundings(Clock()))
+        with self.assertRaisesRegex(ValueError, r"^this adapter requires Linux \(CLOCK_BOOTTIME\)$"):
+            pause.make({}, adapter_context(Clock()))
 
-    def test_uevents_not_allowed(self) -> None:
-        """As in a sandbox without netlink: the rest goes on."""
+    def test_unavailable_uevents_are_reported_if_configured(self) -> None:
         self.patch(uevents, "NETLINK_KOBJECT_UEVENT", 31)
         self.begin(uevents=True)
         ((problem,),) = self.sink.of("lost")
-        self.assertIn(
-            "the system lets this process hear no uevents (Protocol not supported); 'uevents: false'", problem
-        )
+        self.assertIn("cannot listen for uevents (Protocol not supported); set 'uevents: false'", problem)
 
-    def test_not_asked_for(self) -> None:
-        """What the system does not let the node have is left out without a word."""
+    def test_unavailable_sources_are_skipped_silently_if_not_configured(self) -> None:
         self.patch(uevents, "NETLINK_KOBJECT_UEVENT", 31)
         self.patch(pause, "VMCLOCK", str(self.folder / "vmclock0"))
         (self.folder / "vmclock0").write_text("of a later version")
-        adapter = pause.make({}, surroundings(self.clock, self.data_dir))
+        adapter = pause.make({}, adapter_context(self.clock, self.data_dir))
         self.addCleanup(adapter.stop)
         adapter.start(self.sink)
-        self.go_on(5)
-        self.assertEqual({*self.sink.calls}, {("connected", "the clocks of this machine")})
+        self.advance(5)
+        self.assertEqual({*self.sink.calls}, {("connected", "the system clocks")})
 
 
 class Child(ProcessProtocol):
-    """A process with the adapter; its lines, as they come."""
+    """A child process that runs the adapter, with the JSON lines that it has printed."""
 
     def __init__(self) -> None:
         self.lines: list[list[Any]] = []
@@ -859,14 +822,13 @@ class Child(ProcessProtocol):
         self._rest = b""
         self._waiting: list[tuple[str, Deferred[list[Any]]]] = []
 
-    def said(self, name: str) -> Deferred[list[Any]]:
-        """The next line of this name, from now on."""
+    def next_line(self, name: str) -> Deferred[list[Any]]:
+        """Return a Deferred that fires with the next line whose first item is ``name``."""
         waiting: Deferred[list[Any]] = Deferred()
         self._waiting.append((name, waiting))
         return waiting
 
     def outReceived(self, data: bytes) -> None:
-        """Whole lines."""
         *lines, self._rest = (self._rest + data).split(b"\n")
         for line in map(json.loads, lines):
             self.lines.append(line)
@@ -876,19 +838,21 @@ class Child(ProcessProtocol):
                 waiting.callback(line)
 
     def errReceived(self, data: bytes) -> None:
-        """Shown when a test fails."""
+        """Keep stderr for failure messages."""
         self.errors += data
 
     def processEnded(self, reason: Any) -> None:
-        """Nobody waits in vain."""
+        """Fail all Deferreds that are still waiting for a line."""
         waiting, self._waiting = self._waiting, []
         for name, each in waiting:
-            each.errback(AssertionError(f"it ended before it said {name}: {self.lines} {self.errors.decode()}"))
+            each.errback(
+                AssertionError(f"the child exited before printing {name}: {self.lines} {self.errors.decode()}")
+            )
         self.ended.callback(None)
 
 
 class ProcessCase(unittest.TestCase):
-    """The adapter in a process of its own."""
+    """A base class for tests that run the adapter in a child process."""
 
     timeout = 120
 
@@ -899,7 +863,7 @@ class ProcessCase(unittest.TestCase):
         self.addCleanup(self.machine.close)
 
     def run_child(self, *before: str, **options: object) -> Child:
-        """Start it; it ends with the test, by the end of its input."""
+        """Start the child. When the test ends, its stdin is closed, which makes it exit."""
         child = Child()
         words = {"interval": "20ms", "read_interval": "100ms", "shortest": SHORTEST, **options}
         command = (*before, sys.executable, "-m", "tests.adapters.pause_child", str(self.folder), json.dumps(words))
@@ -915,60 +879,59 @@ class ProcessCase(unittest.TestCase):
 
 
 class SignalTests(ProcessCase):
-    """Stopped by SIGSTOP."""
+    """Pausing the adapter's process with SIGSTOP."""
 
     async def stop_for_a_while(self) -> None:
-        """SIGSTOP, and SIGCONT later."""
+        """Send SIGSTOP and wait. The caller sends SIGCONT."""
         self.process.signalProcess(signal.SIGSTOP)
         waiting: Deferred[None] = Deferred()
         reactor.callLater(STOPPED_S, waiting.callback, None)
         await waiting
 
-    async def test_stopped(self) -> None:
-        """What the core sees itself is written down, and not told to it."""
+    async def test_sigstop_is_logged_but_not_reported(self) -> None:
         child = self.run_child(uevents=False)
-        await child.said("connected")
+        await child.next_line("connected")
         await self.stop_for_a_while()
-        logged = child.said("log")
+        logged = child.next_line("log")
         self.process.signalProcess(signal.SIGCONT)
         _, text = await logged
-        self.assertRegex(text, r"^this node stood still for about 0\.[5-9] s: a timer came 0\.[5-9] s late")
+        self.assertRegex(text, r"^this node was paused for about 0\.[5-9] s: a timer fired 0\.[5-9] s late")
         self.assertNotIn("paused", [line[0] for line in child.lines])
 
-    async def test_stopped_and_moved(self) -> None:
-        """As when a machine is migrated: the page has changed when it goes on."""
+    async def test_sigstop_with_changed_disruption_marker_is_reported_as_pause(self) -> None:
         child = self.run_child(uevents=False, vmclock=str(self.machine.path))
-        await child.said("connected")
+        await child.next_line("connected")
         await self.stop_for_a_while()
         self.machine.update(disruption=1)
-        paused = child.said("paused")
+        paused = child.next_line("paused")
         self.process.signalProcess(signal.SIGCONT)
         _, pause_s, evidence = await paused
         self.assertGreater(pause_s, STOPPED_S - 0.1)
-        self.assertRegex(evidence, "^the disruption marker of .* changed: .*; a timer came 0.[5-9] s late")
+        self.assertRegex(evidence, "^the disruption marker of .* changed: .*; a timer fired 0.[5-9] s late")
         self.assertNotIn("log", [line[0] for line in child.lines])
 
-    async def test_stopped_and_loaded(self) -> None:
-        """It is told once, by the first timer that fires, and the next run has nothing to tell."""
+    async def test_sigstop_with_new_generation_is_reported_once_as_restore(self) -> None:
         child = self.run_child(uevents=False, vmclock=str(self.machine.path))
-        await child.said("connected")
+        await child.next_line("connected")
         await self.stop_for_a_while()
         self.machine.update(disruption=1, generation=1)
-        loaded = child.said("loaded")
+        loaded = child.next_line("loaded")
         self.process.signalProcess(signal.SIGCONT)
         _, pause_s, evidence = await loaded
         self.assertGreater(pause_s, STOPPED_S - 0.1)
-        self.assertIn(f"; the generation counter of {self.machine.path} is 1 and was 0; a timer came 0.", evidence)
-        await child.said("connected")
+        self.assertIn(
+            f"; the generation counter of {self.machine.path} changed from 0 to 1; a timer fired 0.", evidence
+        )
+        await child.next_line("connected")
         self.assertEqual([line[0] for line in child.lines if line[0] != "connected"], ["loaded"])
         child = self.run_child(uevents=False, vmclock=str(self.machine.path))
-        await child.said("connected")
+        await child.next_line("connected")
         self.assertEqual(len(child.lines), 1)
 
 
 @extended
 class UeventTests(ProcessCase):
-    """Uevents that the kernel sends in a network namespace of the process's own."""
+    """Uevents from the kernel, in a private network namespace."""
 
     GENERATION = (
         "change@/devices/platform/VMGENCTR:00|ACTION=change|DEVPATH=/devices/platform/VMGENCTR:00|"
@@ -985,35 +948,31 @@ class UeventTests(ProcessCase):
             raise unittest.SkipTest(why)
 
     def send(self, line: str) -> None:
-        """A command of the child."""
+        """Send a command to the child."""
         self.process.write(f"{line}\n".encode())
 
-    async def test_new_generation(self) -> None:
-        """The node hears of each; other news, and what programs send, are none."""
+    async def test_only_kernel_vmgenid_uevents_are_reported(self) -> None:
         child = self.run_child(*isolated())
-        await child.said("connected")
-        self.assertEqual(child.lines, [["connected", "the clocks of this machine, uevents"]])
+        await child.next_line("connected")
+        self.assertEqual(child.lines, [["connected", "the system clocks, uevents"]])
         for line in (f"program {self.GENERATION}", f"kernel {self.OTHER}"):
             self.send(line)
-            await child.said("connected")
-            await child.said("connected")
+            await child.next_line("connected")
+            await child.next_line("connected")
         self.assertEqual({line[0] for line in child.lines}, {"connected"})
         for _ in range(2):
-            loaded = child.said("loaded")
+            loaded = child.next_line("loaded")
             self.send(f"kernel {self.GENERATION}")
-            self.assertEqual(await loaded, ["loaded", 0.0, "the kernel has a new VM generation id"])
+            self.assertEqual(await loaded, ["loaded", 0.0, "the kernel reported a new VM generation ID"])
 
-    async def test_more_than_the_kernel_keeps(self) -> None:
-        """One may have been lost: said, and it goes on listening."""
+    async def test_buffer_overflow_is_reported_and_listening_continues(self) -> None:
         child = self.run_child(*isolated())
-        await child.said("connected")
-        lost = child.said("lost")
+        await child.next_line("connected")
+        lost = child.next_line("lost")
         self.send(f"flood 20000 {self.OTHER}")
         _, problem = await lost
-        self.assertIn(
-            "the kernel had more uevents than it keeps; one of a new VM generation may have been lost", problem
-        )
-        await child.said("connected")
-        loaded = child.said("loaded")
+        self.assertIn("the uevent buffer overflowed; a change of the VM generation ID may have been missed", problem)
+        await child.next_line("connected")
+        loaded = child.next_line("loaded")
         self.send(f"kernel {self.GENERATION}")
         await loaded

@@ -1,6 +1,6 @@
-"""The qmp adapter against real QEMU: what QEMU tells in which order, and what the node is told.
+"""Tests of the ``qmp`` adapter against real QEMU, checking both QEMU's events and the adapter's reports.
 
-An order that changes with a new QEMU is worth knowing of: the lists here are what QEMU 7.2 does.
+The expected event orders are those of QEMU 7.2. They are asserted so that a change in a newer QEMU is noticed.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from twisted.internet.protocol import Factory, Protocol
 from twisted.internet.task import deferLater
 
 from tests.adapters.qemu import Machine, QemuCase, reactor
-from tests.adapters.recording_sink import RecordingSink, surroundings
+from tests.adapters.recording_sink import RecordingSink, adapter_context
 from tests.tiers import extended
 from txvbcast.adapters.qmp import adapter as qmp
 
-#: Events by name, and the word of theirs that tells them apart.
+#: The event names to compare, each with the data field that distinguishes its events.
 _MIGRATION = {"MIGRATION": "status", "STOP": "", "RESUME": ""}
 _JOB = {"JOB_STATUS_CHANGE": "status", "STOP": "", "RESUME": ""}
 
@@ -28,14 +28,14 @@ _SLOWLY = {"max-bandwidth": 100_000}
 _MIB = 1 << 20
 
 
-def told(machine: Machine, names: dict[str, str]) -> list[str]:
-    """The events of these names, in the order in which QEMU told them."""
+def qemu_events(machine: Machine, names: dict[str, str]) -> list[str]:
+    """Return the machine's events with these names as strings, in order."""
     events = [event for event in machine.events if event.name in names]
     return [f"{event.name} {event.data.get(names[event.name], '')}".strip() for event in events]
 
 
-def story(sink: RecordingSink) -> list[str]:
-    """What an adapter said, without figures."""
+def reports(sink: RecordingSink) -> list[str]:
+    """Return the sink's calls as short strings, without updates or facts."""
     lines: list[str] = []
     for name, *rest in sink.calls:
         if name == "begin":
@@ -47,68 +47,67 @@ def story(sink: RecordingSink) -> list[str]:
     return lines
 
 
-class Watched(QemuCase):
-    """Machines with an adapter each."""
+class WatchedQemuCase(QemuCase):
+    """A base class for tests that attach an adapter to each QEMU machine."""
 
     async def watch(self, address: str, **options: Any) -> RecordingSink:
-        """What an adapter says that knows the state of the machine at ``address``."""
-        adapter = qmp.make({"socket": address, **options}, surroundings(reactor))
+        """Start an adapter for the QEMU at ``address``, and return its sink after the first poll."""
+        adapter = qmp.make({"socket": address, **options}, adapter_context(reactor))
         assert isinstance(adapter, qmp.QmpAdapter)
         sink = RecordingSink()
         self.addCleanup(lambda: maybeDeferred(adapter.stop))
         adapter.start(sink)
-        await self.until(lambda: adapter.has_looked)
+        await self.until(lambda: adapter.has_polled)
         return sink
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for what nobody tells of."""
+        """Poll until ``condition`` is true."""
         while not condition():
             await deferLater(reactor, 0.005)
 
-    async def check_told(self, machine: Machine, steps: list[str]) -> None:
-        """QEMU tells of a migration in these steps; it may say so to an adapter before it does here."""
-        await self.until(lambda: len(told(machine, _MIGRATION)) >= len(steps))
-        self.assertEqual(told(machine, _MIGRATION), steps)
+    async def assert_qemu_events(self, machine: Machine, steps: list[str]) -> None:
+        """Assert QEMU's migration events, after waiting for them, since the adapter may receive them first."""
+        await self.until(lambda: len(qemu_events(machine, _MIGRATION)) >= len(steps))
+        self.assertEqual(qemu_events(machine, _MIGRATION), steps)
 
     async def pair(self, **source: Any) -> tuple[Machine, Machine, RecordingSink, RecordingSink]:
-        """A source and a destination, and what their adapters say."""
+        """Start a source and a destination, and return them with their adapters' sinks."""
         first = await self.machine("source", **source)
         second = await self.machine("destination", incoming=True)
         return first, second, await self.watch(first.address), await self.watch(second.address)
 
 
 @extended
-class Migrations(Watched):
+class MigrationTests(WatchedQemuCase):
     """Live migrations over loopback."""
 
-    async def test_done(self) -> None:
+    async def test_completed_migration_is_reported_on_both_sides(self) -> None:
         source, destination, out, into = await self.pair(guest=self.guest(), fill_mib=16)
         await source.begin_migration_to(destination)
-        await into.until_said("end")
-        await out.until_said("end")
+        await into.until_called("end")
+        await out.until_called("end")
         expected = ["MIGRATION setup", "MIGRATION active", "STOP", "MIGRATION completed"]
-        await self.check_told(source, expected)
-        await self.check_told(destination, ["MIGRATION active", "RESUME", "MIGRATION completed"])
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: done"])
-        self.assertEqual(story(into), ["connected", "begin migrate_in", "end migrate_in: done"])
+        await self.assert_qemu_events(source, expected)
+        await self.assert_qemu_events(destination, ["MIGRATION active", "RESUME", "MIGRATION completed"])
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: done"])
+        self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
         self.assertEqual(await destination.shell("echo it runs"), "it runs")
 
-    async def test_it_is_told_of_before_the_guest_stops(self) -> None:
+    async def test_migration_is_reported_before_guest_stops(self) -> None:
         source, destination, out, _ = await self.pair()
         await source.execute("migrate-set-parameters", _SLOWLY)
         await source.begin_migration_to(destination)
-        await out.until_said("begin")
+        await out.until_called("begin")
         self.assertEqual(source.of("STOP"), [])
         begun = ("begin", "migrate_out", {"memory_bytes": 256 * _MIB}, "migrate_out", False, {})
         self.assertEqual(out.calls[1], begun)
         await source.execute("migrate-set-parameters", {"max-bandwidth": 1 << 30})
-        await out.until_said("end")
+        await out.until_called("end")
         self.assertEqual(out.of("end"), [("migrate_out", "done")])
 
-    async def test_facts_come_while_it_goes_on(self) -> None:
-        """What follows from dirty memory comes with the second pass."""
+    async def test_facts_are_updated_and_include_dirty_rate_from_second_pass(self) -> None:
         source, destination, out, _ = await self.pair(guest=self.guest(), fill_mib=16)
-        # A guest that always writes more than can be sent in a millisecond cannot be moved.
+        # The migration never converges, because the guest dirties more than can be sent in a millisecond.
         await source.execute("migrate-set-parameters", {"max-bandwidth": 20 * _MIB, "downtime-limit": 1})
         source.send_shell(
             "while :; do dd if=/dev/urandom of=/tmp/filled bs=64k count=64 conv=notrunc; done 2>/dev/null"
@@ -125,36 +124,36 @@ class Migrations(Watched):
         second_pass = [facts["remaining_bytes"] for facts in updates if "dirty_bytes_per_s" in facts]
         self.assertLess(second_pass[0], updates[0]["remaining_bytes"])
         await source.execute("migrate_cancel")
-        await out.until_said("end")
+        await out.until_called("end")
 
-    async def test_cancelled(self) -> None:
+    async def test_cancelled_migration_is_reported_on_both_sides(self) -> None:
         source, destination, out, into = await self.pair()
         await source.execute("migrate-set-parameters", _SLOWLY)
         await source.begin_migration_to(destination)
         await source.until_event("MIGRATION", status="active")
-        await into.until_said("begin")
+        await into.until_called("begin")
         await source.execute("migrate_cancel")
-        await out.until_said("end")
-        await into.until_said("lost")
+        await out.until_called("end")
+        await into.until_called("lost")
         expected = ["MIGRATION setup", "MIGRATION active", "MIGRATION cancelling", "MIGRATION cancelled"]
-        await self.check_told(source, expected)
-        await self.check_told(destination, ["MIGRATION active", "MIGRATION failed"])
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
-        self.assertEqual(story(into), ["connected", "begin migrate_in", "end migrate_in: failed", "lost"])
-        self.assertEqual(into.of("lost"), [(f"{destination.address}: QEMU has closed the connection",)])
+        await self.assert_qemu_events(source, expected)
+        await self.assert_qemu_events(destination, ["MIGRATION active", "MIGRATION failed"])
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
+        self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: failed", "lost"])
+        self.assertEqual(into.of("lost"), [(f"{destination.address}: QEMU closed the connection",)])
 
-    async def test_failed(self) -> None:
+    async def test_killed_destination_fails_migration(self) -> None:
         source, destination, out, _ = await self.pair()
         await source.execute("migrate-set-parameters", _SLOWLY)
         await source.begin_migration_to(destination)
         await source.until_event("MIGRATION", status="active")
         destination.signal("KILL")
-        await out.until_said("end")
-        await self.check_told(source, ["MIGRATION setup", "MIGRATION active", "MIGRATION failed"])
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
+        await out.until_called("end")
+        await self.assert_qemu_events(source, ["MIGRATION setup", "MIGRATION active", "MIGRATION failed"])
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
 
     async def held_before_switchover(self) -> tuple[Machine, Machine, RecordingSink, RecordingSink]:
-        """A pair whose guest stands still, and goes over as soon as it is allowed to."""
+        """Start a migration, and return once the guest is paused just before switchover."""
         source, destination, out, into = await self.pair()
         for machine in (source, destination):
             await machine.enable("pause-before-switchover")
@@ -162,78 +161,76 @@ class Migrations(Watched):
         await source.until_event("MIGRATION", status="pre-switchover")
         return source, destination, out, into
 
-    async def test_held_before_switchover(self) -> None:
+    async def test_migration_held_before_switchover_completes(self) -> None:
         source, destination, out, into = await self.held_before_switchover()
         await source.execute("migrate-continue", {"state": "pre-switchover"})
-        await out.until_said("end")
-        await into.until_said("end")
+        await out.until_called("end")
+        await into.until_called("end")
         before = ["MIGRATION setup", "MIGRATION active", "STOP", "MIGRATION pre-switchover"]
-        await self.check_told(source, [*before, "MIGRATION device", "MIGRATION completed"])
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: done"])
-        self.assertEqual(story(into), ["connected", "begin migrate_in", "end migrate_in: done"])
+        await self.assert_qemu_events(source, [*before, "MIGRATION device", "MIGRATION completed"])
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: done"])
+        self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
-    async def test_cancelled_before_switchover(self) -> None:
+    async def test_migration_cancelled_before_switchover_is_cancelled(self) -> None:
         source, _, out, _ = await self.held_before_switchover()
         await source.execute("migrate_cancel")
-        await out.until_said("end")
+        await out.until_called("end")
         await source.until_event("MIGRATION", status="cancelled")
         after = ["MIGRATION cancelling", "RESUME", "MIGRATION cancelled"]
-        self.assertEqual(told(source, _MIGRATION)[-3:], after)
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
+        self.assertEqual(qemu_events(source, _MIGRATION)[-3:], after)
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
 
-    async def test_failed_after_switchover(self) -> None:
-        """The guest stands still a moment longer than the migration: no time for another change."""
+    async def test_failure_after_switchover_reports_no_separate_freeze(self) -> None:
+        """The guest stays paused slightly longer than the migration lasts."""
         source, destination, out, _ = await self.held_before_switchover()
         destination.signal("KILL")
         await destination.until(lambda: destination.ended, "ends")
         await source.execute("migrate-continue", {"state": "pre-switchover"})
-        await out.until_said("end")
+        await out.until_called("end")
         await source.until_event("RESUME")
-        self.assertEqual(told(source, _MIGRATION)[-3:], ["MIGRATION device", "MIGRATION failed", "RESUME"])
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
+        self.assertEqual(qemu_events(source, _MIGRATION)[-3:], ["MIGRATION device", "MIGRATION failed", "RESUME"])
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
 
-    async def test_a_guest_that_stands_still_is_migrated(self) -> None:
+    async def test_paused_guest_is_frozen_on_both_sides_of_migration(self) -> None:
         source, destination, out, into = await self.pair()
         await source.execute("stop")
         await source.begin_migration_to(destination)
-        await out.until_said("end", 2)
-        await into.until_said("begin", 2)
-        await self.check_told(destination, ["MIGRATION active", "MIGRATION completed"])
+        await out.until_called("end", 2)
+        await into.until_called("begin", 2)
+        await self.assert_qemu_events(destination, ["MIGRATION active", "MIGRATION completed"])
         begun = ["connected", "begin freeze", "begin migrate_out"]
-        self.assertEqual(story(out), [*begun, "end migrate_out: done", "end freeze: done"])
-        self.assertEqual(story(into), ["connected", "begin migrate_in", "end migrate_in: done", "begin freeze"])
+        self.assertEqual(reports(out), [*begun, "end migrate_out: done", "end freeze: done"])
+        self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done", "begin freeze"])
         await destination.execute("cont")
-        await into.until_said("end", 2)
-        self.assertEqual(story(into)[-1], "end freeze: done")
+        await into.until_called("end", 2)
+        self.assertEqual(reports(into)[-1], "end freeze: done")
 
-    async def test_post_copy(self) -> None:
-        """The destination runs long before the source has sent everything."""
+    async def test_post_copy_ends_at_destination_before_source(self) -> None:
         source, destination, out, into = await self.pair(guest=self.guest(), fill_mib=16)
         await self.begin_post_copy(source, destination)
-        await into.until_said("end")
+        await into.until_called("end")
         self.assertEqual(out.of("end"), [])
-        await out.until_said("end")
+        await out.until_called("end")
         before = ["MIGRATION setup", "MIGRATION active", "MIGRATION postcopy-active"]
-        await self.check_told(source, [*before, "STOP", "MIGRATION completed"])
+        await self.assert_qemu_events(source, [*before, "STOP", "MIGRATION completed"])
         expected = ["MIGRATION active", "MIGRATION postcopy-active", "RESUME", "MIGRATION completed"]
-        await self.check_told(destination, expected)
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: done"])
-        self.assertEqual(story(into), ["connected", "begin migrate_in", "end migrate_in: done"])
+        await self.assert_qemu_events(destination, expected)
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: done"])
+        self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
-    async def test_post_copy_that_is_interrupted(self) -> None:
-        """The guest runs at the destination, and then waits there for the rest of its memory."""
+    async def test_interrupted_post_copy_begins_again_at_destination_and_fails_at_source(self) -> None:
         source, destination, out, into = await self.pair(guest=self.guest(), fill_mib=16)
         await self.begin_post_copy(source, destination)
-        await into.until_said("end")
+        await into.until_called("end")
         await source.execute("migrate-pause")
-        await into.until_said("begin", 2)
-        await out.until_said("end")
+        await into.until_called("begin", 2)
+        await out.until_called("end")
         begun = ["connected", "begin migrate_in", "end migrate_in: done", "begin migrate_in"]
-        self.assertEqual(story(into), begun)
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
+        self.assertEqual(reports(into), begun)
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: failed"])
 
     async def begin_post_copy(self, source: Machine, destination: Machine) -> None:
-        """Let the guest run at the destination before its memory is there, which takes some seconds."""
+        """Start a post-copy migration that is throttled to take several seconds."""
         for machine in (source, destination):
             await machine.enable("postcopy-ram")
         bandwidth = {"max-bandwidth": 10 * _MIB, "max-postcopy-bandwidth": 10 * _MIB}
@@ -242,82 +239,80 @@ class Migrations(Watched):
         await source.until_event("MIGRATION", status="active")
         await source.execute("migrate-start-postcopy")
 
-    async def test_a_destination_that_waits_is_no_change(self) -> None:
-        """It may wait for ever: its migration begins when the source has connected."""
+    async def test_waiting_destination_reports_nothing_until_source_connects(self) -> None:
         source = await self.machine("source")
         destination = await self.machine("destination", "-incoming", "defer")
         into = await self.watch(destination.address)
         await destination.execute("migrate-incoming", {"uri": "tcp:127.0.0.1:0"})
         await destination.until_event("MIGRATION", status="setup")
-        self.assertEqual(story(into), ["connected"])
+        self.assertEqual(reports(into), ["connected"])
         await source.begin_migration_to(destination)
-        await into.until_said("end")
-        self.assertEqual(told(destination, _MIGRATION)[:2], ["MIGRATION setup", "MIGRATION active"])
-        self.assertEqual(story(into), ["connected", "begin migrate_in", "end migrate_in: done"])
+        await into.until_called("end")
+        self.assertEqual(qemu_events(destination, _MIGRATION)[:2], ["MIGRATION setup", "MIGRATION active"])
+        self.assertEqual(reports(into), ["connected", "begin migrate_in", "end migrate_in: done"])
 
-    async def test_the_source_goes_on_and_migrates_again(self) -> None:
-        """That a migration is completed does not prove that its source is gone."""
+    async def test_resumed_source_can_migrate_again(self) -> None:
         source, first, out, _ = await self.pair()
         second = await self.machine("second", incoming=True)
         await source.begin_migration_to(first)
-        await out.until_said("end")
+        await out.until_called("end")
         await source.until_event("MIGRATION", status="completed")
         await self.until_run_state(source, "postmigrate")
         await source.execute("cont")
         await source.begin_migration_to(second)
-        await out.until_said("end", 2)
-        said = ["begin migrate_out", "end migrate_out: done"]
-        self.assertEqual(story(out), ["connected", *said, *said])
+        await out.until_called("end", 2)
+        expected_reports = ["begin migrate_out", "end migrate_out: done"]
+        self.assertEqual(reports(out), ["connected", *expected_reports, *expected_reports])
 
-    async def test_one_that_began_before_the_adapter(self) -> None:
-        """QEMU does not let its events be switched on then, so that looks alone find its end."""
+    async def test_migration_from_before_start_is_tracked_by_polls(self) -> None:
+        """QEMU does not allow migration events to be enabled during a migration."""
         source, destination = await self.machine("source"), await self.machine("destination", incoming=True)
         await source.execute("migrate-set-parameters", _SLOWLY)
         await source.begin_migration_to(destination)
         out = await self.watch(source.address)
-        await out.until_said("begin")
+        await out.until_called("begin")
         await source.execute("migrate_cancel")
-        await out.until_said("end")
+        await out.until_called("end")
         self.assertEqual(source.of("MIGRATION"), [])
-        self.assertEqual(story(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
+        self.assertEqual(reports(out), ["connected", "begin migrate_out", "end migrate_out: cancelled"])
 
     async def until_run_state(self, machine: Machine, status: str) -> None:
-        """Wait for a state that no event tells of."""
+        """Poll until the machine reaches a run state for which QEMU sends no event."""
         while (await machine.execute("query-status"))["status"] != status:
             await deferLater(reactor, 0.005)
 
 
 @extended
-class Stops(Watched):
-    """What stops a guest where it is."""
+class PauseTests(WatchedQemuCase):
+    """Pauses, suspends and VM snapshots."""
 
-    async def test_stopped_and_continued(self) -> None:
+    async def test_stop_and_cont_are_a_freeze(self) -> None:
         machine = await self.machine("machine")
         sink = await self.watch(machine.address, member="node3")
         await machine.execute("stop")
         await machine.execute("cont")
-        await sink.until_said("end")
-        self.assertEqual(story(sink), ["connected", "begin freeze", "end freeze: done"])
+        await sink.until_called("end")
+        self.assertEqual(reports(sink), ["connected", "begin freeze", "end freeze: done"])
         self.assertEqual(sink.of("begin"), [("freeze", {"memory_bytes": 256 * _MIB}, "freeze", False, {"member": 3})])
 
-    async def test_stopped_before_the_adapter_came(self) -> None:
+    async def test_stop_from_before_start_is_reported(self) -> None:
         machine = await self.machine("machine")
         await machine.execute("stop")
         sink = await self.watch(machine.address)
-        self.assertEqual(story(sink), ["connected", "begin freeze"])
+        self.assertEqual(reports(sink), ["connected", "begin freeze"])
 
-    async def test_suspended_by_the_guest(self) -> None:
+    async def test_guest_sleep_is_a_suspend(self) -> None:
         machine = await self.machine("machine", guest=self.guest())
         sink = await self.watch(machine.address)
         machine.send_shell("echo mem > /sys/power/state")
-        await sink.until_said("begin")
+        await sink.until_called("begin")
         await machine.execute("system_wakeup")
-        await sink.until_said("end")
-        self.assertEqual(story(sink), ["connected", "begin suspend", "end suspend: done"])
+        await sink.until_called("end")
+        self.assertEqual(reports(sink), ["connected", "begin suspend", "end suspend: done"])
         self.assertEqual([event.name for event in machine.events], ["SUSPEND", "WAKEUP"])
 
     async def disk(self, machine: Machine) -> str:
-        """A new disk that takes snapshots."""
+        """Add a disk that supports snapshots, and return its node name."""
         path = str(self.folder / "disk.qcow2")
         await self.job(machine, "blockdev-create", options={"driver": "file", "filename": path, "size": 0})
         await machine.execute("blockdev-add", {"driver": "file", "node-name": "file", "filename": path})
@@ -327,19 +322,19 @@ class Stops(Watched):
         return "qcow2"
 
     async def job(self, machine: Machine, command: str, **arguments: object) -> list[str]:
-        """Have a job done; the events that it gave."""
+        """Run a job to completion, and return the events that it caused."""
         machine.events.clear()
         await machine.execute(command, {"job-id": "job0", **arguments})
         await machine.until_event("JOB_STATUS_CHANGE", status="concluded")
         await machine.execute("job-dismiss", {"id": "job0"})
         await machine.until_event("JOB_STATUS_CHANGE", status="null")
-        return told(machine, _JOB)
+        return qemu_events(machine, _JOB)
 
-    async def test_snapshots(self) -> None:
+    async def test_snapshot_save_and_load_are_reported_but_delete_is_not(self) -> None:
         machine = await self.machine("machine")
         sink = await self.watch(machine.address)
         disk = await self.disk(machine)
-        self.assertEqual(story(sink), ["connected"])  # a job that is none
+        self.assertEqual(reports(sink), ["connected"])  # creating the disk is not a VM change
         snapshot = {"tag": "one", "vmstate": disk, "devices": [disk]}
         begun = [f"JOB_STATUS_CHANGE {status}" for status in ("created", "running")]
         ended = [f"JOB_STATUS_CHANGE {status}" for status in ("waiting", "pending", "concluded", "null")]
@@ -348,11 +343,11 @@ class Stops(Watched):
         events = await self.job(machine, "snapshot-load", **snapshot)
         self.assertEqual(events, [*begun, "STOP", "RESUME", *ended])
         await self.job(machine, "snapshot-delete", tag="one", devices=[disk])
-        said = ["begin snapshot job:job0", "end job:job0: done"]
-        self.assertEqual(story(sink), ["connected", *said, *said])
+        expected_reports = ["begin snapshot job:job0", "end job:job0: done"]
+        self.assertEqual(reports(sink), ["connected", *expected_reports, *expected_reports])
 
-    async def test_a_snapshot_that_is_no_job(self) -> None:
-        """To QEMU it is a migration of a guest that was stopped before."""
+    async def test_savevm_is_reported_as_freeze_and_migration(self) -> None:
+        """QEMU implements it without a job, as a migration of a stopped guest."""
         machine = await self.machine("machine", guest=self.guest())
         sink = await self.watch(machine.address)
         disk = await self.disk(machine)
@@ -361,15 +356,15 @@ class Stops(Watched):
         await machine.execute("device_del", {"id": "disk0"})
         await machine.until_event("DEVICE_DELETED", device="disk0")
         await machine.execute("blockdev-del", {"node-name": "disk"})
-        said = await machine.execute("human-monitor-command", {"command-line": "savevm one"})
-        self.assertEqual(said, "")
-        await sink.until_said("end", 2)
+        output = await machine.execute("human-monitor-command", {"command-line": "savevm one"})
+        self.assertEqual(output, "")
+        await sink.until_called("end", 2)
         events = ["STOP", "MIGRATION setup", "MIGRATION completed", "RESUME"]
-        await self.check_told(machine, events)
+        await self.assert_qemu_events(machine, events)
         begun = ["connected", "begin freeze", "begin migrate_out"]
-        self.assertEqual(story(sink), [*begun, "end migrate_out: done", "end freeze: done"])
+        self.assertEqual(reports(sink), [*begun, "end migrate_out: done", "end freeze: done"])
 
-    async def test_a_snapshot_that_cannot_be_loaded(self) -> None:
+    async def test_failed_snapshot_load_is_followed_by_freeze(self) -> None:
         """QEMU leaves the guest stopped."""
         machine = await self.machine("machine")
         sink = await self.watch(machine.address)
@@ -377,11 +372,11 @@ class Stops(Watched):
         events = await self.job(machine, "snapshot-load", tag="none", vmstate=disk, devices=[disk])
         self.assertEqual(events[2:4], ["STOP", "JOB_STATUS_CHANGE aborting"])
         await machine.execute("cont")
-        await sink.until_said("end", 2)
+        await sink.until_called("end", 2)
         begun = ["connected", "begin snapshot job:job0", "begin freeze"]
-        self.assertEqual(story(sink), [*begun, "end job:job0: failed", "end freeze: done"])
+        self.assertEqual(reports(sink), [*begun, "end job:job0: failed", "end freeze: done"])
 
-    async def test_stopped_while_some_other_job_runs(self) -> None:
+    async def test_stop_during_unrelated_job_is_a_freeze(self) -> None:
         machine = await self.machine("machine")
         disk = await self.disk(machine)
         spare = {"driver": "null-co", "node-name": "spare", "size": 64 * _MIB}
@@ -390,134 +385,132 @@ class Stops(Watched):
         await machine.execute("blockdev-mirror", mirror)
         sink = await self.watch(machine.address)
         await machine.execute("stop")
-        await sink.until_said("begin")
-        self.assertEqual(story(sink), ["connected", "begin freeze"])
+        await sink.until_called("begin")
+        self.assertEqual(reports(sink), ["connected", "begin freeze"])
 
 
 @extended
-class Hardware(Watched):
-    """What comes and goes while the guest runs."""
+class HotplugTests(WatchedQemuCase):
+    """Hardware changes while the guest runs."""
 
     async def plugged(self, **options: Any) -> tuple[Machine, RecordingSink]:
-        """A machine with a guest, and an adapter that tells of its hardware."""
+        """Start a machine with a guest, and an adapter with ``hotplug`` enabled."""
         machine = await self.machine("machine", guest=self.guest())
         return machine, await self.watch(machine.address, **{"hotplug": True, "settle": "3s", **options})
 
-    async def test_a_balloon(self) -> None:
-        """QEMU tells of it once a second at most while the guest takes its time."""
+    async def test_balloon_resize_is_one_memory_change(self) -> None:
         machine, sink = await self.plugged()
         await machine.execute("balloon", {"value": 200 * _MIB})
-        await sink.until_said("end")
+        await sink.until_called("end")
         self.assertEqual(machine.of("BALLOON_CHANGE")[-1].data, {"actual": 200 * _MIB})
-        self.assertEqual(story(sink), ["connected", "begin memory balloon", "end balloon: done"])
+        self.assertEqual(reports(sink), ["connected", "begin memory balloon", "end balloon: done"])
         final = {"memory_bytes": 200 * _MIB, "memory_delta_bytes": -56 * _MIB}
         self.assertEqual(sink.of("update")[-1:], [("balloon", final)])
 
-    async def test_a_cpu_comes_and_goes(self) -> None:
+    async def test_cpu_plug_and_unplug_are_reported(self) -> None:
         machine, sink = await self.plugged(settle="100ms")
         await machine.execute("device_add", _A_CPU)
-        await sink.until_said("end")
+        await sink.until_called("end")
         await machine.shell("echo 1 > /sys/devices/system/cpu/cpu1/online")
         await machine.execute("device_del", {"id": "cpu1"})
-        await sink.until_said("end", 2)
+        await sink.until_called("end", 2)
         await machine.until_event("ACPI_DEVICE_OST", times=3)
         slots = [event.data["info"] for event in machine.of("ACPI_DEVICE_OST")]
         self.assertEqual([(slot["source"], slot["status"]) for slot in slots], [(1, 0), (3, 132), (3, 0)])
-        said = ["begin vcpu slot:CPU:1", "end slot:CPU:1: done"]
-        self.assertEqual(story(sink), ["connected", *said, *said])
+        expected_reports = ["begin vcpu slot:CPU:1", "end slot:CPU:1: done"]
+        self.assertEqual(reports(sink), ["connected", *expected_reports, *expected_reports])
         self.assertEqual([facts for _, facts, *_ in sink.of("begin")], [{"vcpu_delta": 1}, {"vcpu_delta": -1}])
 
-    async def test_memory_comes_and_goes(self) -> None:
-        """Whether the guest can let it go again depends on what it has put there meanwhile."""
+    async def test_memory_plug_and_unplug_are_reported(self) -> None:
+        """Whether the unplug succeeds depends on what the guest has stored in that memory."""
         machine, sink = await self.plugged(settle="100ms")
         backend = {"qom-type": "memory-backend-ram", "id": "more", "size": 128 * _MIB}
         await machine.execute("object-add", backend)
         await machine.execute("device_add", {"driver": "pc-dimm", "id": "dimm1", "memdev": "more"})
-        await sink.until_said("end")
+        await sink.until_called("end")
         plugged = {"memory_bytes": 384 * _MIB, "memory_delta_bytes": 128 * _MIB}
         self.assertEqual(sink.of("update"), [("slot:DIMM:0", plugged)])
         await machine.execute("device_del", {"id": "dimm1"})
-        await sink.until_said("end", 2)
+        await sink.until_called("end", 2)
         await machine.until_event("ACPI_DEVICE_OST", times=3)
         slots = [event.data["info"] for event in machine.of("ACPI_DEVICE_OST")]
         self.assertEqual([(slot["source"], slot["status"]) for slot in slots[:2]], [(1, 0), (3, 132)])
         begun, outcome = "begin memory slot:DIMM:0", "failed" if slots[2]["status"] else "done"
         self.assertEqual(
-            story(sink), ["connected", begun, "end slot:DIMM:0: done", begun, f"end slot:DIMM:0: {outcome}"]
+            reports(sink), ["connected", begun, "end slot:DIMM:0: done", begun, f"end slot:DIMM:0: {outcome}"]
         )
 
-    async def test_a_network_card_goes(self) -> None:
+    async def test_network_card_removal_is_reported(self) -> None:
         machine, sink = await self.plugged(settle="100ms")
         await machine.execute("device_del", {"id": "net0"})
-        await sink.until_said("end")
-        self.assertEqual(story(sink), ["connected", "begin device device:net0", "end device:net0: done"])
+        await sink.until_called("end")
+        self.assertEqual(reports(sink), ["connected", "begin device device:net0", "end device:net0: done"])
         self.assertEqual([event.data.get("device") for event in machine.events], [None, "net0"])
 
-    async def test_none_of_it_is_told_unless_wanted(self) -> None:
+    async def test_hotplug_is_ignored_unless_enabled(self) -> None:
         machine, sink = await self.plugged(hotplug=False)
         await machine.execute("device_add", _A_CPU)
         await machine.until_event("ACPI_DEVICE_OST")
         await machine.execute("stop")
-        await sink.until_said("begin")
-        self.assertEqual(story(sink), ["connected", "begin freeze"])
+        await sink.until_called("begin")
+        self.assertEqual(reports(sink), ["connected", "begin freeze"])
 
 
 @extended
-class Reconnecting(Watched):
-    """QEMUs that come, go and hang."""
+class ReconnectTests(WatchedQemuCase):
+    """QEMU processes that are replaced or hang."""
 
-    async def test_a_guest_that_wanders(self) -> None:
+    async def test_adapter_follows_guest_across_migrations(self) -> None:
         wanderer = await self.wanderer()
         sink = await self.watch(wanderer.address)
-        await wanderer.move(partial(sink.until_said, "end"))
-        await sink.until_said("connected", 2)
-        await wanderer.move(partial(sink.until_said, "end"))
-        await sink.until_said("connected", 3)
+        await wanderer.move(partial(sink.until_called, "end"))
+        await sink.until_called("connected", 2)
+        await wanderer.move(partial(sink.until_called, "end"))
+        await sink.until_called("connected", 3)
         once = ["begin migrate_out", "end migrate_out: done", "lost", "connected"]
-        self.assertEqual(story(sink), ["connected", *once, *once])
+        self.assertEqual(reports(sink), ["connected", *once, *once])
 
-    async def test_a_change_that_ended_while_nobody_listened(self) -> None:
-        """What vanished with its QEMU has ended; what the next one does is begun."""
+    async def test_reconnect_ends_old_qemus_change_and_begins_new_ones(self) -> None:
         first = await self.machine("first")
         sink = await self.watch(first.address)
         destination = await self.machine("destination", incoming=True)
         await first.execute("migrate-set-parameters", _SLOWLY)
         await first.begin_migration_to(destination)
-        await sink.until_said("begin")
+        await sink.until_called("begin")
         await first.stop()
         second = await self.machine("second", "-S")
         first.socket.unlink(missing_ok=True)
         first.socket.symlink_to(second.socket)
         await second.execute("cont")
         await second.execute("stop")
-        await sink.until_said("end")
-        told = ["connected", "begin migrate_out", "lost"]
+        await sink.until_called("end")
+        expected = ["connected", "begin migrate_out", "lost"]
         self.assertEqual(
-            [line for line in story(sink) if line != "lost"],
+            [line for line in reports(sink) if line != "lost"],
             ["connected", "begin migrate_out", "connected", "begin freeze", "end migrate_out: failed"],
         )
-        self.assertEqual(story(sink)[:3], told)
+        self.assertEqual(reports(sink)[:3], expected)
 
-    async def test_a_qemu_that_hangs(self) -> None:
+    async def test_hung_qemu_times_out_and_adapter_reconnects(self) -> None:
         machine = await self.machine("machine")
         sink = await self.watch(machine.address, timeout="200ms", poll_idle="100ms")
         machine.signal("STOP")
-        await sink.until_said("lost", 2)
+        await sink.until_called("lost", 2)
         machine.signal("CONT")
-        await sink.until_said("connected", 2)
+        await sink.until_called("connected", 2)
         problems = [problem.partition(": ")[2] for (problem,) in sink.of("lost")]
-        self.assertIn("no answer to query-", problems[0])
+        self.assertIn("no response to query-", problems[0])
         self.assertIn("no greeting within 200ms", problems[1])
 
-    async def test_a_socket_that_is_taken(self) -> None:
-        """QEMU serves one client at a time."""
+    async def test_occupied_socket_is_reported_until_free(self) -> None:
+        """QEMU serves only one client at a time on a socket."""
         machine = await self.machine("machine")
         other = await UNIXClientEndpoint(reactor, str(machine.socket)).connect(Factory.forProtocol(Protocol))
-        adapter = qmp.make({"socket": machine.address, "timeout": "200ms"}, surroundings(reactor))
+        adapter = qmp.make({"socket": machine.address, "timeout": "200ms"}, adapter_context(reactor))
         sink = RecordingSink()
         self.addCleanup(lambda: maybeDeferred(adapter.stop))
         adapter.start(sink)
-        await sink.until_said("lost")
+        await sink.until_called("lost")
         other.transport.loseConnection()
-        await sink.until_said("connected")
+        await sink.until_called("connected")
         self.assertIn("no greeting within 200ms", sink.of("lost")[0][0])

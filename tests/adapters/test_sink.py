@@ -1,4 +1,4 @@
-"""What a sink makes of what an adapter says, with a node that writes down what it is told."""
+"""Tests of ``ChangeSink`` with a node that records its calls."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from txvbcast.interfaces import Clearance, IChangeSink
 from txvbcast.node.deferrable_changes import Notice
 
 
-class RecordingHeld:
-    """A change that is over when it was ended, or when a test says so."""
+class RecordingChange:
+    """A fake announced change that records its updates and outcomes. Tests may set ``over`` directly."""
 
     def __init__(self) -> None:
         self.over = False
@@ -27,60 +27,53 @@ class RecordingHeld:
 
     @property
     def go(self) -> Deferred[Clearance]:
-        """A new one each time."""
+        """A new Deferred on each access, also appended to ``waiting``."""
         self.waiting.append(Deferred())
         return self.waiting[-1]
 
     def update(self, facts: Mapping[str, object]) -> None:
-        """New facts."""
         self.facts.append(facts)
 
     def end(self, outcome: str) -> None:
-        """It is over."""
         self.outcomes.append(outcome)
         self.over = True
 
 
 class RecordingNode:
-    """Calls in order, and what was held."""
+    """A fake node that records its calls and the changes announced to it."""
 
     def __init__(self) -> None:
         self.calls: list[tuple[Any, ...]] = []
-        self.held: list[RecordingHeld] = []
+        self.held: list[RecordingChange] = []
         self.refusal = ""
 
     @property
     def absences(self) -> RecordingNode:
-        """Where changes are announced: here."""
+        """This object, which also acts as the change announcer."""
         return self
 
-    def hold(self, notice: Notice) -> RecordingHeld:
-        """Announce a change."""
+    def hold(self, notice: Notice) -> RecordingChange:
         if self.refusal:
             raise ValueError(self.refusal)
         self.calls.append(("hold", notice))
-        self.held.append(RecordingHeld())
+        self.held.append(RecordingChange())
         return self.held[-1]
 
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
-        """The node was stopped."""
         self.calls.append(("was_paused", pause_s, evidence, loaded))
 
     def doubt(self, evidence: str) -> None:
-        """Its disk is in doubt."""
         self.calls.append(("doubt", evidence))
 
     def stop_for(self, reason: str) -> None:
-        """The node must stop."""
         self.calls.append(("stop_for", reason))
 
     def tell(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        """Raise an event."""
         self.calls.append(("tell", kind, reason, facts))
 
 
 class SinkTests(unittest.SynchronousTestCase):
-    """Each event once, each change under one name."""
+    """Forwarding, deduplication and validation of an adapter's reports."""
 
     def setUp(self) -> None:
         self.node = RecordingNode()
@@ -88,19 +81,18 @@ class SinkTests(unittest.SynchronousTestCase):
         self.sink = ChangeSink(self.node, "qmp", ("freeze", "migrate_out"), self.clock.seconds)
 
     def begin(self, source_id: str = "job", kind: str = "freeze", **more: Any) -> Deferred[Clearance]:
-        """A change begins, with what does not matter left out."""
+        """Call ``begin`` on the sink, with defaults for the arguments that do not matter."""
         facts = more.pop("facts", {})
         return self.sink.begin(kind, facts, source_id, more.pop("holdable", True), **more)
 
-    def told(self, kind: str) -> list[str]:
-        """The reasons of the events of a kind."""
+    def reasons(self, kind: str) -> list[str]:
+        """Return the reasons of the emitted events of one kind."""
         return [call[2] for call in self.node.calls if call[:2] == ("tell", kind)]
 
-    def test_interface(self) -> None:
+    def test_sink_provides_interface(self) -> None:
         self.assertTrue(verifyObject(IChangeSink, self.sink))
 
-    def test_begin(self) -> None:
-        """Everything is handed on; whoever asked hears the node's word."""
+    def test_begin_is_forwarded_and_returns_nodes_clearance(self) -> None:
         facts = {"memory_bytes": 5}
         go = self.begin(facts=facts, holdable=False, hold_s=2.5, member=3)
         self.assertEqual(self.node.calls, [("hold", Notice("freeze", facts, "qmp", False, 2.5, 3))])
@@ -109,21 +101,18 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(self.successResultOf(go), Clearance(True))
         self.assertEqual(self.sink.in_progress(), ("job",))
 
-    def test_kind_not_configured(self) -> None:
-        """The platform may go: nobody waits for it."""
+    def test_unconfigured_kind_is_ignored_and_cleared_immediately(self) -> None:
         self.assertEqual(self.successResultOf(self.begin(kind="memory")), Clearance(False))
         self.assertEqual((self.node.calls, self.sink.counters), ([], {"passed_over": 1}))
 
-    def test_begun_again(self) -> None:
-        """Without numbers a second beginning brings it up to date, and its caller waits as the first one does."""
+    def test_second_begin_without_sequence_updates_change(self) -> None:
         first = self.begin(facts={"memory_bytes": 5})
         second = self.begin(facts={"memory_bytes": 6})
         self.assertIsNot(first, second)
         self.assertEqual(self.node.held[0].facts, [{"memory_bytes": 6}])
         self.assertEqual(self.sink.counters, {"begun": 1, "updated": 1})
 
-    def test_repeated(self) -> None:
-        """What is not above the last number changes nothing, whatever it says."""
+    def test_reports_with_old_sequence_are_dropped(self) -> None:
         self.begin(sequence=7)
         for sequence in (7, 6, -1):
             self.assertNoResult(self.begin(sequence=sequence, facts={"memory_bytes": 1}))
@@ -136,19 +125,18 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(self.node.held[0].facts, [{"memory_bytes": 2}])
         self.assertEqual(self.node.held[0].outcomes, ["done"])
 
-    def test_first_number_of_one_that_had_none(self) -> None:
+    def test_any_first_sequence_is_accepted(self) -> None:
         self.begin()
         self.sink.update("job", {"memory_bytes": 2}, -5)
         self.assertEqual(len(self.node.held[0].facts), 1)
 
-    def test_numbers_are_of_one_object(self) -> None:
+    def test_sequences_are_tracked_per_change(self) -> None:
         self.begin("a", sequence=9)
         self.begin("b", sequence=1)
         self.assertEqual(len(self.node.held), 2)
         self.assertEqual(self.sink.in_progress(), ("a", "b"))
 
-    def test_begun_after_the_end(self) -> None:
-        """Another change of the same name, and the youngest; a repeat of the old beginning is none."""
+    def test_only_newer_begin_after_end_starts_new_change(self) -> None:
         self.begin("a", sequence=1)
         self.begin("b", sequence=1)
         self.sink.end("a", "done", 2)
@@ -159,7 +147,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(len(self.node.held), 3)
         self.assertEqual(self.sink.in_progress(), ("b", "a"))
 
-    def test_ended_as(self) -> None:
+    def test_each_outcome_is_forwarded(self) -> None:
         for outcome in ("done", "cancelled", "failed"):
             self.begin(outcome)
             self.sink.end(outcome, outcome)
@@ -167,8 +155,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(self.sink.in_progress(), ())
         self.assertEqual(self.sink.counters, {"begun": 3, "ended": 3})
 
-    def test_too_late(self) -> None:
-        """Its time is over, or it was ended: later news are passed over."""
+    def test_reports_after_change_is_over_are_ignored(self) -> None:
         self.begin()
         self.node.held[0].over = True
         self.sink.update("job", {"memory_bytes": 2})
@@ -176,26 +163,25 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual((self.node.held[0].facts, self.node.held[0].outcomes), ([], []))
         self.assertEqual(self.sink.counters, {"begun": 1, "passed_over": 2})
 
-    def test_never_begun(self) -> None:
+    def test_reports_for_unknown_change_are_ignored(self) -> None:
         self.sink.update("other", {})
         self.sink.end("other", "done")
         self.assertEqual((self.node.calls, self.sink.counters), ([], {"passed_over": 2}))
 
-    def test_contradictions(self) -> None:
-        """Each is told once; the change goes on as it was."""
+    def test_each_contradiction_is_reported_once_and_change_continues(self) -> None:
         self.begin()
         for _ in range(3):
             self.begin(kind="migrate_out", facts={"memory_bytes": 2})
             self.begin(member=2)
             self.sink.end("job", "exploded")
         self.assertEqual(
-            self.told("adapter_contradiction"),
+            self.reasons("adapter_contradiction"),
             [
-                f"adapter qmp contradicts itself about 'job': {what}; the node stays inactive"
+                f"adapter qmp sent contradictory reports about 'job': {what}; the node stays inactive"
                 for what in (
-                    "it was said to be freeze and is now said to be migrate_out",
-                    "it was said to happen to this node and is now said to happen to node 2",
-                    "it is said to have ended as 'exploded'",
+                    "its kind changed from freeze to migrate_out",
+                    "the affected member changed from this node to node 2",
+                    "it ended with the unknown outcome 'exploded'",
                 )
             ],
         )
@@ -204,31 +190,27 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(self.sink.counters, {"begun": 1, "contradicted": 9})
         self.assertEqual(self.sink.in_progress(), ("job",))
 
-    def test_contradictions_are_bounded(self) -> None:
+    def test_reported_contradictions_are_limited(self) -> None:
         self.begin()
         for number in range(100):
             self.sink.end("job", f"outcome {number}")
-        self.assertEqual(len(self.told("adapter_contradiction")), sinks.CONTRADICTIONS_MAX)
+        self.assertEqual(len(self.reasons("adapter_contradiction")), sinks.CONTRADICTIONS_MAX)
         self.assertEqual(self.sink.counters["contradicted"], 100)
 
-    def test_node_refuses(self) -> None:
-        """A member that there is not, say: the platform may go, and it is told once."""
+    def test_change_rejected_by_node_is_cleared_and_reported_once(self) -> None:
         self.node.refusal = "there is no node 9"
         for _ in range(3):
             self.assertEqual(self.successResultOf(self.begin(member=9)), Clearance(False))
-        self.assertEqual(
-            self.told("adapter_refused"), ["adapter qmp tells of a change that is passed over: there is no node 9"]
-        )
+        self.assertEqual(self.reasons("adapter_refused"), ["ignored a VM change from adapter qmp: there is no node 9"])
         self.assertEqual((self.sink.in_progress(), self.sink.counters), ((), {"passed_over": 3}))
 
-    def test_too_many(self) -> None:
-        """One more is taken when one is over, and the oldest that is over is forgotten for it."""
-        self.patch(sinks, "OBJECTS_MAX", 3)
+    def test_full_sink_ignores_new_changes_until_one_ends(self) -> None:
+        self.patch(sinks, "CHANGES_MAX", 3)
         for source_id in ("a", "b", "c"):
             self.begin(source_id)
         for _ in range(2):
             self.assertEqual(self.successResultOf(self.begin("d")), Clearance(False))
-        self.assertEqual(self.told("adapter_full"), ["adapter qmp has 3 changes under way; no more are taken"])
+        self.assertEqual(self.reasons("adapter_full"), ["adapter qmp has 3 VM changes in progress; ignoring new ones"])
         self.assertEqual(self.sink.counters, {"begun": 3, "passed_over": 2})
         self.sink.end("b", "done")
         self.sink.end("c", "done")
@@ -236,10 +218,9 @@ class SinkTests(unittest.SynchronousTestCase):
         self.begin("c", sequence=1)
         self.assertEqual(self.sink.in_progress(), ("a", "d", "c"))
         self.assertEqual(self.successResultOf(self.begin("e")), Clearance(False))
-        self.assertEqual(len(self.told("adapter_full")), 2)
+        self.assertEqual(len(self.reasons("adapter_full")), 2)
 
-    def test_platform(self) -> None:
-        """Said once, and since when; another problem is news."""
+    def test_connection_state_is_reported_only_when_it_or_the_problem_changes(self) -> None:
         self.clock.advance(2)
         self.assertEqual((self.sink.to_json()["state"], self.sink.to_json()["since_ms"]), ("starting", 2000))
         for _ in range(2):
@@ -253,7 +234,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(
             self.node.calls,
             [
-                ("tell", "adapter_connected", "adapter qmp: hears /run/qmp.sock", {"adapter": "qmp"}),
+                ("tell", "adapter_connected", "adapter qmp: connected to /run/qmp.sock", {"adapter": "qmp"}),
                 ("tell", "adapter_lost", "adapter qmp: it hung up", {"adapter": "qmp"}),
                 ("tell", "adapter_lost", "adapter qmp: it is not there", {"adapter": "qmp"}),
             ],
@@ -274,7 +255,7 @@ class SinkTests(unittest.SynchronousTestCase):
         self.sink.connected("/run/qmp.sock")
         self.assertEqual((self.sink.state, self.sink.problem), ("connected", ""))
 
-    def test_paused_doubted_and_stopped(self) -> None:
+    def test_pause_doubt_and_stop_are_forwarded(self) -> None:
         self.sink.paused(2.5, "it slept")
         self.sink.paused(0.0, "it was loaded", loaded=True)
         self.sink.doubted("it is a clone")
@@ -290,8 +271,7 @@ class SinkTests(unittest.SynchronousTestCase):
         )
         self.assertEqual(self.sink.to_json()["counters"], {"doubted": 1, "paused": 2})
 
-    def test_closed(self) -> None:
-        """Nothing reaches the node any more; what is under way stays so."""
+    def test_closed_sink_forwards_nothing_and_keeps_changes_in_progress(self) -> None:
         self.begin(sequence=1)
         self.node.calls.clear()
         self.sink.close()

@@ -1,4 +1,4 @@
-"""The adapters of a node together, and how one is found."""
+"""Tests of loading, starting and stopping a node's adapters."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from twisted.trial import unittest
 from zope.interface import implementer
 from zope.interface.verify import verifyObject
 
-from tests.adapters.recording_sink import surroundings
+from tests.adapters.recording_sink import adapter_context
 from tests.adapters.test_sink import RecordingNode
 from txvbcast import plugins
 from txvbcast.adapters import BUILT_IN, BuiltIn, pause
@@ -25,8 +25,8 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFa
 
 
 @implementer(IChangeAdapter)
-class Told:
-    """An adapter that does what its test wants."""
+class FakeAdapter:
+    """A fake adapter whose ``start`` and ``stop`` run callbacks set by the test."""
 
     kinds: tuple[str, ...] = ("freeze", "snapshot")
 
@@ -39,63 +39,60 @@ class Told:
         self.on_stop: Callable[[], Deferred[None] | None] = lambda: None
 
     def start(self, sink: IChangeSink) -> None:
-        """Keep the sink."""
         self.sinks.append(sink)
         self.on_start(sink)
 
     def stop(self) -> Deferred[None] | None:
-        """Count."""
         self.stops += 1
         return self.on_stop()
 
 
 @implementer(IChangeAdapterFactory)
 class Factory:
-    """Makes them, and remembers."""
+    """A factory that records the fake adapters it creates."""
 
     plugin = "told"
 
     def __init__(self) -> None:
-        self.made: list[Told] = []
+        self.made: list[FakeAdapter] = []
 
     def make(self, options: Mapping[str, object], given: AdapterContext) -> Any:
-        """One, or what the options say instead."""
+        """Create a fake adapter, unless the options ask for another result or an error."""
         if "instead" in options:
             return options["instead"]
         if options.get("refused"):
             raise ValueError("refused: expected no such thing")
-        self.made.append(Told(options, given))
+        self.made.append(FakeAdapter(options, given))
         return self.made[-1]
 
 
 def wanted(plugin: str = "told", kinds: tuple[str, ...] = (), **options: object) -> PluginConfig:
-    """An item of ``adapters``."""
+    """Return an item for the configuration's ``adapters`` list."""
     return PluginConfig(name=plugin, plugin=plugin, options=options, kinds=kinds)
 
 
-class AdaptersTests(unittest.SynchronousTestCase):
-    """Made, started and stopped together."""
+class SupervisorTests(unittest.SynchronousTestCase):
+    """Creating, starting and stopping several adapters together."""
 
     def setUp(self) -> None:
         self.factory = Factory()
         self.patch(plugins, "getPlugins", lambda interface: [self.factory])
         self.patch(pause, "is_supported", lambda: False)
         self.clock = Clock()
-        self.given = surroundings(self.clock)
+        self.given = adapter_context(self.clock)
         self.node = RecordingNode()
 
     def started(self, *items: PluginConfig) -> AdapterSupervisor:
-        """Adapters for these items, running."""
+        """Create and start a supervisor for these items."""
         adapters = AdapterSupervisor(items, self.given)
         adapters.start(self.node, self.clock.seconds)
         return adapters
 
-    def told(self) -> list[str]:
-        """The reasons of all events."""
+    def reasons(self) -> list[str]:
+        """Return the reasons of all emitted events."""
         return [call[2] for call in self.node.calls if call[0] == "tell"]
 
-    def test_made(self) -> None:
-        """Each with its options, and a name of its own."""
+    def test_each_adapter_gets_its_options_and_a_unique_name(self) -> None:
         adapters = self.started(wanted(a=1), wanted(kinds=("snapshot",)), wanted())
         first, second, third = self.factory.made
         self.assertEqual((first.options, first.given, second.options), ({"a": 1}, self.given, {}))
@@ -104,60 +101,59 @@ class AdaptersTests(unittest.SynchronousTestCase):
             [("told", ["freeze", "snapshot"]), ("told-2", ["snapshot"]), ("told-3", ["freeze", "snapshot"])],
         )
         third.sinks[0].connected("somewhere")
-        self.assertEqual(self.told(), ["adapter told-3: hears somewhere"])
+        self.assertEqual(self.reasons(), ["adapter told-3: connected to somewhere"])
         self.assertEqual(adapters.documents()[2]["state"], "connected")
 
-    def test_none(self) -> None:
+    def test_supervisor_without_adapters_starts_and_stops(self) -> None:
         adapters = self.started()
         self.assertEqual(adapters.documents(), [])
         self.successResultOf(Deferred.fromCoroutine(adapters.stop()))
 
-    def test_not_made(self) -> None:
-        """The item and what is wrong with it."""
-        silent = Told({}, self.given)
+    def test_invalid_item_is_rejected_with_its_index(self) -> None:
+        silent = FakeAdapter({}, self.given)
         silent.kinds = ()
         for item, text in (
             (wanted("nothing"), "adapters[1]: there is no plugin 'nothing'; expected one of: aws, azure, "),
             (wanted(refused=True), "adapters[1]: options of plugin 'told': refused: expected no such thing"),
             (
                 wanted(kinds=("freeze", "vcpu")),
-                "adapters[1]: options of plugin 'told': kinds: it cannot tell of 'vcpu'; it tells of: freeze, snapshot",
+                (
+                    "adapters[1]: options of plugin 'told': kinds: "
+                    "this adapter does not support 'vcpu'; supported kinds: freeze, snapshot"
+                ),
             ),
-            (wanted(kinds=("vcpu",), instead=silent), "it cannot tell of 'vcpu'; it tells of: no kind of change"),
+            (wanted(kinds=("vcpu",), instead=silent), "does not support 'vcpu'; supported kinds: none"),
             (wanted(instead=object()), "adapters[1]: plugin 'told' does not make an IChangeAdapter: "),
         ):
             with self.assertRaises(ConfigError) as caught:
                 AdapterSupervisor([wanted(), item], self.given)
             self.assertIn(text, str(caught.exception))
 
-    def test_one_cannot_start(self) -> None:
-        """It is lost, with the reason; the others run."""
+    def test_adapter_that_fails_to_start_is_lost_and_others_run(self) -> None:
         adapters = AdapterSupervisor([wanted(), wanted()], self.given)
         self.factory.made[0].on_start = lambda sink: [][1]
         adapters.start(self.node, self.clock.seconds)
         self.assertEqual(len(self.flushLoggedErrors(IndexError)), 1)
         self.assertEqual(
-            self.told(), ["adapter told: it cannot start, see the log of this node: list index out of range"]
+            self.reasons(), ["adapter told: failed to start (see this node's log): list index out of range"]
         )
         self.assertEqual([document["state"] for document in adapters.documents()], ["lost", "starting"])
         self.successResultOf(Deferred.fromCoroutine(adapters.stop()))
         self.assertEqual([adapter.stops for adapter in self.factory.made], [1, 1])
 
-    def test_stopped(self) -> None:
-        """Nothing that is said afterwards is heard; the stop waits until all have let go."""
+    def test_stop_waits_for_all_adapters_and_ignores_later_reports(self) -> None:
         adapters = self.started(wanted(), wanted())
-        letting_go: Deferred[None] = Deferred()
-        self.factory.made[0].on_stop = lambda: letting_go
+        stopped: Deferred[None] = Deferred()
+        self.factory.made[0].on_stop = lambda: stopped
         stopping = Deferred.fromCoroutine(adapters.stop())
         self.assertNoResult(stopping)
         self.factory.made[0].sinks[0].connected("somewhere")
-        self.assertEqual(self.told(), [])
-        letting_go.callback(None)
+        self.assertEqual(self.reasons(), [])
+        stopped.callback(None)
         self.successResultOf(stopping)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_one_cannot_be_stopped(self) -> None:
-        """By an exception, or for ever: neither keeps the others nor the node from stopping."""
+    def test_failing_or_hanging_adapter_does_not_block_stop(self) -> None:
         adapters = self.started(wanted(), wanted(), wanted())
         self.factory.made[0].on_stop = lambda: [][1]
         self.factory.made[1].on_stop = Deferred
@@ -170,15 +166,13 @@ class AdaptersTests(unittest.SynchronousTestCase):
         self.assertEqual(len(self.flushLoggedErrors(IndexError)), 1)
         self.assertEqual(len(self.flushLoggedErrors()), 1)
 
-    def test_stopped_before_the_start(self) -> None:
-        """As when the node fails between the two."""
+    def test_start_after_stop_does_nothing(self) -> None:
         adapters = AdapterSupervisor([wanted()], self.given)
         self.successResultOf(Deferred.fromCoroutine(adapters.stop()))
         adapters.start(self.node, self.clock.seconds)
         self.assertEqual((self.factory.made[0].sinks, self.factory.made[0].stops), ([], 0))
 
-    def test_stopped_by_the_first(self) -> None:
-        """What it says at its start stops the node: the others never start."""
+    def test_remaining_adapters_do_not_start_if_first_stops_node(self) -> None:
         adapters = AdapterSupervisor([wanted(), wanted()], self.given)
         self.factory.made[0].on_start = lambda sink: sink.stop_node("it is a clone")
         self.patch(self.node, "stop_for", lambda reason: Deferred.fromCoroutine(adapters.stop()))
@@ -188,59 +182,54 @@ class AdaptersTests(unittest.SynchronousTestCase):
 
 
 class PauseTests(unittest.SynchronousTestCase):
-    """The adapter that every node has."""
+    """The ``pause`` adapter, which every node runs."""
 
     def setUp(self) -> None:
         self.patch(plugins, "getPlugins", lambda interface: [Factory()])
-        self.given = surroundings(MemoryReactorClock(), self.mktemp())
+        self.given = adapter_context(MemoryReactorClock(), self.mktemp())
 
     def names(self, *items: PluginConfig) -> list[object]:
-        """Of the adapters that a node with these items has."""
+        """Return the names of the adapters that a node with these items runs."""
         adapters = AdapterSupervisor(items, self.given)
         adapters.start(RecordingNode(), self.given.reactor.seconds)
         self.successResultOf(Deferred.fromCoroutine(adapters.stop()))
         return [document["adapter"] for document in adapters.documents()]
 
-    def test_not_configured(self) -> None:
-        """It comes after the others."""
+    def test_pause_is_added_after_configured_adapters(self) -> None:
         self.assertEqual(self.names(), ["pause"])
         self.assertEqual(self.names(wanted(), wanted()), ["told", "told-2", "pause"])
 
-    def test_configured(self) -> None:
-        """With the options that are given, and no second time."""
+    def test_configured_pause_uses_its_options_and_is_not_added_again(self) -> None:
         self.assertEqual(self.names(wanted("pause", uevents=False)), ["pause"])
         with self.assertRaisesRegex(ConfigError, r"adapters\[0\]: options of plugin 'pause': interval: "):
             AdapterSupervisor([wanted("pause", interval="1ms")], self.given)
 
-    def test_another_system(self) -> None:
-        """It is left out without a word; one that is configured is missed."""
+    def test_unsupported_system_omits_pause_unless_configured(self) -> None:
         self.patch(pause, "is_supported", lambda: False)
         self.assertEqual(self.names(), [])
-        with self.assertRaisesRegex(ConfigError, "it needs the clocks of Linux"):
+        with self.assertRaisesRegex(ConfigError, "this adapter requires Linux"):
             AdapterSupervisor([wanted("pause")], self.given)
 
 
 class BuiltInTests(unittest.SynchronousTestCase):
-    """The adapters that need no plugin."""
+    """The factories of the built-in adapters."""
 
-    def test_factories(self) -> None:
+    def test_factories_provide_interface_and_match_their_names(self) -> None:
         for name, factory in BUILT_IN.items():
             self.assertTrue(verifyObject(IChangeAdapterFactory, factory))
             self.assertEqual(factory.plugin, name)
 
-    def test_make(self) -> None:
-        """The module of the name is imported, and makes it."""
-        adapter = BuiltIn("pause").make({}, surroundings(Clock()))
+    def test_make_imports_module_named_after_plugin(self) -> None:
+        adapter = BuiltIn("pause").make({}, adapter_context(Clock()))
         self.assertTrue(verifyObject(IChangeAdapter, adapter))
         self.assertEqual(type(adapter).__module__, "txvbcast.adapters.pause")
 
-    def test_library_missing(self) -> None:
-        """An adapter's own library is not there: the configuration cannot be used, and the text says why."""
+    def test_missing_library_is_reported_with_link_to_docs(self) -> None:
         with self.assertRaisesRegex(
             ValueError,
-            "it needs a library that is not installed: No module named .*, see docs/adapters/carrier_pigeon.md",
+            "needs a library that is not installed: No module named .*; see docs/adapters/carrier_pigeon.md",
         ):
-            BuiltIn("carrier_pigeon").make({}, surroundings(Clock()))
+            BuiltIn("carrier_pigeon").make({}, adapter_context(Clock()))
 
-    def test_no_plugin_needed(self) -> None:
+    def test_built_in_adapters_are_not_twisted_plugins(self) -> None:
         self.assertEqual([found.plugin for found in getPlugins(IChangeAdapterFactory) if found.plugin in BUILT_IN], [])

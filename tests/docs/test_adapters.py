@@ -1,4 +1,4 @@
-"""The pages about adapters agree with the code."""
+"""Check that the adapters' documentation agrees with the code."""
 
 from __future__ import annotations
 
@@ -7,17 +7,16 @@ import re
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest
 
-from tests.adapters.recording_sink import surroundings
+from tests.adapters.recording_sink import adapter_context
 from tests.docs.pages import DOCS
 from tests.tiers import extended
 from txvbcast.adapters import BUILT_IN
 
 
 class AdapterTests(unittest.TestCase):
-    """``docs/adapters/README.md`` and the pages of the single adapters."""
+    """``docs/adapters/README.md`` and the page of each adapter."""
 
-    def test_pages(self) -> None:
-        """Every adapter has one, and it is named on the first one."""
+    def test_every_adapter_has_a_page_linked_from_readme(self) -> None:
         first = (DOCS / "adapters/README.md").read_text()
         self.assertEqual(
             sorted(page.stem for page in (DOCS / "adapters").glob("*.md") if page.stem not in ("README", "estimates")),
@@ -26,25 +25,24 @@ class AdapterTests(unittest.TestCase):
         self.assertEqual([name for name in BUILT_IN if f"]({name}.md)" not in first], [])
 
     @extended
-    def test_options(self) -> None:
-        """Each page has a row for each option, and no other."""
+    def test_option_tables_list_exactly_the_supported_options(self) -> None:
         for name in BUILT_IN:
             page = (DOCS / "adapters" / f"{name}.md").read_text()
             table = page.partition("| option | value | default | meaning |\n| --- | --- | --- | --- |\n")[2]
-            told = re.findall(r"^\| (\w+) \|", table.partition("\n\n")[0], re.MULTILINE)
-            self.assertEqual(sorted(told), sorted(self.options(name)), name)
+            documented = re.findall(r"^\| (\w+) \|", table.partition("\n\n")[0], re.MULTILINE)
+            self.assertEqual(sorted(documented), sorted(self.options(name)), name)
 
     def options(self, name: str) -> list[str]:
-        """Those that an adapter knows, as it says when it is given another one."""
+        """Return an adapter's option names, parsed from its error for an unknown option."""
         needed: dict[str, object] = {}
         for _ in range(3):
             with self.assertRaises(ValueError) as caught:
-                BUILT_IN[name].make({**needed, "no such option": 1}, surroundings(MemoryReactorClock()))
-            said = str(caught.exception)
-            if "needs a library" in said or "libvirt" in said:
-                raise unittest.SkipTest(said)
-            if "it must be given" in said:
-                needed[said.partition(":")[0]] = ["x"] if "list" in said else "x"
+                BUILT_IN[name].make({**needed, "no such option": 1}, adapter_context(MemoryReactorClock()))
+            message = str(caught.exception)
+            if "needs a library" in message or "libvirt" in message:
+                raise unittest.SkipTest(message)
+            if "a value is required" in message:
+                needed[message.partition(":")[0]] = ["x"] if "list" in message else "x"
                 continue
-            return said.partition("expected one of: ")[2].split(", ")
-        raise AssertionError(said)
+            return message.partition("expected one of: ")[2].split(", ")
+        raise AssertionError(message)

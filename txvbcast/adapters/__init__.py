@@ -1,7 +1,7 @@
-"""Adapters: how a node learns from the virtualization layer what is about to happen to it.
+"""Adapters, which notify a node of VM changes reported by its virtualization platform.
 
-Each adapter is a module or package. Except for ``pause``, which every node has, it is imported only when it is
-configured, so that its dependencies stay optional.
+Each adapter is a module or package. Except for ``pause``, which runs on every node, an adapter is imported only when it
+is configured, so that its dependencies stay optional.
 """
 
 from __future__ import annotations
@@ -18,25 +18,25 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeAdapterFa
 @implementer(IChangeAdapterFactory)
 @attrs.frozen
 class BuiltIn:
-    """An adapter that comes with txvbcast: the module of its name has a ``make`` of the factory's form."""
+    """The factory of a built-in adapter, which delegates to ``make()`` in the module named after the plugin."""
 
     plugin: str
 
     def make(self, options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-        """Import the adapter's module, and make one.
+        """Import the adapter's module and create the adapter.
 
-        :raises ValueError: the options, or the machine, are not fit for it.
+        :raises ValueError: an option is invalid, a required library is missing, or the system is not supported.
         """
         try:
             module = import_module(f"txvbcast.adapters.{self.plugin}")
         except ImportError as error:
             page = f"docs/adapters/{self.plugin}.md"
-            raise ValueError(f"it needs a library that is not installed: {error}, see {page}") from error
+            raise ValueError(f"this adapter needs a library that is not installed: {error}; see {page}") from error
         adapter: IChangeAdapter = module.make(options, surroundings)
         return adapter
 
 
-#: Factories that need no plugin.
+#: Factories of the built-in adapters, by plugin name.
 BUILT_IN: dict[str, IChangeAdapterFactory] = {
     name: BuiltIn(name)
     for name in (

@@ -1,7 +1,7 @@
-"""EC2's instance metadata: scheduled maintenance, the interruption of spot instances, and advice to rebalance.
+"""The ``aws`` adapter: polls EC2 instance metadata for scheduled events, spot interruptions and rebalance notices.
 
-Wire facts: Amazon's pages "Scheduled events for your instances", "Spot Instance interruption notices", "EC2 instance
-rebalance recommendations" and "Use the Instance Metadata Service", version 2.
+The protocol follows Amazon's pages "Scheduled events for your instances", "Spot Instance interruption notices", "EC2
+instance rebalance recommendations" and "Use the Instance Metadata Service" (IMDSv2).
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txvbcast.adapters.cloud_metadata import (
-    Appointments,
     ItemParser,
     MetadataClient,
     MetadataResponse,
+    NamedTimers,
     parse_time,
     read_item,
 )
@@ -38,15 +38,15 @@ HISTORY_PATH: Final = "/latest/meta-data/events/maintenance/history"
 SPOT_PATH: Final = "/latest/meta-data/spot/instance-action"
 REBALANCE_PATH: Final = "/latest/meta-data/events/recommendations/rebalance"
 TOKEN_HEADER: Final = "X-aws-ec2-metadata-token"
-TOKEN_LIFE_HEADER: Final = "X-aws-ec2-metadata-token-ttl-seconds"
-#: Six hours, the longest that there is.
-TOKEN_LIFE_S: Final = 21600
-#: A page that is refused is looked at by itself.
+TOKEN_TTL_HEADER: Final = "X-aws-ec2-metadata-token-ttl-seconds"
+#: Lifetime requested for a token: six hours, the maximum.
+TOKEN_TTL_S: Final = 21600
+#: Accept any HTTP status, so that an error on one path can be handled without aborting the poll.
 ANY_STATUS: Final = range(100, 600)
 _TOKEN: Final = re.compile(r"[\x21-\x7e]{1,1024}", re.ASCII)
 
-#: What each code of a scheduled event is to the cluster.  A system maintenance is one of the network, which the machine
-#: runs through, or of the power, which reboots it.
+#: The kind of VM change for each scheduled event code. A system maintenance affects either the network, in which case
+#: the instance keeps running, or the power, in which case it reboots.
 KINDS: Final[Mapping[str, str]] = {
     "instance-reboot": "reboot",
     "system-reboot": "reboot",
@@ -54,27 +54,28 @@ KINDS: Final[Mapping[str, str]] = {
     "instance-stop": "redeploy",
     "instance-retirement": "redeploy",
 }
-#: A code that is not known yet is an interruption all the same.
+#: The kind for unknown event codes, which are still treated as interruptions.
 UNKNOWN_KIND: Final = "custom"
-#: States of an event; there is also ``completed``.
+#: Event states. The third one is ``completed``.
 ACTIVE: Final = "active"
 CANCELED: Final = "canceled"
-#: What each action is that interrupts a spot instance; any other takes the machine away.
+#: The kind of VM change for each spot interruption action. Any other action stops or terminates the instance.
 SPOT_KINDS: Final[Mapping[str, str]] = {"hibernate": "suspend"}
 SPOT_KIND: Final = "redeploy"
 
-#: Texts of the platform that are kept for people are cut at this length.
+#: Maximum length of the platform's strings that are kept for display.
 TEXT_CHARS_MAX: Final = 200
 
 _Name = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
-#: A list of events, each to be understood by itself.
+#: A list of events, left undecoded so that each can be parsed separately.
 _List = tuple[msgspec.Raw, ...]
 
 
 class MaintenanceEvent(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """An item of ``events/maintenance/scheduled`` or ``history``.
+    """An item of ``events/maintenance/scheduled`` or ``events/maintenance/history``.
 
-    :ivar not_before: as ``21 Jan 2019 09:00:43 GMT``; not_after: the latest end.
+    :ivar not_before: the earliest start time, such as ``21 Jan 2019 09:00:43 GMT``.
+    :ivar not_after: the latest end time.
     """
 
     not_before: _Name
@@ -86,36 +87,40 @@ class MaintenanceEvent(msgspec.Struct, frozen=True, kw_only=True, rename="pascal
 
     @property
     def name(self) -> str:
-        """What it is called here."""
+        """The event's ID, or its code and start time if it has no ID."""
         return self.event_id or f"{self.code} {self.not_before}"
 
     @property
-    def occasion(self) -> tuple[str, str]:
-        """Which it is in the history, where one that was put off may stand under the same id."""
+    def history_key(self) -> tuple[str, str]:
+        """The key that identifies this event in the history, where a rescheduled event may reuse the same ID."""
         return (self.name, self.not_before)
 
 
 class SpotAction(msgspec.Struct, frozen=True):
-    """``spot/instance-action``: the action comes at about that time, two minutes ahead; whatever it says, it comes."""
+    """The content of ``spot/instance-action``, published about two minutes before a spot interruption.
+
+    The interruption happens even if ``time`` is missing or invalid.
+    """
 
     action: _Name
     time: object = None
 
 
 class Rebalance(msgspec.Struct, frozen=True, rename="camel"):
-    """``events/recommendations/rebalance``: an interruption has become more likely."""
+    """The content of ``events/recommendations/rebalance``, a warning that a spot interruption is more likely."""
 
     notice_time: _Name
 
 
 @attrs.define(eq=False)
 class _Change:
-    """An interruption that the platform has announced; times are seconds since 1970.
+    """An interruption that EC2 has scheduled. All times are Unix timestamps.
 
-    :ivar announce_s: when the cluster is told.
-    :ivar starts_s: when it starts at the earliest, ends_s: when it ends at the latest; None if that is not said.
-    :ivar occasion: which event it is, if it is a scheduled one.
-    :ivar begun: the cluster was told.
+    :ivar announce_s: when to announce the absence to the cluster.
+    :ivar starts_s: the earliest start, or None if unknown.
+    :ivar ends_s: the latest end, or None if unknown.
+    :ivar history_key: the history key, for a scheduled event.
+    :ivar begun: whether the change has been reported to the sink.
     """
 
     source_id: str
@@ -124,7 +129,7 @@ class _Change:
     starts_s: float | None
     ends_s: float | None
     facts: Mapping[str, object]
-    occasion: tuple[str, str] = ("", "")
+    history_key: tuple[str, str] = ("", "")
     begun: bool = False
 
 
@@ -137,10 +142,10 @@ class _Settings:
     rebalance: bool
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-    """The factory's ``make``.
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
 
-    :raises ValueError: an option that is unknown or makes no sense.
+    :raises ValueError: an option is unknown or invalid.
     """
     given = AdapterOptions(options)
     settings = _Settings(
@@ -151,40 +156,40 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
         rebalance=given.flag("rebalance", True),
     )
     given.finish()
-    return AwsAdapter(settings, surroundings)
+    return AwsAdapter(settings, context)
 
 
 @implementer(IChangeAdapter)
 class AwsAdapter:
-    """Tells of scheduled events shortly before they may start, and of a spot interruption at once."""
+    """An adapter that reports EC2 scheduled events shortly before they start, and spot interruptions immediately."""
 
     kinds = ("reboot", "redeploy", "network", "suspend", "custom")
 
-    def __init__(self, settings: _Settings, surroundings: AdapterContext) -> None:
+    def __init__(self, settings: _Settings, context: AdapterContext) -> None:
         self._settings = settings
-        self._reactor = surroundings.reactor
-        self._metadata = MetadataClient(surroundings.reactor, settings.endpoint, settings.timeout_s, "Amazon EC2")
-        self._appointments = Appointments(surroundings.reactor)
+        self._reactor = context.reactor
+        self._metadata = MetadataClient(context.reactor, settings.endpoint, settings.timeout_s, "Amazon EC2")
+        self._timers = NamedTimers(context.reactor)
         self._changes: dict[str, dict[str, _Change]] = {SPOT_PATH: {}, SCHEDULED_PATH: {}}
-        self._pages: dict[str, tuple[Any, Callable[[Any], None]]] = {
+        self._handlers: dict[str, tuple[Any, Callable[[Any], None]]] = {
             SPOT_PATH: (SpotAction, self._on_interruption),
             HISTORY_PATH: (_List, self._on_history),
             SCHEDULED_PATH: (_List, self._on_scheduled),
         }
         if settings.rebalance:
-            self._pages[REBALANCE_PATH] = (Rebalance, self._on_advice)
-        self._order = [*self._pages]
+            self._handlers[REBALANCE_PATH] = (Rebalance, self._on_rebalance)
+        self._order = [*self._handlers]
         self._token = ""
         self._is_fresh = False
         self._noticed = ""
         self._past: dict[tuple[str, str], str] = {}
-        self._scheduled = ItemParser(_event, "EC2's event")
-        self._history = ItemParser(_event, "EC2's past event")
+        self._scheduled = ItemParser(_event, "EC2 event")
+        self._history = ItemParser(_event, "past EC2 event")
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        # Every question has its own time limit; this one is for all questions of one poll, tokens among them.
+        # Each request has its own timeout. This one covers a whole poll, including token requests.
         poll_s = 10 * self._settings.timeout_s
         self._poller = Poller(self._reactor, self._poll, self._settings.interval_s, poll_s, sink.lost)
         self._poller.start()
@@ -192,102 +197,103 @@ class AwsAdapter:
     def stop(self) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`."""
         self._poller.stop()
-        self._appointments.close()
+        self._timers.close()
 
-    # --- questions -------------------------------------------------------------------------
+    # --- requests --------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        """Each page by itself: what is wrong with one does not hide what another says."""
+        """Fetch each metadata path separately, so that an error on one does not hide the others."""
         self._is_fresh = False
-        heard: dict[str, Any] = {}
+        contents: dict[str, Any] = {}
         problems = []
         for path in tuple(self._order):
             try:
-                answer = await self._ask(path)
+                response = await self._fetch(path)
             except PlatformUnreachable as error:
-                # There is no answer at all.  The others may be as slow; if only this one is, it comes last from now on.
+                # No response at all. The other paths may be just as slow, so end this poll. Fetch this path last from
+                # now on, in case it is the only slow one.
                 problems.append(error)
                 self._order.remove(path)
                 self._order.append(path)
                 break
             try:
-                heard[path] = _read(answer, self._pages[path][0])
+                contents[path] = _read(response, self._handlers[path][0])
             except PlatformUnreachable as error:
                 problems.append(error)
-        for path, (_, heed) in self._pages.items():
-            if path in heard:
-                heed(heard[path])
+        for path, (_, handle) in self._handlers.items():
+            if path in contents:
+                handle(contents[path])
         if problems:
             raise problems[0]
         self._sink.connected(f"EC2's instance metadata at {self._metadata.endpoint}")
 
-    async def _ask(self, path: str) -> MetadataResponse:
-        """Ask with the token at hand, and once in a poll with a new one."""
+    async def _fetch(self, path: str) -> MetadataResponse:
+        """Fetch a path with the current token. If the token is rejected, renew it, at most once per poll."""
         if self._token:
-            answer = await self._metadata.ask("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
-            if answer.status != 401 or self._is_fresh:
-                return answer
-        self._token = await self._ask_token()
+            response = await self._metadata.request("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
+            if response.status != 401 or self._is_fresh:
+                return response
+        self._token = await self._fetch_token()
         self._is_fresh = True
-        return await self._metadata.ask("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
+        return await self._metadata.request("GET", path, {TOKEN_HEADER: self._token}, also=ANY_STATUS)
 
-    async def _ask_token(self) -> str:
-        answer = await self._metadata.ask("PUT", TOKEN_PATH, {TOKEN_LIFE_HEADER: str(TOKEN_LIFE_S)})
-        token = answer.text()
+    async def _fetch_token(self) -> str:
+        response = await self._metadata.request("PUT", TOKEN_PATH, {TOKEN_TTL_HEADER: str(TOKEN_TTL_S)})
+        token = response.text()
         if not _TOKEN.fullmatch(token):
-            raise answer.misunderstood("no token")
+            raise response.invalid_error("not a token")
         return token
 
-    # --- answers ---------------------------------------------------------------------------
+    # --- responses -------------------------------------------------------------------------
 
     def _on_interruption(self, spot: SpotAction | None) -> None:
-        """At most one, announced at once: two minutes are left, and nothing is gained by waiting."""
+        """Announce a spot interruption immediately, because only two minutes remain."""
         announced = []
         if spot is not None:
             kind = SPOT_KINDS.get(spot.action, SPOT_KIND)
             at = str(spot.time or "")[:TEXT_CHARS_MAX]
             facts = {"spot_action": spot.action, "spot_time": at}
             announced.append(_Change(f"spot {spot.action}", kind, 0.0, parse_time(at), None, facts))
-        self._heed(SPOT_PATH, announced)
+        self._reconcile(SPOT_PATH, announced)
 
     def _on_history(self, items: _List | None) -> None:
-        """What has become of events that were scheduled."""
-        self._past = {event.occasion: event.state for event in self._history.read(items or ())}
+        """Record the final states of past events."""
+        self._past = {event.history_key: event.state for event in self._history.read(items or ())}
 
     def _on_scheduled(self, items: _List | None) -> None:
-        """Scheduled events that are still to come, or under way."""
+        """Process the scheduled events that are upcoming or in progress."""
         events = self._scheduled.read(items or ())
-        self._past |= {event.occasion: event.state for event in events if event.state != ACTIVE}
+        self._past |= {event.history_key: event.state for event in events if event.state != ACTIVE}
         now_s = time.time()
-        self._heed(SCHEDULED_PATH, [change for event in events for change in self._planned(event, now_s)])
+        self._reconcile(SCHEDULED_PATH, [change for event in events for change in self._planned(event, now_s)])
 
     def _planned(self, event: MaintenanceEvent, now_s: float) -> Iterator[_Change]:
-        """The interruption by an event, unless it is over."""
+        """Yield the interruption that an event causes, unless the event is over."""
         starts_s, ends_s = _seconds(event.not_before), parse_time(event.not_after)
-        if event.occasion in self._past or (ends_s is not None and ends_s <= now_s):
+        if event.history_key in self._past or (ends_s is not None and ends_s <= now_s):
             return
         if starts_s < _booted_s(now_s):
-            return  # it has restarted this machine, though it may be listed for hours
+            return  # it predates the last boot; EC2 may keep listing it for hours
         facts = {"code": event.code, "description": event.description[:TEXT_CHARS_MAX]}
         kind = KINDS.get(event.code, UNKNOWN_KIND)
         announce_s = starts_s - self._settings.lead_s
-        yield _Change(event.name, kind, announce_s, starts_s, ends_s, facts, event.occasion)
+        yield _Change(event.name, kind, announce_s, starts_s, ends_s, facts, event.history_key)
 
-    def _heed(self, page: str, announced: Iterable[_Change]) -> None:
-        """Bring what was said before of a page in line with what it says now."""
-        known, now_s = self._changes[page], time.time()
+    def _reconcile(self, path: str, announced: Iterable[_Change]) -> None:
+        """Begin, reschedule and end the changes from one metadata path to match its current content."""
+        known, now_s = self._changes[path], time.time()
         listed = {change.source_id: change for change in announced}
         for source_id in sorted(known.keys() - listed.keys()):
-            self._appointments.drop(source_id)
+            self._timers.cancel(source_id)
             self._end(known.pop(source_id), now_s)
         for source_id, change in listed.items():
             before, free_s = known.get(source_id), change.announce_s - now_s
             if before is not None and before.begun and free_s <= 0 and before.ends_s == change.ends_s:
                 continue
             if before is not None and free_s > 0:
-                self._end(before, now_s)  # it was put off
+                self._end(before, now_s)  # the event was postponed
             known[source_id] = change
-            self._appointments.make(source_id, free_s, partial(self._begin, change))
+            self._timers.schedule(source_id, free_s, partial(self._begin, change))
 
     def _begin(self, change: _Change) -> None:
         change.begun = True
@@ -299,33 +305,33 @@ class AwsAdapter:
     def _end(self, change: _Change, now_s: float) -> None:
         if change.begun and change.source_id in self._sink.in_progress():
             early = change.starts_s is not None and now_s < change.starts_s
-            called_off = early or self._past.get(change.occasion) == CANCELED
-            self._sink.end(change.source_id, "cancelled" if called_off else "done")
+            cancelled = early or self._past.get(change.history_key) == CANCELED
+            self._sink.end(change.source_id, "cancelled" if cancelled else "done")
 
-    def _on_advice(self, advice: Rebalance | None) -> None:
-        """Nothing happens to the machine yet, so nothing is announced; but people may want to know."""
-        noticed = "" if advice is None else advice.notice_time
+    def _on_rebalance(self, notice: Rebalance | None) -> None:
+        """Log a rebalance recommendation. No absence is announced, because no interruption is scheduled yet."""
+        noticed = "" if notice is None else notice.notice_time
         if noticed and noticed != self._noticed:
-            log.warn("Amazon says since {since} that this spot instance is likely to be interrupted", since=noticed)
+            log.warn("EC2 reported at {since} that this spot instance is likely to be interrupted", since=noticed)
         self._noticed = noticed
 
 
-def _read(answer: MetadataResponse, form: Any) -> Any:
-    """A page, or None if there is none, which is the usual case.
+def _read(response: MetadataResponse, schema: Any) -> Any:
+    """Decode a metadata response. Return None for a 404, which is the usual case.
 
-    :raises PlatformUnreachable: it is refused, or makes no sense.
+    :raises PlatformUnreachable: the response has an error status or an invalid body.
     """
-    if answer.status == 404:
+    if response.status == 404:
         return None
-    if answer.status != 200:
-        raise answer.refused()
-    return answer.to_json(form)
+    if response.status != 200:
+        raise response.status_error()
+    return response.decode_json(schema)
 
 
 def _event(item: msgspec.Raw) -> MaintenanceEvent:
-    """An item of a list.
+    """Parse one item of an event list.
 
-    :raises ValueError: it is none, or nobody can say when it is.
+    :raises ValueError: the item is not an event, or its start time is invalid.
     """
     event = read_item(item, MaintenanceEvent)
     _seconds(event.not_before)
@@ -333,13 +339,13 @@ def _event(item: msgspec.Raw) -> MaintenanceEvent:
 
 
 def _seconds(not_before: str) -> float:
-    """:raises ValueError: it is not a time."""
+    """Convert an event's ``NotBefore`` to a Unix timestamp, or raise ValueError."""
     seconds = parse_time(not_before)
     if seconds is None:
-        raise ValueError(f"NotBefore {not_before!r} is not a time")
+        raise ValueError(f"NotBefore {not_before!r} is not a valid time")
     return seconds
 
 
 def _booted_s(now_s: float) -> float:
-    """When this machine was started, in seconds since 1970."""
+    """Return the Unix time at which this machine booted."""
     return now_s - time.clock_gettime(time.CLOCK_BOOTTIME)

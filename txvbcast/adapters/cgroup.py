@@ -1,9 +1,9 @@
-"""Hears from the kernel that a container, or the virtual machine in a control group, is frozen.
+"""The ``cgroup`` adapter: detects when the cgroup of a container or VM is frozen.
 
-The file ``cgroup.events`` of a version 2 group has a line ``frozen 0`` or ``frozen 1``.  The kernel tells of
-a change by POLLPRI, which Twisted's reactors do not listen to, and with it POLLERR, for which they would
-close the file.  But an epoll that waits for POLLPRI is itself a file that becomes readable: that is what is
-given to the reactor.  (inotify tells of changes too, but not of the group's removal.)
+In cgroup v2, ``cgroup.events`` has a line ``frozen 0`` or ``frozen 1``. The kernel signals a change with POLLPRI, which
+Twisted's reactors ignore, together with POLLERR, which makes them close the file. So the adapter waits for POLLPRI in
+its own epoll instance, and gives that instance's descriptor to the reactor. (inotify also reports changes, but not the
+removal of the cgroup.)
 """
 
 from __future__ import annotations
@@ -25,44 +25,44 @@ from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
-#: The file has two lines of some ten bytes.
+#: Read size for ``cgroup.events``, which has two short lines.
 _EVENTS_BYTES_MAX: Final = 4096
-#: A round of looking is one read; the poller wants a bound.
-_ROUND_S_MAX: Final = 10.0
+#: The timeout that the poller requires. A poll is only a single read.
+_POLL_TIMEOUT_S: Final = 10.0
 
-#: Where systemd has the groups of virtual machines.
+#: The directory in which systemd creates the cgroups of VMs.
 MACHINES: Final = "/sys/fs/cgroup/machine.slice"
-#: The group of a guest of libvirt's: the driver, the number of the start, the name.  systemd writes a dash as \x2d.
+#: The cgroup name of a libvirt guest: driver, domain ID and guest name. systemd escapes a dash as \x2d.
 _SCOPE: Final = re.compile(r"machine-(qemu|lxc)\\x2d(\d+)\\x2d.*\.scope")
-#: So many groups are named where one is expected.
+#: Maximum number of cgroups listed in the error for an ambiguous match.
 _NAMED_MAX: Final = 5
-#: A machine's name is cut there.
+#: The length to which libvirt truncates a machine name.
 _MACHINE_CHARS_MAX: Final = 64
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> CgroupAdapter:
-    """The adapter with these options, see ``docs/adapters/cgroup.md``.
+def make(options: Mapping[str, object], context: AdapterContext) -> CgroupAdapter:
+    """Create the adapter. The options are described in ``docs/adapters/cgroup.md``.
 
-    :raises ValueError: an option.
+    :raises ValueError: an option is unknown or invalid.
     """
     given = AdapterOptions(options)
     guest = given.text_or_none("guest")
     path = given.text("path", None if guest is None else MACHINES)
-    member = given.text("member", surroundings.node_name)
+    member = given.text("member", context.node_name)
     interval_s = given.duration_s("interval", "5s", least_s=0.1)
     given.finish()
     if not os.path.isabs(path):
         raise ValueError(f"path: expected an absolute path, such as /sys/fs/cgroup/machine.slice/guest, got {path}")
-    if member not in surroundings.members:
-        raise ValueError(f"member: there is no {member!r}; expected one of: {', '.join(surroundings.members)}")
+    if member not in context.members:
+        raise ValueError(f"member: unknown member {member!r}; expected one of: {', '.join(context.members)}")
     own = own_cgroup(path) if guest is None else None
     if own is not None and own.is_relative_to(os.path.realpath(path)):
-        raise ValueError(f"path: this node itself is in {path}, and cannot see anything while that is frozen")
-    return CgroupAdapter(path, guest, surroundings.members[member], interval_s, surroundings)
+        raise ValueError(f"path: this node runs in {path}, so it cannot detect when that cgroup is frozen")
+    return CgroupAdapter(path, guest, context.members[member], interval_s, context)
 
 
 def own_cgroup(path: str) -> Path | None:
-    """Where this process is, in the hierarchy that ``path`` is in; None if that cannot be told."""
+    """Return this process's cgroup in the hierarchy that contains ``path``, or None if it is unknown."""
     mount = Path(os.path.realpath(path))
     while not mount.is_mount():
         mount = mount.parent
@@ -74,14 +74,14 @@ def own_cgroup(path: str) -> Path | None:
 
 
 class CgroupGone(PlatformUnreachable):
-    """There is no such group now."""
+    """The cgroup does not currently exist."""
 
 
 def guest_group(folder: str, guest: str) -> str:
-    """The group of a guest of libvirt's; its name has a number that is another one after each start.
+    """Return the cgroup path of a libvirt guest. The path contains a number that changes each time the guest starts.
 
-    :param folder: that of systemd's slice.
-    :raises PlatformUnreachable: there is none now, or more than one.
+    :param folder: the directory of the systemd slice.
+    :raises PlatformUnreachable: no cgroup matches, or more than one does.
     """
     try:
         names = os.listdir(folder)
@@ -89,33 +89,34 @@ def guest_group(folder: str, guest: str) -> str:
         raise _unreachable(f"{folder} cannot be read", error) from error
     found = [f"{folder}/{name}" for name in names if _is_group_of(name, guest)]
     if not found:
-        raise CgroupGone(f"{folder} has no group of a guest {guest!r} now; it comes when libvirt starts the guest")
-    return _only(found, f"may be of guest {guest!r}")
+        raise CgroupGone(f"{folder} has no cgroup for guest {guest!r}; it appears when libvirt starts the guest")
+    return _only(found, f"matches guest {guest!r}")
 
 
 def matching_group(pattern: str) -> str:
-    """The group whose path has something else in the place of each ``*``.
+    """Return the path of the cgroup that matches ``pattern``, in which ``*`` is the only wildcard.
 
-    :raises PlatformUnreachable: there is none now, or more than one.
+    :raises PlatformUnreachable: no cgroup matches, or more than one does.
     """
     literal = "*".join(glob.escape(part) for part in pattern.split("*"))
     found = [os.path.dirname(events) for events in glob.glob(f"{literal}/cgroup.events")]
     if not found:
-        raise CgroupGone(f"there is no control group {pattern} now; it comes with its container or virtual machine")
-    return _only(found, f"is like {pattern}")
+        raise CgroupGone(f"no cgroup matches {pattern}; it appears when its container or VM starts")
+    return _only(found, f"matches {pattern}")
 
 
 def _only(groups: Sequence[str], what: str) -> str:
-    """:raises PlatformUnreachable: it is not the only one."""
+    """Return the only cgroup in ``groups``, or raise :class:`PlatformUnreachable` if there are several."""
     if len(groups) > 1:
-        raise PlatformUnreachable(f"more than one control group {what}: {', '.join(sorted(groups)[:_NAMED_MAX])}")
+        raise PlatformUnreachable(f"more than one cgroup {what}: {', '.join(sorted(groups)[:_NAMED_MAX])}")
     return groups[0]
 
 
 def _is_group_of(name: str, guest: str) -> bool:
-    """Whether libvirt gives a group this name for a guest.
+    """Return whether ``name`` is a cgroup name that libvirt would give to ``guest``.
 
-    Of the guest's name it takes ASCII letters and digits, and the first of the dots and dashes between them.
+    libvirt keeps the ASCII letters and digits of the guest's name, and the first of each run of dots and dashes between
+    them.
     """
     scope = _SCOPE.fullmatch(name)
     if scope is None:
@@ -128,40 +129,39 @@ def _is_group_of(name: str, guest: str) -> bool:
 
 @implementer(IChangeAdapter)
 class CgroupAdapter:
-    """Tells of one group.
+    """An adapter that reports the freezes of one cgroup.
 
-    :param path: the group's folder, perhaps with ``*`` for what changes; with ``guest`` that in which its group is.
+    :param path: the cgroup's directory, which may contain ``*`` wildcards. If ``guest`` is set, the directory that
+        contains the guest's cgroup.
     """
 
     kinds: tuple[str, ...] = ("freeze",)
 
-    def __init__(
-        self, path: str, guest: str | None, member: int, interval_s: float, surroundings: AdapterContext
-    ) -> None:
+    def __init__(self, path: str, guest: str | None, member: int, interval_s: float, context: AdapterContext) -> None:
         self._path = path
         self._guest = guest
         self._source_id = path if guest is None else guest
-        self._member = None if member == surroundings.node_id else member
+        self._member = None if member == context.node_id else member
         self._interval_s = interval_s
-        self._reactor: Any = surroundings.reactor
+        self._reactor: Any = context.reactor
         self._events: _Events | None = None
         self._poller: Poller | None = None
         self._was_frozen = False
 
     def start(self, sink: IChangeSink) -> None:
-        """Look at the group, and then at each of its changes."""
+        """Read the cgroup's state, and start watching it for changes."""
         self._sink = sink
-        self._poller = Poller(self._reactor, self._look, self._interval_s, _ROUND_S_MAX, sink.lost)
+        self._poller = Poller(self._reactor, self._poll, self._interval_s, _POLL_TIMEOUT_S, sink.lost)
         self._poller.start()
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop watching the cgroup."""
         if self._poller is not None:
             self._poller.stop()
         self._close()
 
-    async def _look(self) -> None:
-        """The kernel says when the file changes, so this is for what was missed."""
+    async def _poll(self) -> None:
+        """Reread the cgroup's state, in case a notification from the kernel was missed."""
         self._sink.connected(f"{self._read().path}/cgroup.events")
 
     def _on_change(self) -> None:
@@ -171,7 +171,7 @@ class CgroupAdapter:
             self._sink.lost(str(error))
 
     def _read(self) -> _Events:
-        """Open the file if need be, and do as it says."""
+        """Read ``cgroup.events``, opening it if necessary, and report any change to the sink."""
         try:
             if self._events is None:
                 self._events = _Events(self._group(), self._reactor, self._on_change)
@@ -180,7 +180,7 @@ class CgroupAdapter:
         except PlatformUnreachable as error:
             self._close()
             if isinstance(error, CgroupGone) and self._was_frozen:
-                # Who was frozen there is not there any more: the freeze has ended, and not well.
+                # The cgroup was removed while frozen, so its processes are gone and the freeze has failed.
                 self._was_frozen = False
                 self._sink.end(self._source_id, "failed")
             raise
@@ -205,30 +205,30 @@ class CgroupAdapter:
 
 @implementer(IReadDescriptor)
 class _Events:
-    """The file ``cgroup.events`` of a group, until it is closed.
+    """A reader that watches a cgroup's ``cgroup.events`` file until it is closed.
 
-    :ivar path: the group's folder.
-    :raises PlatformUnreachable: it cannot be opened, or is none.
+    :ivar path: the cgroup's directory.
+    :raises PlatformUnreachable: the file cannot be opened or does not belong to a cgroup.
     """
 
     def __init__(self, path: str, reactor: Any, changed: Callable[[], None]) -> None:
         self.path = path
         self._reactor = reactor
         self._changed = changed
-        self._file, self._epoll = _watched(path)
+        self._file, self._epoll = _open_with_epoll(path)
         reactor.addReader(self)
 
     def close(self) -> None:
-        """Watch it no more."""
+        """Stop watching the file and close it."""
         self._reactor.removeReader(self)
         if not self._epoll.closed:
             self._epoll.close()
             os.close(self._file)
 
     def frozen(self) -> bool:
-        """Whether the group is frozen; waits for the next change from now on.
+        """Return whether the cgroup is frozen. Reading also rearms the change notification.
 
-        :raises PlatformUnreachable: the group is gone, or the file says something else.
+        :raises PlatformUnreachable: the cgroup is gone, or the file has no valid ``frozen`` line.
         """
         try:
             content = os.pread(self._file, _EVENTS_BYTES_MAX, 0)
@@ -237,47 +237,45 @@ class _Events:
         words = content.split()
         state = dict(zip(words[::2], words[1::2], strict=False)).get(b"frozen")
         if state not in (b"0", b"1"):
-            raise PlatformUnreachable(f"{self.path}/cgroup.events says nothing of 'frozen'; it takes Linux 5.2")
+            raise PlatformUnreachable(
+                f"{self.path}/cgroup.events has no valid 'frozen' line; Linux 5.2 or later is required"
+            )
         return state == b"1"
 
     def fileno(self) -> int:
-        """For the reactor."""
         return -1 if self._epoll.closed else self._epoll.fileno()
 
     def logPrefix(self) -> str:
-        """For the reactor's log."""
         return "cgroup"
 
     def connectionLost(self, reason: Failure) -> None:
-        """The reactor stops."""
         self.close()
 
     def doRead(self) -> None:
-        """It has changed."""
         self._changed()
 
 
-def _watched(path: str) -> tuple[int, select.epoll]:
+def _open_with_epoll(path: str) -> tuple[int, select.epoll]:
     name = f"{path}/cgroup.events"
     try:
         file = os.open(name, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
         if os.path.exists(f"{path}/freezer.state"):
             raise PlatformUnreachable(
-                f"{path} is a control group of version 1, which tells nobody that it is frozen"
+                f"{path} is a cgroup v1 directory, which does not report freezes; use cgroup v2"
             ) from error
         raise _unreachable(f"{name} cannot be opened", error) from error
     epoll = select.epoll()
     try:
         epoll.register(file, select.EPOLLPRI)
-    except OSError as error:  # a file of a disk has no events
+    except OSError as error:  # regular files do not support epoll
         epoll.close()
         os.close(file)
-        raise PlatformUnreachable(f"{name} is not a file of a control group") from error
+        raise PlatformUnreachable(f"{name} is not a cgroup file") from error
     return file, epoll
 
 
 def _unreachable(what: str, error: OSError) -> PlatformUnreachable:
     if error.errno in (errno.ENOENT, errno.ENODEV):
-        return CgroupGone(f"{what}: there is no such group now; it comes with its container or virtual machine")
+        return CgroupGone(f"{what}: the cgroup does not exist; it appears when its container or VM starts")
     return PlatformUnreachable(f"{what}: {error.strerror}")

@@ -1,4 +1,4 @@
-"""Programs that an adapter runs: what they say is bounded, and they are always ended."""
+"""Child processes of adapters, with a limit on captured stderr and reliable termination."""
 
 from __future__ import annotations
 
@@ -18,38 +18,38 @@ from txvbcast.adapters.polling import PlatformUnreachable
 
 log = Logger()
 
-#: So much of the end of its standard error is kept, to say what a program said last.
+#: Number of trailing bytes of stderr that are kept, so that a process's last error line can be reported.
 ERRORS_BYTES_MAX: Final = 4096
 
-#: A program that has ended may leave its pipes to others: they are closed after this time.  It is also how long a
-#: program that is killed is waited for: one that cannot be killed must not hold up the node.
-AFTER_S: Final = 2.0
+#: Seconds after a process exits until its pipes are closed, since its children may hold them open. Also the time to
+#: wait for a killed process, so that an unkillable one cannot block the node.
+LINGER_S: Final = 2.0
 
 
 @attrs.frozen
 class ExitStatus:
-    """How a program ended.
+    """The result of a child process.
 
-    :ivar code: its exit code; None if it was ended by a signal, or could not be ended.
-    :ivar how: the same for people.
-    :ivar last_words: the last line of its standard error, empty if there was none.
+    :ivar code: the exit code, or None if the process was killed by a signal or could not be killed.
+    :ivar description: a human-readable description of the exit.
+    :ivar last_error_line: the last non-empty line of stderr, or an empty string.
     """
 
     code: int | None
-    how: str
-    last_words: str
+    description: str
+    last_error_line: str
 
     def __str__(self) -> str:
-        return f"{self.how}: {self.last_words}" if self.last_words else self.how
+        return f"{self.description}: {self.last_error_line}" if self.last_error_line else self.description
 
 
 class ChildProcess(ProcessProtocol):
-    """A program that runs beside the node.
+    """A child process run by an adapter.
 
-    :param reactor: processes and timers.
-    :param argv: the program, sought in ``PATH``, and its arguments.
-    :param on_output: told of what it prints, as it comes.
-    :param on_full: told when it leaves much unread of what :meth:`write` was given.
+    :param reactor: the reactor that spawns the process and provides timers.
+    :param argv: the program, looked up in ``PATH``, and its arguments.
+    :param on_output: called with each chunk of stdout as it arrives.
+    :param on_full: called when the stdin buffer is full, because the process is not reading it.
     """
 
     def __init__(
@@ -73,9 +73,9 @@ class ChildProcess(ProcessProtocol):
         self._timers: list[IDelayedCall] = []
 
     def start(self) -> None:
-        """Run it.
+        """Spawn the process.
 
-        :raises PlatformUnreachable: it cannot be run.
+        :raises PlatformUnreachable: the program cannot be run.
         """
         try:
             self._reactor.spawnProcess(self, self._argv[0], self._argv, env=None)
@@ -83,7 +83,10 @@ class ChildProcess(ProcessProtocol):
             raise PlatformUnreachable(f"{self._argv[0]!r} cannot be run: {error.strerror}") from error
 
     def ended(self) -> Deferred[ExitStatus]:
-        """Fires, and never fails, when it has ended and all that it printed was read; cancel it to kill the program."""
+        """Return a Deferred that fires once the process has exited and all its output has been read.
+
+        The Deferred fails only if it is cancelled, which also kills the process.
+        """
         if self._exit is not None:
             already: Deferred[ExitStatus] = Deferred()
             already.callback(self._exit)
@@ -97,7 +100,7 @@ class ChildProcess(ProcessProtocol):
         self.kill()
 
     def stop(self, grace_s: float) -> Deferred[ExitStatus]:
-        """Ask it to end; kill it if it has not after ``grace_s``."""
+        """Send SIGTERM, followed by SIGKILL if the process is still running after ``grace_s`` seconds."""
         ended = self.ended()
         if self._exit is None:
             self._signal("TERM")
@@ -105,30 +108,30 @@ class ChildProcess(ProcessProtocol):
         return ended
 
     def kill(self) -> None:
-        """End it now; nothing more is read from it."""
+        """Kill the process immediately and stop reading its output."""
         if self._exit is None:
             self._signal("KILL")
             self._close()
-            self._timers.append(self._reactor.callLater(AFTER_S, self._on_end, None, "it could not be ended"))
+            self._timers.append(self._reactor.callLater(LINGER_S, self._on_end, None, "it could not be killed"))
 
     def write(self, line: bytes) -> None:
-        """Put it on the program's standard input; lost if that is closed."""
+        """Write to the process's stdin. The data is dropped if stdin is closed."""
         self._process.write(line)
 
     def pause(self) -> None:
-        """Read nothing from it for now."""
+        """Pause reading the process's output."""
         if not self._is_closed:
             self._process.pauseProducing()
             self._is_paused = True
 
     def resume(self) -> None:
-        """Read again."""
+        """Resume reading the process's output."""
         if not self._is_closed:
             self._is_paused = False
             self._process.resumeProducing()
 
     def _close(self) -> None:
-        self._is_closed = True  # Twisted must not be told to read what it is about to close
+        self._is_closed = True  # Twisted must not resume reading a pipe that it is about to close
         self._process.loseConnection()
 
     def _signal(self, name: str) -> None:
@@ -136,33 +139,30 @@ class ChildProcess(ProcessProtocol):
             return
         try:
             self._process.signalProcess(name)
-        except PermissionError as error:  # it runs as somebody else, by sudo for example
-            log.warn("{program} cannot be ended: {error}", program=self._argv[0], error=error)
+        except PermissionError as error:  # it runs as another user, for example through sudo
+            log.warn("failed to terminate {program}: {error}", program=self._argv[0], error=error)
 
     def connectionMade(self) -> None:
-        """It runs."""
         self._process = self.transport
-        self._process.registerProducer(_Full(self._on_full), streaming=True)
+        self._process.registerProducer(_PipeFullNotifier(self._on_full), streaming=True)
         self._is_running = True
 
     def outReceived(self, data: bytes) -> None:
-        """It has printed something."""
         self._on_output(data)
 
     def errReceived(self, data: bytes) -> None:
-        """It has printed something on its standard error."""
         self._errors = (self._errors + data)[-ERRORS_BYTES_MAX:]
 
     def processExited(self, reason: Failure) -> None:
-        """It has ended; what it printed last may still be on its way, or others may hold its pipes."""
+        """Wait for the remaining output, but not indefinitely, since other processes may hold the pipes open."""
         self._is_running = False
         self._wait_for_rest()
 
     def _wait_for_rest(self) -> None:
-        self._timers.append(self._reactor.callLater(AFTER_S, self._wait_for_rest if self._is_paused else self._close))
+        self._timers.append(self._reactor.callLater(LINGER_S, self._wait_for_rest if self._is_paused else self._close))
 
     def processEnded(self, reason: Failure) -> None:
-        """It has ended, and everything was read."""
+        # txvbcast.api.http.redaction matches this wording, to keep stderr out of support bundles.
         if not isinstance(reason.value, ProcessTerminated):
             self._on_end(0, "it ended with exit code 0")
         elif reason.value.signal is not None:
@@ -170,28 +170,26 @@ class ChildProcess(ProcessProtocol):
         else:
             self._on_end(reason.value.exitCode, f"it ended with exit code {reason.value.exitCode}")
 
-    def _on_end(self, code: int | None, how: str) -> None:
+    def _on_end(self, code: int | None, description: str) -> None:
         for timer in self._timers:
             if timer.active():
                 timer.cancel()
         if self._exit is not None:
-            return  # it has ended after all, after it was given up
+            return  # it exited after it had been reported as unkillable
         lines = self._errors.decode("utf-8", "replace").split("\n")
-        self._exit = ExitStatus(code, how, next((line.strip() for line in reversed(lines) if line.strip()), ""))
+        self._exit = ExitStatus(code, description, next((line.strip() for line in reversed(lines) if line.strip()), ""))
         waiting, self._waiting = self._waiting, []
         for each in waiting:
             each.callback(self._exit)
 
 
 @implementer(IPushProducer)
-class _Full:
-    """Twisted's way to tell that a pipe is full."""
+class _PipeFullNotifier:
+    """A producer that exists only to be notified by Twisted when the stdin pipe is full."""
 
     def __init__(self, on_full: Callable[[], None]) -> None:
         self.pauseProducing = on_full
 
-    def resumeProducing(self) -> None:
-        """There is room again."""
+    def resumeProducing(self) -> None: ...
 
-    def stopProducing(self) -> None:
-        """It is closed."""
+    def stopProducing(self) -> None: ...

@@ -1,6 +1,6 @@
-"""What the adapters of clouds share: HTTP to a metadata service, times as clouds write them, appointments.
+"""Code shared by the cloud adapters: a metadata service client, parsers for its responses, and named timers.
 
-A cloud's machines reach its metadata service at an address of the link, by plain HTTP.
+A cloud VM reaches its metadata service over plaintext HTTP at a link-local address.
 """
 
 from __future__ import annotations
@@ -30,16 +30,16 @@ from txvbcast.config.units import format_duration, format_size
 
 log = Logger()
 
-#: An answer that is longer is cut off: no such service has that much to say.
+#: Maximum size of a response body. No metadata service sends nearly this much.
 BODY_BYTES_MAX = 1 << 20
 
-#: So much of what cannot be understood is shown to people.
-_SHOWN_BYTES = 80
+#: Number of bytes of an invalid response that are quoted in an error message.
+_EXCERPT_BYTES = 80
 
-#: So much of an item of a list that cannot be understood.
+#: Number of bytes of an invalid list item that are quoted in the log.
 _ITEM_BYTES = 200
 
-#: No time is written in more.
+#: Maximum length of a valid timestamp.
 _TIME_CHARS_MAX = 64
 
 Document = TypeVar("Document")
@@ -47,65 +47,65 @@ Document = TypeVar("Document")
 
 @attrs.frozen
 class MetadataResponse:
-    """What a metadata service answered.
+    """A response from a metadata service.
 
-    :ivar question: method and URL, for people.
+    :ivar request_line: the request's method and URL, for error messages.
     """
 
-    question: str
+    request_line: str
     status: int
     headers: Headers
     body: bytes
 
     def header(self, name: str) -> str:
-        """A header's last value, or nothing."""
+        """Return the last value of a header, or an empty string if it is missing."""
         values = self.headers.getRawHeaders(name.encode(), [])
         return values[-1].decode("latin-1").strip() if values else ""
 
-    def to_json(self, form: type[Document]) -> Document:
-        """The body as JSON of a form.
+    def decode_json(self, schema: type[Document]) -> Document:
+        """Decode the body as JSON of the type ``schema``.
 
-        :raises PlatformUnreachable: it is none; the text says where it is not.
+        :raises PlatformUnreachable: the body is not valid JSON of that type.
         """
         try:
-            return msgspec.json.decode(self.body, type=form, strict=False)
+            return msgspec.json.decode(self.body, type=schema, strict=False)
         except (ValueError, RecursionError) as error:  # msgspec's own errors are ValueErrors
-            raise self.misunderstood(str(error)) from error
+            raise self.invalid_error(str(error)) from error
 
     def text(self) -> str:
-        """The body as text, without the white space around it.
+        """Return the body as a string, without surrounding whitespace.
 
-        :raises PlatformUnreachable: it is not text.
+        :raises PlatformUnreachable: the body is not valid UTF-8.
         """
         try:
             return self.body.decode().strip()
         except UnicodeDecodeError as error:
-            raise self.misunderstood(str(error)) from error
+            raise self.invalid_error(str(error)) from error
 
-    def misunderstood(self, why: str) -> PlatformUnreachable:
-        """For an answer that makes no sense."""
+    def invalid_error(self, why: str) -> PlatformUnreachable:
+        """Return the exception to raise for a response with invalid content."""
         return PlatformUnreachable(
-            f"{self.question} answered {self.status} and what nobody understands ({why}): {self._shown}"
+            f"{self.request_line} returned an invalid response (status {self.status}; {why}): {self._excerpt}"
         )
 
-    def refused(self) -> PlatformUnreachable:
-        """For a status that nobody expects; the next question is asked when the service says so."""
+    def status_error(self) -> PlatformUnreachable:
+        """Return the exception to raise for an unexpected status, including any ``Retry-After`` delay."""
         retry_after = self.header("Retry-After")
         seconds = float(retry_after) if retry_after.isascii() and retry_after.isdecimal() else None
-        return PlatformUnreachable(f"{self.question} answered {self.status}: {self._shown}", seconds)
+        return PlatformUnreachable(f"{self.request_line} returned status {self.status}: {self._excerpt}", seconds)
 
     @property
-    def _shown(self) -> str:
-        rest = " ..." if len(self.body) > _SHOWN_BYTES else ""
-        return f"{self.body[:_SHOWN_BYTES]!r}{rest}"
+    def _excerpt(self) -> str:
+        rest = " ..." if len(self.body) > _EXCERPT_BYTES else ""
+        return f"{self.body[:_EXCERPT_BYTES]!r}{rest}"
 
 
 class MetadataClient:
-    """One metadata service.  No proxy is asked, and no redirection followed.
+    """An HTTP client for one metadata service. It uses no proxy and follows no redirects.
 
-    :param endpoint: scheme, host and port, as ``http://169.254.169.254``.
-    :param timeout_s: for an answer as a whole.
-    :param cloud: whose it is, for people.
+    :param endpoint: the scheme, host and port, such as ``http://169.254.169.254``.
+    :param timeout_s: the time limit for receiving a complete response.
+    :param cloud: the cloud provider's name, for error messages.
     """
 
     def __init__(self, reactor: Any, endpoint: str, timeout_s: float, cloud: str) -> None:
@@ -113,11 +113,11 @@ class MetadataClient:
         self._reactor = reactor
         self._timeout_s = timeout_s
         self._cloud = cloud
-        # A connection that was kept would be dead after the very absence that this is about.
+        # No persistent connections: they would be dead after the very pauses that the adapters announce.
         pool = HTTPConnectionPool(reactor, persistent=False)
         self._agent = Agent(reactor, connectTimeout=timeout_s, pool=pool)
 
-    async def ask(
+    async def request(
         self,
         method: str,
         path: str,
@@ -127,114 +127,111 @@ class MetadataClient:
         timeout_s: float | None = None,
         also: Collection[int] = (),
     ) -> MetadataResponse:
-        """Ask once.
+        """Send one request and return its response.
 
-        :param document: sent as JSON, if it is not None.
-        :param timeout_s: instead of the usual one, for a question that the service takes its time for.
-        :param also: statuses besides 200 that the caller knows what to make of.
-        :raises PlatformUnreachable: no answer in time, none that is whole, one that is too long, or another status.
+        :param document: the request body, sent as JSON unless it is None.
+        :param timeout_s: overrides the default timeout, for requests that the service is slow to answer.
+        :param also: statuses other than 200 that the caller handles itself.
+        :raises PlatformUnreachable: the request failed or timed out, or the response is truncated, is too large or has
+            an unexpected status.
         """
-        question = f"{method} {self.endpoint}{path}"
+        request_line = f"{method} {self.endpoint}{path}"
         address = self.endpoint + path + (f"?{urlencode(query)}" if query else "")
         within_s = self._timeout_s if timeout_s is None else timeout_s
 
         def too_slow(_result: object, _timeout_s: float) -> Failure:
             return Failure(
-                PlatformUnreachable(f"{question}: no answer within {format_duration(within_s)}; {self._advice}")
+                PlatformUnreachable(f"{request_line}: no response within {format_duration(within_s)}; {self._hint}")
             )
 
         sent: dict[str, Any] = {"json": document} if document is not None else {}  # None would be sent as null
-        exchange = Deferred.fromCoroutine(self._exchange(question, method, address, headers, sent))
+        exchange = Deferred.fromCoroutine(self._exchange(request_line, method, address, headers, sent))
         exchange.addTimeout(within_s, self._reactor, onTimeoutCancel=too_slow)
         try:
-            answer = await exchange
+            response = await exchange
         except (ConnectError, DNSLookupError, ResponseFailed, RequestTransmissionFailed) as error:
-            raise PlatformUnreachable(f"{question}: {_why(error)}; {self._advice}") from error
-        if answer.status != 200 and answer.status not in also:
-            raise answer.refused()
-        return answer
+            raise PlatformUnreachable(f"{request_line}: {_describe(error)}; {self._hint}") from error
+        if response.status != 200 and response.status not in also:
+            raise response.status_error()
+        return response
 
     async def _exchange(
-        self, question: str, method: str, address: str, headers: Mapping[str, str], sent: dict[str, Any]
+        self, request_line: str, method: str, address: str, headers: Mapping[str, str], sent: dict[str, Any]
     ) -> MetadataResponse:
-        response = await HTTPClient(self._agent).request(  # a new one each time, for it would collect cookies
+        response = await HTTPClient(self._agent).request(  # a new client each time, so that no cookies are kept
             method,
-            _Address.from_text(address),
+            _EncodedURL.from_text(address),
             headers=Headers({name: [value] for name, value in headers.items()}),
             allow_redirects=False,
             unbuffered=True,
             reactor=self._reactor,
             **sent,
         )
-        body = _Body(question)
+        body = _Body(request_line)
         response.deliverBody(body)
-        return MetadataResponse(question, response.code, response.headers, await body.whole)
+        return MetadataResponse(request_line, response.code, response.headers, await body.complete)
 
     @property
-    def _advice(self) -> str:
-        return f"is this a machine of {self._cloud}, and may it reach its metadata service?"
+    def _hint(self) -> str:
+        return f"is this machine running on {self._cloud}, and can it reach the metadata service?"
 
 
-def _why(error: Exception) -> str:
-    """An error of the connection, in words."""
+def _describe(error: Exception) -> str:
+    """Describe the underlying cause of a connection error."""
     while isinstance(error, (ResponseFailed, RequestTransmissionFailed)) and error.reasons:
         error = error.reasons[0].value
     return str(error) or type(error).__name__
 
 
-class _Address(URL):
-    """A URL in which everything is encoded already.
+class _EncodedURL(URL):
+    """A URL that is already fully encoded.
 
-    Encoded once more by hyperlink, the colons of an IPv6 address would be refused, as letters of a name.
+    If hyperlink encoded it again, it would treat an IPv6 address as a host name and reject the colons.
     """
 
-    def to_uri(self) -> _Address:
-        """Itself."""
+    def to_uri(self) -> _EncodedURL:
         return self
 
 
 class _Body(Protocol):
-    """Gathers a body up to a bound.
+    """A protocol that collects a response body of at most :data:`BODY_BYTES_MAX` bytes.
 
-    Unlike with :func:`treq.collect`, whoever gives up waiting closes the connection, even one on which nothing
-    comes any more.
+    Unlike with :func:`treq.collect`, cancelling the result closes the connection, even if no more data arrives.
     """
 
-    def __init__(self, question: str) -> None:
-        self.whole: Deferred[bytes] = Deferred(self._cut)
-        self._question = question
+    def __init__(self, request_line: str) -> None:
+        self.complete: Deferred[bytes] = Deferred(self._disconnect)
+        self._question = request_line
         self._parts: list[bytes] = []
         self._size_bytes = 0
 
     def dataReceived(self, data: bytes) -> None:
-        """A part."""
         self._parts.append(data)
         self._size_bytes += len(data)
-        if self._size_bytes > BODY_BYTES_MAX and not self.whole.called:
+        if self._size_bytes > BODY_BYTES_MAX and not self.complete.called:
             self._parts.clear()
-            more = PlatformUnreachable(f"{self._question} answered more than {format_size(BODY_BYTES_MAX)}")
-            self._cut(self.whole)
-            self.whole.errback(more)
+            more = PlatformUnreachable(f"{self._question} returned more than {format_size(BODY_BYTES_MAX)}")
+            self._disconnect(self.complete)
+            self.complete.errback(more)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The end, or what came instead of it."""
-        if self.whole.called:
+        if self.complete.called:
             return
         if reason.check(ResponseDone, PotentialDataLoss):
-            self.whole.callback(b"".join(self._parts))
+            self.complete.callback(b"".join(self._parts))
         else:
-            self.whole.errback(reason)
+            self.complete.errback(reason)
 
-    def _cut(self, _whole: Deferred[bytes]) -> None:
+    def _disconnect(self, _whole: Deferred[bytes]) -> None:
         if self.transport is not None:
             self.transport.loseConnection()
 
 
 class ItemParser(Generic[Document]):
-    """Reads the items of a list one by one: what cannot be understood is logged once, and hides no other.
+    """A parser for list items that skips invalid ones, and logs each of them once.
 
-    :param read: makes one of its JSON; raises ValueError.
-    :param what: they are, for people.
+    :param read: parses one item from JSON, and raises ValueError if it is invalid.
+    :param what: a name for the items, used in the log.
     """
 
     def __init__(self, read: Callable[[msgspec.Raw], Document], what: str) -> None:
@@ -243,7 +240,7 @@ class ItemParser(Generic[Document]):
         self._unreadable: frozenset[str] = frozenset()
 
     def read(self, items: Iterable[msgspec.Raw]) -> list[Document]:
-        """Those that can be understood."""
+        """Parse the items and return the valid ones."""
         documents: list[Document] = []
         unreadable: dict[str, str] = {}
         for item in items:
@@ -252,26 +249,27 @@ class ItemParser(Generic[Document]):
             except (ValueError, RecursionError) as error:  # msgspec's own errors are ValueErrors
                 unreadable[repr(bytes(item)[:_ITEM_BYTES])] = str(error)
         for shown in unreadable.keys() - self._unreadable:
-            log.warn("{what} {item} is passed over: {why}", what=self._what, item=shown, why=unreadable[shown])
+            log.warn("ignoring invalid {what} {item}: {why}", what=self._what, item=shown, why=unreadable[shown])
         self._unreadable = frozenset(unreadable)
         return documents
 
 
-def read_item(item: msgspec.Raw, form: type[Document]) -> Document:
-    """An item of a list as JSON of a form; a field that is null counts as left out.
+def read_item(item: msgspec.Raw, schema: type[Document]) -> Document:
+    """Decode a JSON list item as the type ``schema``, treating null fields as missing.
 
-    :raises ValueError: it is none.
+    :raises ValueError: the item does not match the type.
     """
     fields = msgspec.json.decode(item)
     if isinstance(fields, dict):
         fields = {name: value for name, value in fields.items() if value is not None}
-    return msgspec.convert(fields, form, strict=False)
+    return msgspec.convert(fields, schema, strict=False)
 
 
 def parse_time(text: str) -> float | None:
-    """A time as clouds write it, in seconds since 1970; None for what is none.
+    """Convert a cloud provider's timestamp to Unix time. Return None if it is invalid.
 
-    ``Mon, 19 Sep 2016 18:29:47 GMT``, the same without the day of the week, or ``2016-09-19T18:29:47Z``.
+    The accepted formats are ``Mon, 19 Sep 2016 18:29:47 GMT``, with or without the weekday, and
+    ``2016-09-19T18:29:47Z``.
     """
     if len(text) > _TIME_CHARS_MAX:
         return None
@@ -284,36 +282,36 @@ def parse_time(text: str) -> float | None:
     return None
 
 
-class Appointments:
-    """Calls that are due at some time, each by its name."""
+class NamedTimers:
+    """A set of delayed calls, each of which can be replaced or cancelled by name."""
 
     def __init__(self, reactor: Any) -> None:
         self._reactor = reactor
         self._calls: dict[str, IDelayedCall] = {}
         self._closed = False
 
-    def make(self, name: str, delay_s: float, call: Callable[[], None]) -> None:
-        """Call after ``delay_s``, instead of what was to be called under this name; at once if it is not positive."""
-        self.drop(name)
+    def schedule(self, name: str, delay_s: float, call: Callable[[], None]) -> None:
+        """Run ``call`` after ``delay_s``, or now if that is not positive. Replace any pending call with this name."""
+        self.cancel(name)
         if self._closed:
             return
         if delay_s > 0:
-            self._calls[name] = self._reactor.callLater(delay_s, self._keep, name, call)
+            self._calls[name] = self._reactor.callLater(delay_s, self._fire, name, call)
         else:
             call()
 
-    def drop(self, name: str) -> None:
-        """Forget it, if there is such an appointment."""
+    def cancel(self, name: str) -> None:
+        """Cancel the pending call with this name, if there is one."""
         call = self._calls.pop(name, None)
         if call is not None:
             call.cancel()
 
     def close(self) -> None:
-        """Forget all, and take no more."""
+        """Cancel all pending calls, and ignore any that are scheduled later."""
         self._closed = True
         for name in list(self._calls):
-            self.drop(name)
+            self.cancel(name)
 
-    def _keep(self, name: str, call: Callable[[], None]) -> None:
+    def _fire(self, name: str, call: Callable[[], None]) -> None:
         del self._calls[name]
         call()

@@ -1,7 +1,7 @@
-"""Any program that prints what happens to this node, a line of JSON an event.
+"""The ``command`` adapter: runs a program that reports VM changes as JSON lines on its stdout.
 
-``{"event": "begin", "id": "backup-7", "kind": "snapshot", "holdable": true, "hold": "10s"}`` and so on; on its standard
-input the program is told ``{"event": "go", "id": "backup-7", "confirmed": true, "unsafe": ""}``.
+The program prints lines such as ``{"event": "begin", "id": "backup-7", "kind": "snapshot", "holdable": true, "hold":
+"10s"}``. On its stdin it receives lines such as ``{"event": "go", "id": "backup-7", "confirmed": true, "unsafe": ""}``.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from txvbcast.config import CHANGE_KINDS
 from txvbcast.config.units import parse_duration
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeSink
 
-#: The longest line that is read.
+#: Maximum length of a line of the program's output.
 LINE_BYTES_MAX: Final = 64 * 1024
 
-#: A program that has run so long is taken to have started well, even if it has nothing to say.
+#: Seconds after which a running program counts as started, even if it has printed nothing.
 STARTED_S: Final = 1.0
 
-#: So many different complaints about lines are made; a program that finds more ways to go wrong is known by then.
-COMPLAINTS_MAX: Final = 100
+#: Maximum number of distinct errors reported for invalid lines. More would add no information.
+LINE_ERRORS_MAX: Final = 100
 
 _Id = Annotated[str, msgspec.Meta(min_length=1, max_length=200)]
 _Text = Annotated[str, msgspec.Meta(max_length=1000)]
@@ -61,14 +61,14 @@ class _End(msgspec.Struct, frozen=True, tag_field="event", tag="end", forbid_unk
 _events: msgspec.json.Decoder[_Begin | _Update | _End] = msgspec.json.Decoder(Union[_Begin, _Update, _End])
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-    """The adapter.
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
 
-    :raises ValueError: an option cannot be used.
+    :raises ValueError: an option is unknown or invalid.
     """
     read = AdapterOptions(options)
     adapter = CommandAdapter(
-        surroundings,
+        context,
         argv=read.texts("argv"),
         events_per_s=read.number("events_per_s", 100, least=1, most=10_000),
         stop_s=read.duration_s("stop", "5s"),
@@ -79,28 +79,28 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
 @implementer(IChangeAdapter)
 class CommandAdapter:
-    """Runs the program, and runs it again when it ends.
+    """An adapter that runs a program, and restarts it with backoff whenever it exits.
 
     :param argv: the program and its arguments.
-    :param events_per_s: what it prints beyond that is read later; a full pipe then holds the program up.
-    :param stop_s: from SIGTERM to SIGKILL.
-    :raises ValueError: ``argv`` names no program.
+    :param events_per_s: the rate limit for lines. Excess lines are read later, so a full pipe blocks the program.
+    :param stop_s: the time between SIGTERM and SIGKILL when the adapter stops.
+    :raises ValueError: ``argv`` is empty or contains a NUL character.
     """
 
     kinds = CHANGE_KINDS
 
-    def __init__(self, surroundings: AdapterContext, argv: tuple[str, ...], events_per_s: int, stop_s: float) -> None:
+    def __init__(self, context: AdapterContext, argv: tuple[str, ...], events_per_s: int, stop_s: float) -> None:
         if not argv or any("\0" in word for word in argv):
-            raise ValueError("argv: it must be given: a list of a program and its arguments")
-        self._reactor = surroundings.reactor
-        self._members = surroundings.members
+            raise ValueError("argv: a value is required; expected a list of the program and its arguments")
+        self._reactor = context.reactor
+        self._members = context.members
         self._argv = argv
         self._events_per_s = events_per_s
         self._stop_s = stop_s
         self._failures = 0
-        self._is_heard = False
-        self._complaints: set[str] = set()
-        self._run: _Run | None = None
+        self._is_connected = False
+        self._reported_errors: set[str] = set()
+        self._process: _Process | None = None
         self._next: IDelayedCall | None = None
 
     def start(self, sink: IChangeSink) -> None:
@@ -109,57 +109,58 @@ class CommandAdapter:
         self._start_program()
 
     def stop(self) -> Deferred[None] | None:
-        """End the program."""
+        """Terminate the program, and cancel any pending restart."""
         if self._next is not None and self._next.active():
             self._next.cancel()
-        if self._run is None:
+        if self._process is None:
             return None
-        return self._run.stop(self._stop_s)
+        return self._process.stop(self._stop_s)
 
     def _start_program(self) -> None:
-        self._run = _Run(self._reactor, self._argv, self._events_per_s, self)
+        self._process = _Process(self._reactor, self._argv, self._events_per_s, self)
         try:
-            self._run.start()
+            self._process.start()
         except PlatformUnreachable as error:
             self.on_end(str(error))
             return
-        # It may have been another run that began them: this one says which of them are over.
-        self._run.tell({"event": "under_way", "ids": self._sink.in_progress()})
+        # Send the changes that an earlier process began, so that this one can end those that are over.
+        self._process.send({"event": "under_way", "ids": self._sink.in_progress()})
 
-    # --- what the run says ---------------------------------------------------------------
+    # --- callbacks from the process ------------------------------------------------------
 
     def on_started(self) -> None:
-        """The program runs, and is understood."""
+        """Report the adapter as connected, because the program has started or printed a valid line."""
         self._failures = 0
-        if not self._is_heard:
-            self._is_heard = True
+        if not self._is_connected:
+            self._is_connected = True
             self._sink.connected(f"the program {self._argv[0]}")
 
     def on_line(self, line: bytes) -> None:
-        """It has printed a line."""
+        """Process one line of the program's output."""
         try:
             self._apply(_events.decode(line))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
-            self._complain(f"it has printed {line[:80]!r}: {error}", str(error))
+            # txvbcast.api.http.redaction matches this wording, to keep the line out of support bundles.
+            self._report_invalid_line(f"it has printed the invalid line {line[:80]!r}: {error}", str(error))
         else:
             self.on_started()
 
     def on_end(self, problem: str) -> None:
-        """It has ended, or was ended: run it again after a while."""
-        self._run = None
-        self._is_heard = False
+        """Report that the program has exited or was killed, and schedule a restart."""
+        self._process = None
+        self._is_connected = False
         self._next = self._reactor.callLater(back_off_s(self._failures), self._start_program)
         self._failures += 1
         self._sink.lost(f"the program {self._argv[0]}: {problem}")
 
     def _apply(self, event: _Begin | _Update | _End) -> None:
-        """Pass it on.
+        """Pass an event to the sink.
 
-        :raises ValueError: it does not make sense.
+        :raises ValueError: the event is invalid.
         """
         if isinstance(event, _Begin):
-            go = self._begin(event)
-            go.addCallback(self._on_go, event.id)
+            clearance = self._begin(event)
+            clearance.addCallback(self._on_clearance, event.id)
         elif isinstance(event, _Update):
             self._sink.update(event.id, event.facts, event.sequence)
         else:
@@ -171,25 +172,27 @@ class CommandAdapter:
         if event.member is not None and event.member not in self._members:
             raise ValueError(f"member: expected one of {', '.join(self._members)}, got {event.member!r}")
         if event.hold is not None and not event.holdable:
-            raise ValueError("hold: only what is holdable can be held")
+            raise ValueError("hold: allowed only if holdable is true")
         hold_s = None if event.hold is None else parse_duration(event.hold)
         member = None if event.member is None else self._members[event.member]
         return self._sink.begin(event.kind, event.facts, event.id, event.holdable, event.sequence, hold_s, member)
 
-    def _on_go(self, go: Clearance, source_id: str) -> None:
-        if self._run is not None:
-            self._run.tell({"event": "go", "id": source_id, "confirmed": go.confirmed, "unsafe": go.unsafe})
+    def _on_clearance(self, clearance: Clearance, source_id: str) -> None:
+        if self._process is not None:
+            self._process.send(
+                {"event": "go", "id": source_id, "confirmed": clearance.confirmed, "unsafe": clearance.unsafe}
+            )
 
-    def _complain(self, problem: str, rule: str) -> None:
-        """Say what is wrong with a line, once for each rule that is broken."""
-        if rule not in self._complaints and len(self._complaints) < COMPLAINTS_MAX:
-            self._complaints.add(rule)
-            self._is_heard = False
+    def _report_invalid_line(self, problem: str, rule: str) -> None:
+        """Report an invalid line, once for each distinct error."""
+        if rule not in self._reported_errors and len(self._reported_errors) < LINE_ERRORS_MAX:
+            self._reported_errors.add(rule)
+            self._is_connected = False
             self._sink.lost(f"the program {self._argv[0]}: {problem}")
 
 
-class _Run:
-    """One run of the program: its lines, at the rate at which they may come."""
+class _Process:
+    """One process of the program, whose output is split into lines and rate-limited."""
 
     def __init__(self, reactor: Any, argv: tuple[str, ...], events_per_s: int, adapter: CommandAdapter) -> None:
         self._reactor = reactor
@@ -205,36 +208,36 @@ class _Run:
         self._is_stopped = False
 
     def start(self) -> None:
-        """Run the program.
+        """Start the program.
 
-        :raises PlatformUnreachable: it cannot be run.
+        :raises PlatformUnreachable: the program cannot be run.
         """
         self._child.start()
         self._child.ended().addCallback(self._on_exit)
         self._started = self._reactor.callLater(STARTED_S, self._adapter.on_started)
 
     def stop(self, stop_s: float) -> Deferred[None]:
-        """End it; nothing more is heard of it."""
+        """Terminate the program, and ignore any further output."""
         self._is_stopped = True
         self._cancel_timers()
         return self._child.stop(stop_s).addCallback(lambda _: None)
 
-    def tell(self, document: Mapping[str, object]) -> None:
-        """Put a line on its standard input."""
+    def send(self, document: Mapping[str, object]) -> None:
+        """Write a JSON line to the program's stdin."""
         self._child.write(msgspec.json.encode(document) + b"\n")
 
     def _on_full(self) -> None:
-        self._fail("it does not read its standard input; it was ended")
+        self._fail("killed because it does not read its standard input")
 
     def _on_output(self, data: bytes) -> None:
         self._buffer += data
-        self._take()
+        self._process_lines()
 
-    def _take(self) -> None:
+    def _process_lines(self) -> None:
         while self._left and not self._problem and not self._is_stopped:
             line, newline, rest = self._buffer.partition(b"\n")
             if len(line) > LINE_BYTES_MAX:
-                self._fail(f"it has printed a line of more than {LINE_BYTES_MAX} bytes; it was ended")
+                self._fail(f"killed because it printed a line of more than {LINE_BYTES_MAX} bytes")
                 return
             if not newline:
                 break
@@ -255,7 +258,7 @@ class _Run:
         self._window = None
         self._left = self._events_per_s
         self._child.resume()
-        self._take()
+        self._process_lines()
 
     def _fail(self, problem: str) -> None:
         if not self._problem:
@@ -264,10 +267,10 @@ class _Run:
 
     def _on_exit(self, exit: ExitStatus) -> None:
         self._exit = exit
-        self._take()
+        self._process_lines()
 
     def _finish_if_over(self) -> None:
-        """Once it has ended, and its last line was read."""
+        """Report the exit, if the program has exited. Call this only when all complete lines have been processed."""
         if self._exit is not None and not self._is_stopped:
             self._cancel_timers()
             self._adapter.on_end(self._problem or str(self._exit))

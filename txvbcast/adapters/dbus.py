@@ -1,7 +1,7 @@
-"""A connection to a D-Bus message bus, from Twisted's reactor, with file descriptors.
+"""A D-Bus client connection for Twisted that can receive file descriptors.
 
-Jeepney writes and reads the messages; Twisted's UNIX sockets carry them and hand over the descriptors.
-The bus has checked every message that it forwards; what a bus could not say ends the connection.
+Jeepney serializes and parses the messages, and Twisted's UNIX sockets carry them and the descriptors. A bus validates
+every message that it forwards, so any malformed input closes the connection.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from zope.interface import implementer
 
 from txvbcast.adapters.polling import PlatformUnreachable
 
-#: The largest message that is read; those that an adapter wants are a few kilobytes.
+#: Maximum size of an incoming message. The messages that adapters need are a few kilobytes.
 MESSAGE_BYTES_MAX: Final = 1024 * 1024
 
-#: The longest path that a UNIX socket can have on Linux.
+#: Maximum length of a UNIX socket path on Linux.
 PATH_BYTES_MAX: Final = 107
 
-#: The bus itself, as an object on the bus.
+#: The address of the bus daemon's own object.
 BUS: Final = DBusAddress("/org/freedesktop/DBus", "org.freedesktop.DBus", "org.freedesktop.DBus")
 
-# What the parser raises for bytes that are not D-Bus messages.
+# The exceptions that Jeepney's parser raises for malformed input.
 _MALFORMED: Final = (ValueError, LookupError, TypeError, AssertionError, RecursionError, struct.error)
 
 
 class BusError(PlatformUnreachable):
-    """A call was answered by an error; ``name`` is D-Bus's name for it."""
+    """An error reply to a method call. ``name`` is the D-Bus error name."""
 
     def __init__(self, name: str, text: str) -> None:
         super().__init__(f"{name}: {text}")
@@ -47,9 +47,9 @@ class BusError(PlatformUnreachable):
 
 
 def socket_path(address: str) -> str:
-    """Where the bus at a D-Bus ``address`` such as ``unix:path=/run/dbus/system_bus_socket`` listens.
+    """Return the socket path in a D-Bus address such as ``unix:path=/run/dbus/system_bus_socket``.
 
-    :raises ValueError: it is not an address of a UNIX socket.
+    :raises ValueError: the address is not a valid UNIX socket address.
     """
     try:
         path: str = next(get_connectable_addresses(address))
@@ -62,11 +62,11 @@ def socket_path(address: str) -> str:
 
 @implementer(IFileDescriptorReceiver)
 class Bus(Protocol):
-    """One connection, from the greeting on.
+    """A connection to a message bus, including the authentication handshake.
 
-    :param on_signal: told of every signal.
-    :param on_lost: told once, why the connection has ended.
-    :ivar ready: fires when the bus has said Hello, or fails with :class:`PlatformUnreachable`.
+    :param on_signal: called with each signal.
+    :param on_lost: called once, with the reason, when the connection ends.
+    :ivar ready: fires when the bus has replied to ``Hello``, or fails with :class:`PlatformUnreachable`.
     """
 
     transport: Any
@@ -85,47 +85,47 @@ class Bus(Protocol):
     # --- calls ---------------------------------------------------------------------------
 
     def call(self, address: DBusAddress, method: str, signature: str | None = None, *body: object) -> Deferred[Message]:
-        """Call a method; fires with the reply, or fails with :class:`BusError` or another :class:`PlatformUnreachable`.
+        """Call a method and return a Deferred of the reply.
 
-        A reply to a call that was cancelled is dropped.
+        The Deferred fails with :class:`BusError` or another :class:`PlatformUnreachable`. If it is cancelled, the reply
+        is dropped.
         """
         serial = next(self._serials)
-        answer: Deferred[Message] = Deferred(lambda _: self._forget(serial))
-        self._calls[serial] = answer
+        reply: Deferred[Message] = Deferred(lambda _: self._forget(serial))
+        self._calls[serial] = reply
         self.transport.write(new_method_call(address, method, signature, body).serialise(serial=serial))
-        return answer
+        return reply
 
     def _forget(self, serial: int) -> None:
         del self._calls[serial]
 
     def close(self, problem: str) -> None:
-        """End it."""
+        """Abort the connection, with ``problem`` as the reason."""
         self._problem = self._problem or problem
         self.transport.abortConnection()
 
-    # --- what comes in -------------------------------------------------------------------
+    # --- incoming data -------------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Say who we are; the kernel says the same to the bus."""
+        """Start authenticating with this process's user ID, which the bus verifies with the kernel."""
         self.transport.write(self._authenticator.data_to_send())
 
     def fileDescriptorReceived(self, descriptor: int) -> None:
-        """It belongs to a message of which the first bytes come next."""
+        """Keep a received descriptor for the message whose bytes arrive next."""
         os.set_inheritable(descriptor, False)
         self._descriptors.append(FileDescriptor(descriptor))
 
     def dataReceived(self, data: bytes) -> None:
-        """Part of the greeting, or of messages."""
         if self._authenticator.authenticated:
             self._read(data)
         else:
-            self._greet(data)
+            self._authenticate(data)
 
-    def _greet(self, data: bytes) -> None:
+    def _authenticate(self, data: bytes) -> None:
         try:
             self._authenticator.feed(data)
         except AuthenticationError as error:
-            self.close(f"it does not let this node in: {error}")
+            self.close(f"the bus rejected this node: {error}")
             return
         if not self._authenticator.authenticated:
             self.transport.write(self._authenticator.data_to_send())
@@ -143,10 +143,10 @@ class Bus(Protocol):
         try:
             message: Message | None = self._parser.get_next_message()
         except _MALFORMED as error:
-            self.close(f"it does not speak D-Bus: {error!r}")
+            self.close(f"received invalid D-Bus data: {error!r}")
             return None
         if (self._parser.next_msg_size or 0) > MESSAGE_BYTES_MAX:
-            self.close(f"it sends a message of {self._parser.next_msg_size} bytes; {MESSAGE_BYTES_MAX} are accepted")
+            self.close(f"received a message of {self._parser.next_msg_size} bytes; the limit is {MESSAGE_BYTES_MAX}")
         return message
 
     def _on_message(self, message: Message) -> None:
@@ -154,32 +154,32 @@ class Bus(Protocol):
         if kind is MessageType.signal:
             self._on_signal(message)
             return
-        answer = self._calls.pop(fields.get(HeaderFields.reply_serial, 0), None)
-        if answer is None:
-            return  # a call to this node, which has nothing to call, or a reply that is no longer waited for
+        reply = self._calls.pop(fields.get(HeaderFields.reply_serial, 0), None)
+        if reply is None:
+            return  # a method call (this node exports none), or a reply to a cancelled call
         if kind is MessageType.error:
             text = message.body[0] if message.body else ""
-            answer.errback(BusError(str(fields.get(HeaderFields.error_name)), str(text)))
+            reply.errback(BusError(str(fields.get(HeaderFields.error_name)), str(text)))
         else:
-            answer.callback(message)
+            reply.callback(message)
 
     def connectionLost(self, reason: Failure) -> None:  # type: ignore[override]
-        """It has ended: so has everything that was asked."""
-        problem = self._problem or f"the connection has ended: {reason.getErrorMessage()}"
+        """Fail all outstanding calls and report why the connection ended."""
+        problem = self._problem or f"connection closed: {reason.getErrorMessage()}"
         calls, self._calls = self._calls, {}
-        for answer in calls.values():
-            answer.errback(PlatformUnreachable(problem))
+        for reply in calls.values():
+            reply.errback(PlatformUnreachable(problem))
         if not self.ready.called:
             self.ready.errback(PlatformUnreachable(problem))
         self._on_lost(problem)
 
 
 def sender(message: Message) -> str:
-    """The unique name of whoever sent it; the bus vouches for it."""
+    """Return the unique bus name of a message's sender, which the bus guarantees to be genuine."""
     return str(message.header.fields.get(HeaderFields.sender, ""))
 
 
 def member(message: Message) -> tuple[str, str]:
-    """The interface and the name of a signal."""
+    """Return the interface and the name of a signal."""
     fields: dict[Any, Any] = message.header.fields
     return str(fields.get(HeaderFields.interface, "")), str(fields.get(HeaderFields.member, ""))

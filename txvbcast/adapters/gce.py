@@ -1,7 +1,7 @@
-"""Compute Engine's metadata: a machine hears of its migration, its termination or its preemption by long polls.
+"""The ``gce`` adapter: long-polls Compute Engine metadata for live migrations, terminations and preemptions.
 
-Wire facts: Google's pages "Query metadata server for maintenance event notices", "Handle GPU host maintenance events",
-"Monitor and plan for a host maintenance event", "Create and use Spot VMs" and "View and query VM metadata".
+The protocol follows Google's pages "Query metadata server for maintenance event notices", "Handle GPU host maintenance
+events", "Monitor and plan for a host maintenance event", "Create and use Spot VMs" and "View and query VM metadata".
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 from zope.interface import implementer
 
-from txvbcast.adapters.cloud_metadata import Appointments, MetadataClient, MetadataResponse, parse_time
+from txvbcast.adapters.cloud_metadata import MetadataClient, MetadataResponse, NamedTimers, parse_time
 from txvbcast.adapters.options import AdapterOptions
 from txvbcast.adapters.polling import PlatformUnreachable, Poller
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
@@ -30,43 +30,45 @@ PATH: Final = f"{_INSTANCE}/maintenance-event"
 PREEMPTED_PATH: Final = f"{_INSTANCE}/preempted"
 UPCOMING_PATH: Final = f"{_INSTANCE}/upcoming-maintenance"
 _HEADERS: Final = {"Metadata-Flavor": "Google"}
-#: No ETag is equal to it, so that the present value is told at once.
+#: An ETag that never matches, so that the service returns the current value immediately.
 NO_ETAG: Final = "0"
 ETAG_CHARS_MAX: Final = 200
-#: During maintenance the service answers 503, and is asked again after this long.
+#: Retry delay after a 503, which the service returns during maintenance.
 UNAVAILABLE_S: Final = 1.0
-#: Between two long polls; only a service that does not wait makes it felt.
+#: Delay between long polls. It matters only if the service responds without waiting.
 PAUSE_S: Final = 0.1
 
 NONE: Final = "NONE"
-#: What each value of ``maintenance-event`` is to the cluster.
+#: The kind of VM change for each value of ``maintenance-event``.
 KINDS: Final[Mapping[str, str]] = {
     "MIGRATE_ON_HOST_MAINTENANCE": "migrate_out",
     "TERMINATE_ON_HOST_MAINTENANCE": "redeploy",
     "SHUTDOWN_ON_HOST_MAINTENANCE": "redeploy",  # its name in older documentation
 }
 
-#: The values of ``preempted``: a machine that is preempted is stopped within half a minute.
+#: The values of ``preempted``. A preempted VM is stopped within 30 seconds.
 PREEMPTED: Final = "TRUE"
 NOT_PREEMPTED: Final = "FALSE"
 PREEMPTION_NOTICE_S: Final = 30.0
 
-#: A machine with a GPU hears of its termination so long ahead, others a minute; the notice does not say which.
+#: The notice that a VM with a GPU gets before termination. Other VMs get a minute, and the notice does not say which
+#: applies.
 TERMINATION_NOTICE_S: Final = 3600.0
 
 
 class UpcomingMaintenance(msgspec.Struct, frozen=True):
-    """``upcoming-maintenance``, which some types of machine have: no maintenance begins before its window."""
+    """The content of ``upcoming-maintenance``, which some machine types have. Maintenance never precedes the window."""
 
     window_start_time: str = ""
 
 
 @attrs.frozen
-class _Course:
-    """How a kind of maintenance goes.
+class _Timing:
+    """The timing of one kind of maintenance.
 
-    :ivar notice_s: from the platform's word to the maintenance, at most; length_s: from there to its end, at most.
-    :ivar wait_s: from the platform's word to the announcement; at once if it is not positive.
+    :ivar notice_s: the maximum time from the notice to the start of the maintenance.
+    :ivar length_s: the maximum duration of the maintenance.
+    :ivar wait_s: the time from the notice to the announcement. If not positive, the announcement is immediate.
     """
 
     notice_s: float
@@ -80,13 +82,13 @@ class _Settings:
     wait_s: int
     timeout_s: float
     lead_s: float
-    courses: Mapping[str, _Course]
+    timings: Mapping[str, _Timing]
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-    """The factory's ``make``.
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
 
-    :raises ValueError: an option that is unknown or makes no sense.
+    :raises ValueError: an option is unknown or invalid.
     """
     given = AdapterOptions(options)
     endpoint = given.url("endpoint", ENDPOINT)
@@ -95,22 +97,22 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
     lead_s = given.duration_s("lead", "60s")
     migration_s = given.duration_s("migration_notice", "60s")
     termination_s = given.duration_s("termination_notice", f"{TERMINATION_NOTICE_S:g}s")
-    # Only an operator knows that the notice is as long as that; nobody having said so, it may be a minute.
+    # Delay the announcement only if the operator has configured the notice. Otherwise it may be just a minute.
     known_s = termination_s if "termination_notice" in options else 0.0
-    courses = {
-        "migrate_out": _Course(migration_s, given.duration_s("migration_length", "60s"), migration_s - lead_s),
-        "redeploy": _Course(termination_s, given.duration_s("termination_length", "5m"), known_s - lead_s),
+    timings = {
+        "migrate_out": _Timing(migration_s, given.duration_s("migration_length", "60s"), migration_s - lead_s),
+        "redeploy": _Timing(termination_s, given.duration_s("termination_length", "5m"), known_s - lead_s),
     }
     given.finish()
-    return GceAdapter(_Settings(endpoint, wait_s, timeout_s, lead_s, courses), surroundings)
+    return GceAdapter(_Settings(endpoint, wait_s, timeout_s, lead_s, timings), context)
 
 
 class _Watch:
-    """Long polls of one value.
+    """A long-polling loop for one metadata value.
 
-    :param heard: awaited with each answer, 404 among them, and its ETag.
-    :param unavailable: called when the service says that it is being maintained itself.
-    :param told: called with the path and what is wrong, or nothing when all is well.
+    :param on_response: awaited with each response (including a 404) and its ETag.
+    :param unavailable: called when the service returns 503 because it is under maintenance itself.
+    :param on_result: called after each poll with the path and the problem, which is empty on success.
     """
 
     def __init__(
@@ -119,77 +121,80 @@ class _Watch:
         metadata: MetadataClient,
         settings: _Settings,
         path: str,
-        heard: Callable[[MetadataResponse, str], Awaitable[None]],
+        on_response: Callable[[MetadataResponse, str], Awaitable[None]],
         unavailable: Callable[[], None],
-        told: Callable[[str, str], None],
+        on_result: Callable[[str, str], None],
     ) -> None:
         self._metadata = metadata
         self._settings = settings
         self._path = path
-        self._heard = heard
+        self._on_response = on_response
         self._unavailable = unavailable
-        self._told = told
+        self._on_result = on_result
         self._etag = NO_ETAG
-        # Each question has its own time limit, which is met first.
+        # Each request has its own timeout, which expires before this one.
         poll_s = settings.wait_s + 2 * settings.timeout_s + 1.0
-        self._poller = Poller(reactor, self._poll, PAUSE_S, poll_s, partial(told, path))
+        self._poller = Poller(reactor, self._poll, PAUSE_S, poll_s, partial(on_result, path))
 
     def start(self) -> None:
-        """Ask for the present value, now."""
+        """Start polling, beginning with the current value."""
         self._poller.start()
 
     def stop(self) -> None:
-        """Ask no more."""
         self._poller.stop()
 
     async def _poll(self) -> None:
         try:
-            answer = await self._ask()
+            response = await self._fetch()
         except PlatformUnreachable:
-            self._etag = NO_ETAG  # after silence the present value is asked for, whatever it was
+            self._etag = NO_ETAG  # after a failure, fetch the current value without waiting for a change
             raise
-        etag = answer.header("ETag")[:ETAG_CHARS_MAX] or NO_ETAG
-        await self._heard(answer, etag)
+        etag = response.header("ETag")[:ETAG_CHARS_MAX] or NO_ETAG
+        await self._on_response(response, etag)
         self._etag = etag
-        self._told(self._path, "")
+        self._on_result(self._path, "")
 
-    async def _ask(self) -> MetadataResponse:
+    async def _fetch(self) -> MetadataResponse:
         wait_s = self._settings.wait_s
         query = {"wait_for_change": "true", "last_etag": self._etag, "timeout_sec": str(wait_s)}
         timeout_s = self._settings.timeout_s if self._etag == NO_ETAG else wait_s + self._settings.timeout_s
-        answer = await self._metadata.ask("GET", self._path, _HEADERS, query, timeout_s=timeout_s, also=(404, 503))
-        if answer.status == 503:
+        response = await self._metadata.request(
+            "GET", self._path, _HEADERS, query, timeout_s=timeout_s, also=(404, 503)
+        )
+        if response.status == 503:
             self._unavailable()
-            refused = answer.refused()
+            refused = response.status_error()
             raise PlatformUnreachable(str(refused), refused.retry_after_s or UNAVAILABLE_S)
-        if answer.status == 200 and answer.header("Metadata-Flavor") != "Google":
-            raise answer.misunderstood("it is not Google's metadata server")
-        return answer
+        if response.status == 200 and response.header("Metadata-Flavor") != "Google":
+            raise response.invalid_error("not from Google's metadata server")
+        return response
 
 
 @implementer(IChangeAdapter)
 class GceAdapter:
-    """Tells of maintenance from (about) the platform's word until the platform takes it back, and of a preemption."""
+    """An adapter that reports preemptions, and host maintenance from about its notice until the notice is cleared."""
 
     kinds = ("migrate_out", "redeploy")
 
-    def __init__(self, settings: _Settings, surroundings: AdapterContext) -> None:
+    def __init__(self, settings: _Settings, context: AdapterContext) -> None:
         self._settings = settings
-        self._reactor = surroundings.reactor
-        self._metadata = MetadataClient(surroundings.reactor, settings.endpoint, settings.timeout_s, "Google Cloud")
-        self._appointments = Appointments(surroundings.reactor)
+        self._reactor = context.reactor
+        self._metadata = MetadataClient(context.reactor, settings.endpoint, settings.timeout_s, "Google Cloud")
+        self._timers = NamedTimers(context.reactor)
         self._watches: list[_Watch] = []
         self._problems: dict[str, str] = {}
         self._value = NONE
         self._source_id = ""
-        self._said_s = 0.0
+        self._noticed_s = 0.0
         self._window_s = 0.0
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        for path, heard in ((PATH, self._on_maintenance), (PREEMPTED_PATH, self._on_preempted)):
-            watch = _Watch(self._reactor, self._metadata, self._settings, path, heard, self._announce, self._tell)
+        for path, on_response in ((PATH, self._on_maintenance), (PREEMPTED_PATH, self._on_preempted)):
+            watch = _Watch(
+                self._reactor, self._metadata, self._settings, path, on_response, self._announce, self._report_result
+            )
             self._watches.append(watch)
             watch.start()
 
@@ -197,10 +202,10 @@ class GceAdapter:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`."""
         for watch in self._watches:
             watch.stop()
-        self._appointments.close()
+        self._timers.close()
 
-    def _tell(self, path: str, problem: str) -> None:
-        """The platform is heard when both values are."""
+    def _report_result(self, path: str, problem: str) -> None:
+        """Report a poll's result to the sink. The adapter is connected only while both watches succeed."""
         if problem:
             self._problems[path] = problem
             self._sink.lost(problem)
@@ -211,62 +216,62 @@ class GceAdapter:
 
     # --- maintenance -------------------------------------------------------------------------
 
-    async def _on_maintenance(self, answer: MetadataResponse, etag: str) -> None:
-        if answer.status == 404:
-            raise answer.refused()
-        value = answer.text()
+    async def _on_maintenance(self, response: MetadataResponse, etag: str) -> None:
+        if response.status == 404:
+            raise response.status_error()
+        value = response.text()
         if value != NONE and value not in KINDS:
-            raise answer.misunderstood("no value of maintenance-event")
+            raise response.invalid_error("unknown value of maintenance-event")
         is_termination = value != NONE and KINDS[value] == "redeploy"
-        self._window_s = await self._ask_window() if is_termination else 0.0
+        self._window_s = await self._fetch_window() if is_termination else 0.0
         if value != self._value:
             self._on_value(value, etag)
         self._announce()
 
-    async def _ask_window(self) -> float:
-        """When the window of an announced maintenance opens, by the reactor's clock; 0 if that is not known."""
+    async def _fetch_window(self) -> float:
+        """Return the reactor time at which the upcoming maintenance window opens, or 0 if it is unknown."""
         try:
-            answer = await self._metadata.ask("GET", UPCOMING_PATH, _HEADERS, {"alt": "json"})
-            opens_s = parse_time(answer.to_json(UpcomingMaintenance).window_start_time)
-        except PlatformUnreachable:  # most machines have no such notice
+            response = await self._metadata.request("GET", UPCOMING_PATH, _HEADERS, {"alt": "json"})
+            opens_s = parse_time(response.decode_json(UpcomingMaintenance).window_start_time)
+        except PlatformUnreachable:  # most machine types do not have this value
             return 0.0
         return 0.0 if opens_s is None else self._reactor.seconds() + opens_s - time.time()
 
     def _on_value(self, value: str, etag: str) -> None:
-        """Maintenance comes, is over, or becomes another: a migration that failed ends as a termination."""
-        self._appointments.drop("begin")
+        """Handle a new ``maintenance-event`` value. A migration that fails turns into a termination."""
+        self._timers.cancel("begin")
         if self._source_id in self._sink.in_progress():
             self._sink.end(self._source_id, "done" if value == NONE else "failed")
-        log.info("Google's maintenance-event is {value}", value=value)
-        self._value, self._source_id, self._said_s = value, f"{value} {etag}", self._reactor.seconds()
+        log.info("Google Cloud maintenance-event changed to {value}", value=value)
+        self._value, self._source_id, self._noticed_s = value, f"{value} {etag}", self._reactor.seconds()
 
     def _announce(self) -> None:
-        """When it is time, and again with every word of the platform: it may last as long as the value stands."""
+        """Schedule the announcement. Each response renews it, since maintenance lasts as long as the value is set."""
         if self._value == NONE:
             return
-        course = self._settings.courses[KINDS[self._value]]
-        due_s = max(self._said_s + course.wait_s, self._window_s - self._settings.lead_s)
-        self._appointments.make("begin", due_s - self._reactor.seconds(), self._begin)
+        timing = self._settings.timings[KINDS[self._value]]
+        due_s = max(self._noticed_s + timing.wait_s, self._window_s - self._settings.lead_s)
+        self._timers.schedule("begin", due_s - self._reactor.seconds(), self._begin)
 
     def _begin(self) -> None:
         kind = KINDS[self._value]
-        course = self._settings.courses[kind]
-        starts_s = max(self._said_s + course.notice_s, self._window_s)
-        expected_s = round(max(0.0, starts_s - self._reactor.seconds()) + course.length_s, 1)
+        timing = self._settings.timings[kind]
+        starts_s = max(self._noticed_s + timing.notice_s, self._window_s)
+        expected_s = round(max(0.0, starts_s - self._reactor.seconds()) + timing.length_s, 1)
         self._sink.begin(kind, {"expected_s": expected_s, "maintenance_event": self._value}, self._source_id, False)
 
     # --- preemption --------------------------------------------------------------------------
 
-    async def _on_preempted(self, answer: MetadataResponse, _etag: str) -> None:
-        """At once: half a minute is left."""
-        if answer.status == 404:  # by a service that has no such value, and does not wait for it either
+    async def _on_preempted(self, response: MetadataResponse, _etag: str) -> None:
+        """Announce a preemption immediately, because only 30 seconds remain."""
+        if response.status == 404:  # the service lacks this value, and returns 404 without waiting
             await deferLater(self._reactor, self._settings.wait_s)
             return
-        value = answer.text()
+        value = response.text()
         if value == PREEMPTED:
-            expected_s = PREEMPTION_NOTICE_S + self._settings.courses["redeploy"].length_s
+            expected_s = PREEMPTION_NOTICE_S + self._settings.timings["redeploy"].length_s
             self._sink.begin("redeploy", {"expected_s": expected_s, "preempted": True}, "preempted", False)
         elif value != NOT_PREEMPTED:
-            raise answer.misunderstood("no value of preempted")
+            raise response.invalid_error("unknown value of preempted")
         elif "preempted" in self._sink.in_progress():
             self._sink.end("preempted", "done")

@@ -1,4 +1,4 @@
-"""Remembers which generation of a virtual machine a node was, from one run to the next."""
+"""Persist the VM generation that a node last saw, so that it can be compared after a restart."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ import msgspec
 
 from txvbcast.adapters.polling import PlatformUnreachable
 
-#: Of a file that identifies a generation so much is read; the record of what was seen is smaller.
+#: Maximum number of bytes read from a generation file. The node's own record is smaller than this.
 FILE_BYTES_MAX: Final = 1 << 16
 
 
 class CorruptRecord(Exception):
-    """The record is there and cannot be used; the text says why."""
+    """The generation record exists but is unreadable or corrupt. The message gives the reason."""
 
 
 @attrs.frozen
 class MachineIdentity:
-    """What the record holds.
+    """The content of the generation record, stored as JSON.
 
-    :ivar generations: by the path of what identifies the generation, a text that differs between two of them.
-    :ivar changed: for which change an earlier program has stopped the node for good; empty if for none.
+    :ivar generations: for each source's path, a string that identifies the generation last seen there.
+    :ivar changed: the generation change for which an earlier version of txvbcast stopped the node permanently, or an
+        empty string.
     """
 
     generations: dict[str, str] = attrs.field(factory=dict)
@@ -34,11 +35,11 @@ class MachineIdentity:
 
 @attrs.define(eq=False)
 class GenerationRecord:
-    """A file that is replaced as a whole, and is on the disk when a method returns.
+    """The file that stores the last seen VM generation. It is replaced atomically and durably.
 
-    :ivar path: where it is.
-    :ivar seen: what it holds, or is to hold.
-    :ivar saved: whether it does.
+    :ivar path: the file's path.
+    :ivar seen: the current content, which may not have been written yet.
+    :ivar saved: whether ``seen`` has been written.
     """
 
     path: Path
@@ -46,9 +47,9 @@ class GenerationRecord:
     saved: bool = True
 
     def load(self) -> None:
-        """Read what the last run has written.
+        """Load the record from disk, if it exists.
 
-        :raises CorruptRecord: it cannot be read, or was not written by :meth:`save`.
+        :raises CorruptRecord: the file is unreadable, or was not written by :meth:`save`.
         """
         try:
             content = read_file(str(self.path))
@@ -59,25 +60,25 @@ class GenerationRecord:
         try:
             self.seen = msgspec.json.decode(content, type=MachineIdentity)
         except msgspec.MsgspecError as error:
-            raise CorruptRecord(f"{self.path} holds something else than what was written: {error}") from error
+            raise CorruptRecord(f"{self.path} is corrupt: {error}") from error
 
     def note(self, seen: MachineIdentity) -> None:
-        """Have the next :meth:`save` write this."""
+        """Set the content that the next :meth:`save` writes."""
         self.seen = seen
         self.saved = False
 
     def save(self) -> None:
-        """Write what was seen.
+        """Write the record to disk and sync it.
 
-        :raises PlatformUnreachable: it could not be written; ``saved`` says so too.
+        :raises PlatformUnreachable: the write failed. ``saved`` is then left unchanged.
         """
-        beside = self.path.with_name(f"{self.path.name}.new")
+        temporary = self.path.with_name(f"{self.path.name}.new")
         try:
-            with beside.open("wb") as file:
+            with temporary.open("wb") as file:
                 file.write(msgspec.json.encode(self.seen))
                 file.flush()
                 os.fsync(file.fileno())
-            beside.replace(self.path)
+            temporary.replace(self.path)
             folder = os.open(self.path.parent, os.O_RDONLY | os.O_DIRECTORY)
             try:
                 os.fsync(folder)
@@ -89,13 +90,13 @@ class GenerationRecord:
 
 
 def read_file(path: str) -> bytes:
-    """The beginning of a file, up to :data:`FILE_BYTES_MAX`.
+    """Return the first :data:`FILE_BYTES_MAX` bytes of a regular file.
 
-    :raises FileNotFoundError: there is none.
-    :raises PlatformUnreachable: it cannot be read, or is something else.
+    :raises FileNotFoundError: the file does not exist.
+    :raises PlatformUnreachable: the file is unreadable or is not a regular file.
     """
     try:
-        # A FIFO would keep the open waiting for its writer, and a terminal the read.
+        # Without O_NONBLOCK, opening a FIFO or reading a terminal would block.
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except FileNotFoundError:
         raise

@@ -1,9 +1,9 @@
-"""systemd-logind: holds the machine back from sleep and shutdown until the cluster knows.
+"""The ``logind`` adapter: delays system sleep and shutdown until the node has announced its absence.
 
-Logind gives a lock of mode ``delay`` as a file descriptor.  Before it puts the machine to sleep or shuts it down it
-says so by a signal, and goes on when all such locks are closed, or after ``InhibitDelayMaxSec`` at the latest.
-Since version 255 another signal comes first, which tells a reboot from a power-off.
-Described in systemd's pages "Inhibitor Locks" and org.freedesktop.login1(5).
+systemd-logind hands out an inhibitor lock of mode ``delay`` as a file descriptor. Before sleep or shutdown it sends a
+signal, and then waits until all such locks are closed, for at most ``InhibitDelayMaxSec``. Since systemd 255, an
+earlier signal distinguishes a reboot from a power-off. See systemd's pages "Inhibitor Locks" and
+org.freedesktop.login1(5).
 """
 
 from __future__ import annotations
@@ -34,30 +34,30 @@ NAME: Final = "org.freedesktop.login1"
 MANAGER: Final = DBusAddress("/org/freedesktop/login1", NAME, f"{NAME}.Manager")
 PROPERTIES: Final = MANAGER.with_interface("org.freedesktop.DBus.Properties")
 
-#: What is told: the signal, the property that says the same, the kind of change, and how it ended when it is over.
-#: A machine that was shut down hears no more of it: whoever hears that it is over is still there.
-WHAT: Final = {
+#: For each inhibited operation: its signal, the equivalent property, the kind of VM change, and the outcome when it
+#: ends. A node only sees a shutdown end if the machine is still up, so that outcome is ``cancelled``.
+OPERATIONS: Final = {
     "sleep": ("PrepareForSleep", "PreparingForSleep", "suspend", "done"),
     "shutdown": ("PrepareForShutdown", "PreparingForShutdown", "reboot", "cancelled"),
 }
 
-#: Says which shutdown it is, and comes before PrepareForShutdown.
+#: The signal that gives the type of shutdown. It precedes PrepareForShutdown.
 WITH_METADATA: Final = "PrepareForShutdownWithMetadata"
-#: The property that says the same, since version 257.
+#: The equivalent property, available since systemd 257.
 PREPARING_WITH_METADATA: Final = "PreparingForShutdownWithMetadata"
-#: Types of shutdown after which somebody has to switch the machine on; the others are reboots of some kind.
+#: Shutdown types after which the machine must be powered on again. All others are reboots of some kind.
 POWER_OFF: Final = ("power-off", "poweroff", "halt")
 TYPE_CHARS_MAX: Final = 50
-#: How long that takes, nobody can say: longer than any absence is believed.
+#: Expected duration of a power-off. The real one is unknown, so this exceeds any absence that the cluster allows for.
 POWER_OFF_S: Final = 86400.0
-#: What a power-off is to the cluster.
+#: The kind of VM change for a power-off.
 POWER_OFF_KIND: Final = "redeploy"
 
 DELAY: Final = "InhibitDelayMaxUSec"
-#: For an answer to a question in the middle of that delay.
-DELAY_ANSWER_S: Final = 0.25
+#: Timeout for querying that property while logind's delay is already running.
+DELAY_QUERY_TIMEOUT_S: Final = 0.25
 
-#: Logind may be configured to wait without end; a node then waits so long at most.
+#: Maximum time that a node delays the operation, since logind can be configured to wait indefinitely.
 HOLD_S_MAX: Final = 3600.0
 
 _RULES: Final = (
@@ -66,14 +66,14 @@ _RULES: Final = (
 )
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-    """The adapter.
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
 
-    :raises ValueError: an option cannot be used.
+    :raises ValueError: an option is unknown or invalid.
     """
     read = AdapterOptions(options)
     adapter = LogindAdapter(
-        surroundings,
+        context,
         bus=read.text("bus", "unix:path=/run/dbus/system_bus_socket"),
         timeout_s=read.duration_s("timeout", "5s"),
         margin_s=read.duration_s("margin", "500ms", least_s=0.0),
@@ -84,28 +84,28 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
 @implementer(IChangeAdapter)
 class LogindAdapter:
-    """Keeps a connection to the system bus, and a delay lock.
+    """An adapter that maintains a connection to the system bus and holds a delay lock.
 
     :param bus: the D-Bus address of the system bus.
-    :param timeout_s: until the connection stands and the lock is held.
-    :param margin_s: taken off the time for which logind lets itself be held.
-    :raises ValueError: ``bus`` is not an address of a UNIX socket.
+    :param timeout_s: the time limit for connecting and acquiring the lock.
+    :param margin_s: a safety margin, subtracted from logind's maximum delay.
+    :raises ValueError: ``bus`` is not a UNIX socket address.
     """
 
     kinds = ("suspend", "reboot", "redeploy")
 
-    def __init__(self, surroundings: AdapterContext, bus: str, timeout_s: float, margin_s: float) -> None:
+    def __init__(self, context: AdapterContext, bus: str, timeout_s: float, margin_s: float) -> None:
         try:
             self._path = socket_path(bus)
         except ValueError as error:
             raise ValueError(f"bus: {error}") from error
-        self._reactor = surroundings.reactor
-        self._why = f"node {surroundings.node_name} announces its absence"
+        self._reactor = context.reactor
+        self._why = f"node {context.node_name} announces its absence"
         self._timeout_s = timeout_s
         self._margin_s = margin_s
         self._failures = 0
         self._next: IDelayedCall | None = None
-        self._asking: Deferred[None] | None = None
+        self._pending: Deferred[None] | None = None
         self._bus: Bus | None = None
         self._owner = ""
         self._hold_s = 0.0
@@ -113,7 +113,7 @@ class LogindAdapter:
         self._lock: FileDescriptor | None = None
         self._is_holding = False
         self._preparing: set[str] = set()
-        self._gone: Deferred[None] | None = None
+        self._stopped: Deferred[None] | None = None
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
@@ -121,57 +121,57 @@ class LogindAdapter:
         self._connect()
 
     def stop(self) -> Deferred[None] | None:
-        """Let the machine go, and the connection."""
-        self._gone = Deferred()
+        """Release the lock and close the connection."""
+        self._stopped = Deferred()
         if self._next is not None and self._next.active():
             self._next.cancel()
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._pending is not None:
+            self._pending.cancel()
         self._unlock()
         if self._bus is None:
             return None
-        self._bus.close("this node stops")
-        return self._gone
+        self._bus.close("this node is stopping")
+        return self._stopped
 
     # --- the connection ------------------------------------------------------------------
 
     def _connect(self) -> None:
-        self._ask(self._open())
+        self._run(self._open())
 
-    def _ask(self, question: Coroutine[Deferred[Any], Any, None]) -> None:
-        """Ask something of the bus; when it fails for any reason the connection is made anew."""
-        self._asking = Deferred.fromCoroutine(question)
-        self._asking.addTimeout(self._timeout_s, self._reactor)
-        self._asking.addErrback(self._on_failure)
+    def _run(self, coroutine: Coroutine[Deferred[Any], Any, None]) -> None:
+        """Run a coroutine that calls the bus, with a timeout. Reconnect if it fails for any reason."""
+        self._pending = Deferred.fromCoroutine(coroutine)
+        self._pending.addTimeout(self._timeout_s, self._reactor)
+        self._pending.addErrback(self._on_failure)
 
     def _on_failure(self, failure: Failure) -> None:
-        if self._gone is not None:
+        if self._stopped is not None:
             return
         problem = failure.getErrorMessage()
         if failure.check(TimeoutError):
-            problem = f"no answer within {format_duration(self._timeout_s)}"
+            problem = f"no response within {format_duration(self._timeout_s)}"
         elif not failure.check(PlatformUnreachable, ConnectError):
-            # As for every adapter: its defect is said, and no reason to stop the node.
-            log.failure("talking to logind failed", failure)
-            problem = f"a defect of the adapter, see the log of this node: {problem}"
-        self._lose(problem)
+            # As in every adapter, a bug is logged and does not stop the node.
+            log.failure("unexpected error while communicating with logind", failure)
+            problem = f"bug in the adapter (see this node's log): {problem}"
+        self._disconnect(problem)
 
-    def _lose(self, problem: str) -> None:
+    def _disconnect(self, problem: str) -> None:
         if self._bus is not None:
-            self._bus.close(problem)  # goes on in _on_lost
+            self._bus.close(problem)  # continues in _on_lost
         else:
             self._on_lost(problem)
 
     def _on_lost(self, problem: str) -> None:
         self._bus, self._owner = None, ""
-        if self._gone is not None:
-            self._gone.callback(None)
+        if self._stopped is not None:
+            self._stopped.callback(None)
             return
         if not self._is_holding:
-            self._unlock()  # without the signals nobody would know when to let go of it
+            self._unlock()  # without signals, the adapter would not know when to release the lock
         self._next = self._reactor.callLater(back_off_s(self._failures), self._connect)
         self._failures += 1
-        self._sink.lost(f"logind, by the bus at {self._path}: {problem}")
+        self._sink.lost(f"logind on the bus at {self._path}: {problem}")
 
     async def _open(self) -> None:
         bus = Bus(self._on_signal, self._on_lost)
@@ -181,21 +181,21 @@ class LogindAdapter:
         for rule in _RULES:
             await bus.call(BUS, "AddMatch", "s", rule)
         reply = await bus.call(PROPERTIES, "GetAll", "s", MANAGER.interface)
-        self._owner = sender(reply)  # what comes after it in the name of logind must come from there
+        self._owner = sender(reply)  # accept logind's signals only from this sender
         delay_us = _property(reply, DELAY, "t")
-        preparing = {what: _property(reply, name, "b") for what, (_, name, _, _) in WHAT.items()}
+        preparing = {operation: _property(reply, name, "b") for operation, (_, name, _, _) in OPERATIONS.items()}
         self._set_hold(delay_us)
         self._shutdown = _type_of(reply.body[0].get(PREPARING_WITH_METADATA, ("", None))[1]) or self._shutdown
-        for what, begins in preparing.items():
+        for operation, begins in preparing.items():
             if begins:
-                self._preparing.add(what)
-                self._begin(what)
+                self._preparing.add(operation)
+                self._begin(operation)
             else:
-                self._end(what)
+                self._end(operation)
         if not self._preparing:
             await self._take_lock()
         self._failures = 0
-        self._sink.connected(f"logind, by the bus at {self._path}")
+        self._sink.connected(f"logind on the bus at {self._path}")
 
     def _set_hold(self, delay_us: int) -> None:
         self._hold_s = min(max(0.0, delay_us / 1e6 - self._margin_s), HOLD_S_MAX)
@@ -205,17 +205,17 @@ class LogindAdapter:
     async def _take_lock(self) -> None:
         if self._bus is None:
             return
-        wanted = (":".join(WHAT), "txvbcast", self._why, "delay")
+        wanted = (":".join(OPERATIONS), "txvbcast", self._why, "delay")
         try:
             reply = await self._bus.call(MANAGER, "Inhibit", "ssss", *wanted)
         except BusError as error:
             if self._preparing:
-                return  # too late for this time: logind gives no locks while it prepares
+                return  # too late for this operation: logind grants no locks while it is preparing
             raise PlatformUnreachable(
-                f"it gives no delay lock, {error}: run the node as root, or have polkit allow it"
+                f"cannot acquire a delay lock: {error}; run the node as root, or allow it in polkit"
             ) from error
         if len(reply.body) != 1 or not isinstance(reply.body[0], FileDescriptor):
-            raise PlatformUnreachable(f"it gives {reply.body!r} for a delay lock")
+            raise PlatformUnreachable(f"received {reply.body!r} instead of a delay lock")
         self._unlock()
         self._lock = reply.body[0]
 
@@ -225,91 +225,91 @@ class LogindAdapter:
             self._lock.close()
             self._lock = None
 
-    # --- what logind says ----------------------------------------------------------------
+    # --- logind's signals ----------------------------------------------------------------
 
     def _on_signal(self, message: Message) -> None:
         interface, name = member(message)
         if sender(message) == BUS.bus_name and name == "NameOwnerChanged":
-            if self._owner:  # before that it has only come
-                self._lose("logind has left the bus")
+            if self._owner:  # otherwise the signal means that logind has just joined the bus
+                self._disconnect("logind has left the bus")
         elif sender(message) == self._owner and interface == MANAGER.interface:
             if name == WITH_METADATA:
                 self._shutdown = _type_of(message.body[1] if len(message.body) == 2 else None)
-            for what, (signal, _, _, _) in WHAT.items():
+            for operation, (signal, _, _, _) in OPERATIONS.items():
                 if name == signal and message.body in ((True,), (False,)):
-                    self._on_told(what, message.body[0])
+                    self._on_prepare(operation, message.body[0])
 
-    def _on_told(self, what: str, begins: bool) -> None:
+    def _on_prepare(self, operation: str, begins: bool) -> None:
         if begins:
-            self._preparing.add(what)
-            self._ask_delay().addCallback(lambda _: self._begin(what))
+            self._preparing.add(operation)
+            self._refresh_delay().addCallback(lambda _: self._begin(operation))
             return
-        self._end(what)
+        self._end(operation)
         if not self._preparing:
-            self._ask(self._take_lock())
+            self._run(self._take_lock())
 
-    def _ask_delay(self) -> Deferred[None]:
-        """How long logind lets itself be held: it may have read its configuration anew, and tells nobody."""
+    def _refresh_delay(self) -> Deferred[None]:
+        """Query logind's maximum delay again, because logind does not signal when it reloads its configuration."""
         assert self._bus is not None  # it has just sent a signal
-        answer = self._bus.call(PROPERTIES, "Get", "ss", MANAGER.interface, DELAY)
-        answer.addTimeout(DELAY_ANSWER_S, self._reactor)
-        heard = answer.addCallback(lambda reply: self._set_hold(_value(reply.body[0], DELAY, "t")))
-        # Without an answer what was known before counts: the machine does not wait.
-        return heard.addErrback(lambda failure: failure.trap(PlatformUnreachable, TimeoutError) and None)
+        query = self._bus.call(PROPERTIES, "Get", "ss", MANAGER.interface, DELAY)
+        query.addTimeout(DELAY_QUERY_TIMEOUT_S, self._reactor)
+        refreshed = query.addCallback(lambda reply: self._set_hold(_value(reply.body[0], DELAY, "t")))
+        # If the query fails, keep the previous value, because the machine will not wait.
+        return refreshed.addErrback(lambda failure: failure.trap(PlatformUnreachable, TimeoutError) and None)
 
-    def _begin(self, what: str) -> None:
-        if what not in self._preparing or self._gone is not None:
-            return  # it was called off, or this node stops
-        kind, facts = self._course(what)
+    def _begin(self, operation: str) -> None:
+        if operation not in self._preparing or self._stopped is not None:
+            return  # the operation was cancelled, or this node is stopping
+        kind, facts = self._describe(operation)
         lock = self._lock
-        if lock is None:  # it had begun before there was a lock
-            self._sink.begin(kind, facts, what, holdable=False)
+        if lock is None:  # the operation began before the lock was acquired
+            self._sink.begin(kind, facts, operation, holdable=False)
             return
         self._is_holding = True
-        go = self._sink.begin(kind, facts, what, holdable=True, hold_s=self._hold_s)
-        go.addCallback(lambda _: self._let_go(lock))
+        clearance = self._sink.begin(kind, facts, operation, holdable=True, hold_s=self._hold_s)
+        clearance.addCallback(lambda _: self._release(lock))
 
-    def _course(self, what: str) -> tuple[str, dict[str, object]]:
-        """The kind of change, and what is known of it."""
-        kind = WHAT[what][2]
-        if what != "shutdown" or not self._shutdown:
+    def _describe(self, operation: str) -> tuple[str, dict[str, object]]:
+        """Return the kind of VM change and the estimator facts for an operation."""
+        kind = OPERATIONS[operation][2]
+        if operation != "shutdown" or not self._shutdown:
             return kind, {}
         facts: dict[str, object] = {"shutdown": self._shutdown}
         if self._shutdown in POWER_OFF:
             facts["expected_s"] = POWER_OFF_S
-            # A configuration that wants reboots alone wants to hear of this as well, rather than of nothing.
+            # If only reboots are configured, report the power-off as a reboot rather than not at all.
             kind = POWER_OFF_KIND if POWER_OFF_KIND in self._sink.kinds else kind
         return kind, facts
 
-    def _end(self, what: str) -> None:
-        self._preparing.discard(what)
-        if what == "shutdown":
+    def _end(self, operation: str) -> None:
+        self._preparing.discard(operation)
+        if operation == "shutdown":
             self._shutdown = ""
-        if what in self._sink.in_progress():
-            self._sink.end(what, WHAT[what][3])
+        if operation in self._sink.in_progress():
+            self._sink.end(operation, OPERATIONS[operation][3])
 
-    def _let_go(self, lock: FileDescriptor) -> None:
+    def _release(self, lock: FileDescriptor) -> None:
         if lock is self._lock:
             self._unlock()
 
 
 def _property(reply: Message, name: str, signature: str) -> Any:
-    """One of logind's properties, of all.
+    """Extract one of logind's properties from a ``GetAll`` reply.
 
-    :raises PlatformUnreachable: it is missing, or of another type.
+    :raises PlatformUnreachable: the property is missing or has the wrong type.
     """
     properties = reply.body[0] if reply.body else None
     return _value(properties.get(name) if isinstance(properties, dict) else None, name, signature)
 
 
 def _type_of(metadata: object) -> str:
-    """Which shutdown it is, by what logind says with it; empty if it does not say so."""
+    """Return the shutdown type in logind's metadata, or an empty string if it has none."""
     found = metadata.get("type") if isinstance(metadata, dict) else None
     return str(found[1])[:TYPE_CHARS_MAX] if isinstance(found, tuple) and found[0] == "s" else ""
 
 
 def _value(found: object, name: str, signature: str) -> Any:
-    """:raises PlatformUnreachable: it is not a property of that type."""
+    """Unwrap a D-Bus variant, or raise :class:`PlatformUnreachable` if it does not have the expected signature."""
     if not isinstance(found, tuple) or found[0] != signature:
-        raise PlatformUnreachable(f"it says {found!r} for its property {name}")
+        raise PlatformUnreachable(f"received invalid value {found!r} for property {name}")
     return found[1]

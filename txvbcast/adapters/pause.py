@@ -1,8 +1,8 @@
-"""Notices by itself that this node stood still, and that its machine was loaded from a saved state or is another one.
+"""The ``pause`` adapter: detects after the fact that this node was paused, restored from a VM snapshot or cloned.
 
-The node's core sees that its own ticks come late, and asks before it acts.  This adapter sees what no
-clock of the core can show: that the machine slept (CLOCK_BOOTTIME), that it was moved or loaded (vmclock),
-that it is of another generation, and that it is a clone with an id of its own.
+The node's core notices when its own ticks are late, and checks with its peers before it acts. This adapter detects
+events that the core's clock cannot show: a system suspend (CLOCK_BOOTTIME), a migration or restore (vmclock), a new VM
+generation, and a clone that has been given its own machine ID.
 """
 
 from __future__ import annotations
@@ -31,44 +31,44 @@ log = Logger()
 _Source = TypeVar("_Source")
 
 VMCLOCK: Final = "/dev/vmclock0"
-#: In data_dir: the generation that was seen last.
+#: The file in ``data_dir`` that records the last seen VM generation.
 RECORD: Final = "pause.json"
-#: A round of looking is a few reads; the poller wants a bound.
-_ROUND_S_MAX: Final = 10.0
-#: Two readings of one clock with another between them that are further apart were interrupted.
+#: The timeout that the poller requires. A poll is only a few reads.
+_POLL_TIMEOUT_S: Final = 10.0
+#: If reading both clocks takes longer than this, the process was interrupted and the reading is retried.
 _AT_ONCE_S: Final = 0.005
 _AT_ONCE_TRIES: Final = 5
 
 
 @attrs.frozen
 class Clocks:
-    """The clocks of this machine, in seconds.
+    """The system clocks, as functions that return seconds.
 
-    :ivar monotonic_s: stands still while the machine sleeps.
-    :ivar boottime_s: goes on.
+    :ivar monotonic_s: a clock that stops while the machine is suspended.
+    :ivar boottime_s: a clock that keeps running while the machine is suspended.
     """
 
     monotonic_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_MONOTONIC)
     boottime_s: Callable[[], float] = lambda: time.clock_gettime(time.CLOCK_BOOTTIME)
 
     def ahead_s(self) -> float:
-        """By how much the second is ahead of the first; the same until the machine sleeps."""
+        """Return how far CLOCK_BOOTTIME is ahead of CLOCK_MONOTONIC. This grows only while the machine is suspended."""
         ahead_s = 0.0
         for _ in range(_AT_ONCE_TRIES):
             before_s = self.monotonic_s()
             boottime_s = self.boottime_s()
             ahead_s = boottime_s - before_s
             if self.monotonic_s() - before_s < _AT_ONCE_S:
-                break  # else this process was interrupted between the two
+                break  # otherwise this process was interrupted between the readings
         return ahead_s
 
 
 @attrs.frozen
 class PauseSettings:
-    """The options; see ``docs/adapters/pause.md``.
+    """The parsed options, which are described in ``docs/adapters/pause.md``.
 
-    :ivar uevents_wanted: whether the configuration asks for them: then it is said that they cannot be had.
-    :ivar vmclock_wanted: the same of the vmclock.
+    :ivar uevents_wanted: whether ``uevents`` was set explicitly. Only then is it an error if they are unavailable.
+    :ivar vmclock_wanted: whether ``vmclock`` was set explicitly. Only then is it an error if it is unavailable.
     """
 
     interval_s: float
@@ -84,14 +84,14 @@ class PauseSettings:
 
 
 def is_supported() -> bool:
-    """Whether this system has the clocks."""
+    """Return whether this system has CLOCK_BOOTTIME, which the adapter requires."""
     return hasattr(time, "CLOCK_BOOTTIME")
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> PauseAdapter:
-    """The adapter with these options.
+def make(options: Mapping[str, object], context: AdapterContext) -> PauseAdapter:
+    """Create the adapter.
 
-    :raises ValueError: an option, or a system without the clocks.
+    :raises ValueError: an option is unknown or invalid, or the system lacks CLOCK_BOOTTIME.
     """
     given = AdapterOptions(options)
     settings = PauseSettings(
@@ -108,25 +108,25 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> PauseAd
     )
     given.finish()
     if not is_supported():
-        raise ValueError("it needs the clocks of Linux")
-    return PauseAdapter(settings, surroundings, Clocks())
+        raise ValueError("this adapter requires Linux (CLOCK_BOOTTIME)")
+    return PauseAdapter(settings, context, Clocks())
 
 
 @implementer(IChangeAdapter)
 class PauseAdapter:
-    """See the module.  Signs of a pause are gathered as they are found, and told together."""
+    """An adapter that collects evidence of unannounced pauses from several sources, and reports it in one call."""
 
     kinds: tuple[str, ...] = ()
 
-    def __init__(self, settings: PauseSettings, surroundings: AdapterContext, clocks: Clocks) -> None:
+    def __init__(self, settings: PauseSettings, context: AdapterContext, clocks: Clocks) -> None:
         self._settings = settings
-        self._reactor: Any = surroundings.reactor
+        self._reactor: Any = context.reactor
         self._clocks = clocks
         self._steal = _Steal(settings.proc_stat)
-        self._record = GenerationRecord(surroundings.data_dir / RECORD)
+        self._record = GenerationRecord(context.data_dir / RECORD)
         self._compared: set[str] = set()
         self._machine: dict[str, str] = {}
-        self._signs: list[str] = []
+        self._evidence: list[str] = []
         self._loaded = False
         self._page: VmclockPage | None = None
         self._disruption: int | None = None
@@ -137,18 +137,18 @@ class PauseAdapter:
         self._ahead_s = 0.0
 
     def start(self, sink: IChangeSink) -> None:
-        """Compare the generation with that of the last run, before anything else; then go on watching."""
+        """Compare the VM generation with the one recorded before the node restarted, then start watching."""
         self._sink = sink
         self._machine = machine_id.signs()
         self._load_record()
         self._ahead_s = self._clocks.ahead_s()
-        self._expect()
-        self._poller = Poller(self._reactor, self._look, self._settings.read_interval_s, _ROUND_S_MAX, sink.lost)
-        self._poller.start()  # looks at once
-        self._pass_note_on()
+        self._schedule_tick()
+        self._poller = Poller(self._reactor, self._poll, self._settings.read_interval_s, _POLL_TIMEOUT_S, sink.lost)
+        self._poller.start()  # the first poll runs immediately
+        self._report_legacy_change()
 
     def stop(self) -> None:
-        """Watch no more."""
+        """Stop all timers, and close the uevent socket and the vmclock page."""
         if self._poller is not None:
             self._poller.stop()
         if self._next is not None and self._next.active():
@@ -160,60 +160,62 @@ class PauseAdapter:
             self._page.close()
             self._page = None
 
-    # --- standing still --------------------------------------------------------------------
+    # --- pauses ----------------------------------------------------------------------------
 
-    def _expect(self) -> None:
+    def _schedule_tick(self) -> None:
         if self._next is not None and self._next.active():
             self._next.cancel()
         self._expected_s = self._clocks.monotonic_s() + self._settings.interval_s
         self._next = self._reactor.callLater(self._settings.interval_s, self._tick)
 
     def _tick(self) -> None:
-        with suppress(PlatformUnreachable):  # the next round of looking says so, if that goes on
-            self._look_at_page()
-        self._tell()
+        with suppress(PlatformUnreachable):  # the next poll reports the error if it persists
+            self._check_page()
+        self._report()
 
-    def _tell(self) -> None:
-        """Tell of the signs that were found since the last time, with what the clocks say about it."""
-        signs, self._signs = self._signs, []
+    def _report(self) -> None:
+        """Report the evidence collected since the last call, with the pause's length according to the clocks."""
+        signs, self._evidence = self._evidence, []
         loaded, self._loaded = self._loaded, False
         before_s, self._ahead_s = self._ahead_s, self._clocks.ahead_s()
         slept_s = self._if_long(self._ahead_s - before_s)
         late_s = self._if_long(self._clocks.monotonic_s() - self._expected_s)
-        self._expect()  # first, because what is told may stop this adapter
+        self._schedule_tick()  # do this first, because the report may stop this adapter
         if slept_s:
-            signs.append(f"this machine slept: CLOCK_BOOTTIME went {slept_s:.1f} s further than CLOCK_MONOTONIC")
+            signs.append(
+                f"this machine was suspended: CLOCK_BOOTTIME advanced {slept_s:.1f} s further than CLOCK_MONOTONIC"
+            )
         if signs:
             self._sink.paused(late_s + slept_s, "; ".join([*signs, *self._circumstances(late_s)]), loaded)
         elif late_s:
-            # The core's own ticks were as late, so the node has asked already; this is for people.
+            # The core's ticks were just as late, so the node has already reacted. Only log the pause.
             why = "; ".join(self._circumstances(late_s))
-            log.info("this node stood still for about {late_s:.1f} s: {why}", late_s=late_s, why=why)
+            log.info("this node was paused for about {late_s:.1f} s: {why}", late_s=late_s, why=why)
 
     def _if_long(self, pause_s: float) -> float:
-        """A pause that is long enough to be told, else 0."""
+        """Return ``pause_s`` if it is long enough to report, and otherwise 0."""
         return pause_s if pause_s >= self._settings.shortest_s else 0.0
 
     def _circumstances(self, late_s: float) -> list[str]:
-        """What is not a sign by itself."""
-        found = [f"a timer came {late_s:.1f} s late"] if late_s else []
+        """Return supporting evidence (a late timer, CPU steal time) that is not reported to the node on its own."""
+        found = [f"a timer fired {late_s:.1f} s late"] if late_s else []
         stolen = self._steal.percent()
         if stolen is not None and stolen >= self._settings.steal_percent:
-            found.append(f"the host took {stolen:.0f} % of the CPU time that this machine wanted to have")
+            found.append(f"CPU steal time was {stolen:.0f} %")
         return found
 
-    # --- everything else -------------------------------------------------------------------
+    # --- polling ---------------------------------------------------------------------------
 
-    async def _look(self) -> None:
-        """One round: whatever cannot be read is said, and the rest is looked at all the same."""
+    async def _poll(self) -> None:
+        """Check every source. One that cannot be read is reported, and does not prevent the other checks."""
         problems = []
         for step in (
-            self._look_at_vmclock,
-            self._look_at_files,
-            self._look_at_uevents,
-            self._tell,
-            self._look_at_machine,
-            self._save_record,  # last: after a crash the node is rather told twice than never
+            self._check_vmclock,
+            self._check_files,
+            self._check_uevents,
+            self._report,
+            self._check_machine_id,
+            self._save_record,  # last, so that a crash causes a duplicate report rather than a missed one
         ):
             try:
                 step()
@@ -224,48 +226,48 @@ class PauseAdapter:
             raise PlatformUnreachable("; ".join(problems))
         self._sink.connected(self._where())
 
-    def _look_at_vmclock(self) -> None:
+    def _check_vmclock(self) -> None:
         settings = self._settings
         if self._page is None:
-            self._page = _opened(lambda: VmclockPage(settings.vmclock), settings.vmclock_wanted)
-        self._look_at_page()
+            self._page = _open_source(lambda: VmclockPage(settings.vmclock), settings.vmclock_wanted)
+        self._check_page()
 
-    def _look_at_page(self) -> None:
-        """Compare what the hypervisor says with what it said before."""
+    def _check_page(self) -> None:
+        """Compare the vmclock page with its previous reading."""
         if self._page is None:
             return
         path, reading = self._settings.vmclock, self._page.read()
         if self._disruption not in (None, reading.disruption):
-            self._signs.append(f"the disruption marker of {path} changed: this machine was moved or loaded")
+            self._evidence.append(f"the disruption marker of {path} changed: this machine was migrated or restored")
         self._disruption = reading.disruption
         if reading.generation is not None:
             self._compare(path, str(reading.generation))
 
-    def _look_at_files(self) -> None:
+    def _check_files(self) -> None:
         problems = []
         for path in self._settings.generation_files:
             try:
                 self._compare(path, hashlib.sha256(read_file(path)).hexdigest())
             except FileNotFoundError:
-                problems.append(f"generation_files: there is no {path}")
+                problems.append(f"generation_files: {path} does not exist")
             except PlatformUnreachable as error:
                 problems.append(f"generation_files: {error}")
         if problems:
             raise PlatformUnreachable("; ".join(problems))
 
-    def _look_at_uevents(self) -> None:
+    def _check_uevents(self) -> None:
         settings = self._settings
         if settings.uevents and self._uevents is None:
-            self._uevents = _opened(lambda: Uevents(self._reactor, self._on_uevent), settings.uevents_wanted)
+            self._uevents = _open_source(lambda: Uevents(self._reactor, self._on_uevent), settings.uevents_wanted)
         if self._uevents is not None:
             self._uevents.check()
 
     def _on_uevent(self) -> None:
-        self._add_loaded("the kernel has a new VM generation id")
+        self._add_loaded("the kernel reported a new VM generation ID")
         self._tick()
 
-    def _look_at_machine(self) -> None:
-        """A clone that runs on is another machine as soon as it has got an id of its own."""
+    def _check_machine_id(self) -> None:
+        """Report a change of machine ID, which means that this node is running in a clone."""
         before, now = self._machine, machine_id.signs()
         self._machine = {**before, **now}
         evidence = machine_id.difference(before, now)
@@ -275,7 +277,7 @@ class PauseAdapter:
     # --- the generation --------------------------------------------------------------------
 
     def _compare(self, path: str, generation: str) -> None:
-        """Compare what a path says with what it said before, in this run or an earlier one."""
+        """Compare the generation read from ``path`` with the recorded one, which may predate a restart of the node."""
         seen = self._record.seen
         before = seen.generations.get(path)
         first = path not in self._compared
@@ -283,49 +285,49 @@ class PauseAdapter:
         if before == generation:
             return
         self._record.note(attrs.evolve(seen, generations={**seen.generations, path: generation}))
-        # The hypervisors that have a vmclock count from 0, which none says after loading a snapshot.
+        # Hypervisors start the vmclock counter at 0 on power-on, and never report 0 after restoring a VM snapshot.
         switched_on = first and path == self._settings.vmclock and generation == "0"
         if before is None or switched_on:
             return
         if path == self._settings.vmclock:
-            self._add_loaded(f"the generation counter of {path} is {generation} and was {before}")
+            self._add_loaded(f"the generation counter of {path} changed from {before} to {generation}")
         else:
-            self._add_loaded(f"the content of {path} is another than before")
+            self._add_loaded(f"the content of {path} changed")
 
     def _add_loaded(self, sign: str) -> None:
-        self._signs.append(sign)
+        self._evidence.append(sign)
         self._loaded = True
 
     def _load_record(self) -> None:
         try:
             self._record.load()
         except CorruptRecord as error:
-            self._add_loaded(f"{error}, so it is not known which generation of this machine ran last")
+            self._add_loaded(f"{error}, so the previous VM generation is unknown")
             self._record.note(MachineIdentity())
 
-    def _pass_note_on(self) -> None:
-        """An earlier program has stopped the node for a change; this one lets it go on as a new disk."""
+    def _report_legacy_change(self) -> None:
+        """Mark the disk as untrusted if an earlier version of txvbcast stopped the node for a generation change."""
         seen = self._record.seen
         if seen.changed:
             self._sink.doubted(seen.changed)
-            self._record.note(attrs.evolve(seen, changed=""))  # the next round writes it
+            self._record.note(attrs.evolve(seen, changed=""))  # the next poll saves it
 
     def _save_record(self) -> None:
         if not self._record.saved:
             self._record.save()
 
     def _where(self) -> str:
-        heard = ["the clocks of this machine"]
-        heard += [self._settings.vmclock] if self._page is not None else []
-        heard += self._settings.generation_files
-        heard += ["uevents"] if self._uevents is not None else []
-        return ", ".join(heard)
+        sources = ["the system clocks"]
+        sources += [self._settings.vmclock] if self._page is not None else []
+        sources += self._settings.generation_files
+        sources += ["uevents"] if self._uevents is not None else []
+        return ", ".join(sources)
 
 
-def _opened(source: Callable[[], _Source], wanted: bool) -> _Source | None:
-    """What ``source`` opens; None if it cannot be had and nobody has asked for it.
+def _open_source(source: Callable[[], _Source], wanted: bool) -> _Source | None:
+    """Call ``source`` to open a source of evidence. Return None if it is unavailable and not ``wanted``.
 
-    :raises PlatformUnreachable: it cannot be had, and it is wanted.
+    :raises PlatformUnreachable: the source is unavailable and ``wanted`` is true.
     """
     try:
         return source()
@@ -336,30 +338,30 @@ def _opened(source: Callable[[], _Source], wanted: bool) -> _Source | None:
 
 
 class _Steal:
-    """CPU time that the host gave to others while this machine wanted it, from ``/proc/stat``."""
+    """A meter for CPU steal time, the time that the host gave to other VMs, read from ``/proc/stat``."""
 
     def __init__(self, path: str) -> None:
         self._path = path
         self._last: tuple[int, int] | None = None
 
     def sample(self) -> None:
-        """From now on."""
+        """Start a new measurement period."""
         self._last = self._ticks()
 
     def percent(self) -> float | None:
-        """Its part of all CPU time since the last sample; None if that cannot be told."""
+        """Return steal time as a percentage of all CPU time since the last sample, or None if it is unknown."""
         now = self._ticks()
         if now is None or self._last is None or now[1] <= self._last[1]:
             return None
         return 100.0 * (now[0] - self._last[0]) / (now[1] - self._last[1])
 
     def _ticks(self) -> tuple[int, int] | None:
-        """Stolen, and all, of all CPUs since the start; None where the system does not say."""
+        """Return the stolen and the total ticks of all CPUs since boot, or None if they are unavailable."""
         try:
             words = read_file(self._path).partition(b"\n")[0].split()
         except (FileNotFoundError, PlatformUnreachable):
             return None
-        # user nice system idle iowait irq softirq steal; what follows is part of the first two.
+        # user nice system idle iowait irq softirq steal. The later fields are already included in the first two.
         numbers = words[1:9]
         if words[:1] != [b"cpu"] or len(numbers) < 8 or not all(number.isdigit() for number in numbers):
             return None

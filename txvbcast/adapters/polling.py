@@ -1,4 +1,4 @@
-"""Asks a platform again and again: soon after an answer, later and later while there is none."""
+"""Poll a platform at a fixed interval, with exponential backoff while it is unreachable."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from txvbcast.config.units import format_duration
 
 log = Logger()
 
-#: While a platform does not answer it is asked after about 1, 1.5, 2.2 ... seconds, and at least this often:
-#: the shortest notice that a cloud gives is 30 seconds, and the question before and the one after it take time too.
+#: Maximum delay between retries, which start at about 1, 1.5, 2.2 ... seconds. It is low because the shortest notice
+#: that a cloud gives is 30 seconds, and the requests before and after the delay also take time.
 BACK_OFF_S_MAX = 10.0
 
-#: A platform that names the time for the next question is obeyed within these bounds.
+#: Limits for a retry delay that the platform requests.
 RETRY_AFTER_S_MIN, RETRY_AFTER_S_MAX = 0.1, BACK_OFF_S_MAX
 
-#: How long to wait before the nth attempt after a failure (n from 0), with up to a second of chance in it.
+#: Return the delay in seconds before retry number n (counted from 0), including up to a second of jitter.
 back_off_s: Callable[[int], float] = backoffPolicy(initialDelay=1.0, maxDelay=BACK_OFF_S_MAX - 1.0, factor=1.5)
 
 
 class PlatformUnreachable(Exception):
-    """The platform cannot be heard, or says what nobody understands; the text says what happened.
+    """The platform is unreachable or sent an invalid response. The message describes the problem.
 
-    :ivar retry_after_s: when the platform itself wants to be asked again; None if it did not say.
+    :ivar retry_after_s: the retry delay that the platform requested, or None.
     """
 
     def __init__(self, problem: str, retry_after_s: float | None = None) -> None:
@@ -38,13 +38,13 @@ class PlatformUnreachable(Exception):
 
 
 class Poller:
-    """Runs a poll again and again, one at a time.
+    """A loop that runs a poll function repeatedly, never concurrently.
 
-    :param reactor: timers.
-    :param poll: asks once and acts on the answer; raises :class:`PlatformUnreachable`.
-    :param interval_s: between an answer and the next question; small for a poll that itself waits for news.
-    :param timeout_s: a poll that takes longer is cancelled and counts as unreachable.
-    :param lost: told of every failure.
+    :param reactor: the reactor that provides timers.
+    :param poll: queries the platform once and handles the response. Raises :class:`PlatformUnreachable` on failure.
+    :param interval_s: the delay between a successful poll and the next. Keep it short for long polls.
+    :param timeout_s: the time after which a poll is cancelled and counts as failed.
+    :param lost: called with a description of each failure.
     """
 
     def __init__(
@@ -66,50 +66,50 @@ class Poller:
         self._stopped = False
 
     def start(self) -> None:
-        """Ask for the first time, now."""
-        self._ask()
+        """Start polling. The first poll runs immediately."""
+        self._run()
 
     def stop(self) -> None:
-        """Ask no more; a poll under way is cancelled."""
+        """Stop polling, and cancel any poll in progress."""
         self._stopped = True
         if self._next is not None and self._next.active():
             self._next.cancel()
         if self._running is not None:
             self._running.cancel()
 
-    def _ask(self) -> None:
+    def _run(self) -> None:
         running = self._running = Deferred.fromCoroutine(self._poll_once())
-        # Whatever a poll makes of being cancelled, it was too slow.
-        running.addTimeout(self._timeout_s, self._reactor, onTimeoutCancel=self._too_slow)
-        running.addCallbacks(self._on_answer, self._on_failure)
+        # Report a timeout, however the poll handles its cancellation.
+        running.addTimeout(self._timeout_s, self._reactor, onTimeoutCancel=self._on_timeout)
+        running.addCallbacks(self._on_success, self._on_failure)
 
     async def _poll_once(self) -> None:
         await self._poll()
 
-    def _too_slow(self, _result: object, timeout_s: float) -> Failure:
-        return Failure(PlatformUnreachable(f"no answer within {format_duration(timeout_s)}"))
+    def _on_timeout(self, _result: object, timeout_s: float) -> Failure:
+        return Failure(PlatformUnreachable(f"no response within {format_duration(timeout_s)}"))
 
-    def _on_answer(self, _: None) -> None:
+    def _on_success(self, _: None) -> None:
         self._failures = 0
-        self._go_on(self._interval_s)
+        self._schedule_next(self._interval_s)
 
     def _on_failure(self, failure: Failure) -> None:
         if self._stopped:
-            return  # that is what became of the poll that was cancelled
+            return  # the failure comes from cancelling the poll
         delay_s = back_off_s(self._failures)
         if isinstance(failure.value, PlatformUnreachable):
             problem = str(failure.value)
             if failure.value.retry_after_s is not None:
                 delay_s = min(max(failure.value.retry_after_s, RETRY_AFTER_S_MIN), RETRY_AFTER_S_MAX)
         else:
-            # A defect of an adapter is no reason to stop the node: it is said, and the platform is asked again.
-            log.failure("asking the platform failed", failure)
-            problem = f"a defect of the adapter, see the log of this node: {failure.getErrorMessage()}"
+            # A bug in an adapter must not stop the node. Log it and keep polling.
+            log.failure("unexpected error while polling the platform", failure)
+            problem = f"bug in the adapter (see this node's log): {failure.getErrorMessage()}"
         self._failures += 1
         self._lost(problem)
-        self._go_on(delay_s)
+        self._schedule_next(delay_s)
 
-    def _go_on(self, delay_s: float) -> None:
+    def _schedule_next(self, delay_s: float) -> None:
         self._running = None
         if not self._stopped:
-            self._next = self._reactor.callLater(delay_s, self._ask)
+            self._next = self._reactor.callLater(delay_s, self._run)

@@ -1,4 +1,4 @@
-"""Between an adapter and the node: each event once, each change under one name."""
+"""The sink through which an adapter reports VM changes to its node. It drops duplicate and stale reports."""
 
 from __future__ import annotations
 
@@ -17,65 +17,65 @@ from txvbcast.node.deferrable_changes import Notice
 
 log = Logger()
 
-#: Changes of one adapter that are remembered, so that repeats of their events are known as such.
-OBJECTS_MAX = 1000
-#: Contradictions about one change that are told.
+#: Maximum number of VM changes remembered per adapter, for detecting duplicate reports.
+CHANGES_MAX = 1000
+#: Maximum number of distinct contradictions reported per VM change.
 CONTRADICTIONS_MAX = 10
 
 
 class AnnouncedChange(Protocol):
-    """A change that the node was told of; :class:`txvbcast.admission.HeldChange` is one."""
+    """An announced VM change. Implemented by :class:`txvbcast.node.deferrable_changes.DeferrableChange`."""
 
     @property
     def over(self) -> bool:
-        """Whether it has ended: by the adapter's word, or by its time."""
+        """Whether the change has ended, because the adapter ended it or it timed out."""
 
     @property
     def go(self) -> Deferred[Clearance]:
-        """A new Deferred that fires when the platform may be let go."""
+        """A new Deferred that fires when the platform may proceed with the change."""
 
     def update(self, facts: Mapping[str, object]) -> None:
-        """New facts."""
+        """Update the facts from which the change's duration is estimated."""
 
     def end(self, outcome: str) -> None:
-        """It is over."""
+        """End the change with the given outcome."""
 
 
 class ChangeAnnouncer(Protocol):
-    """Announces changes; :class:`txvbcast.node.absences.Absences` does."""
+    """The component that announces VM changes. Implemented by :class:`txvbcast.node.absences.Absences`."""
 
     def hold(self, notice: Notice, /) -> AnnouncedChange:
-        """Announce a change, in its turn when it can be held.
+        """Announce a VM change. A deferrable change first waits for an absence slot.
 
-        :raises ValueError: no such member.
+        :raises ValueError: the notice names an unknown member.
         """
 
 
 class SinkHost(Protocol):
-    """What a sink needs of the node; :class:`txvbcast.node.driver.Driver` has it."""
+    """The node as seen by a sink. Implemented by :class:`txvbcast.node.driver.Driver`."""
 
     @property
     def absences(self) -> ChangeAnnouncer:
-        """Where changes are announced."""
+        """The component that announces VM changes."""
 
     def was_paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
-        """The node was stopped for a while; ``loaded``: its machine was loaded from a saved state."""
+        """Report an unannounced pause. ``loaded`` is true if the VM was restored from a VM snapshot."""
 
     def doubt(self, evidence: str) -> None:
-        """The node's disk is not to be taken for the one that it was."""
+        """Mark the node's disk as untrusted, for example because the VM was cloned."""
 
     def stop_for(self, reason: str) -> None:
-        """The node must not go on."""
+        """Stop the node because it is not safe for it to continue."""
 
     def tell(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        """Raise an event about this node."""
+        """Emit an event about this node."""
 
 
 @attrs.define(eq=False)
-class _Object:
-    """A change as its platform names it.
+class _TrackedChange:
+    """A VM change that the sink tracks under the platform's ID for it.
 
-    :ivar contradictions: what was said already about contradictory words.
+    :ivar contradictions: the contradictions that have already been reported for this change.
     """
 
     kind: str
@@ -87,14 +87,14 @@ class _Object:
 
 @implementer(IChangeSink)
 class ChangeSink:
-    """What one adapter speaks to.
+    """The :class:`IChangeSink` of one adapter.
 
-    :param source: the adapter's name, which marks what it says.
-    :param kinds: the kinds of change that were configured.
+    :param source: the adapter's name, recorded as the source of its VM changes and events.
+    :param kinds: the configured kinds of VM change. Other kinds are ignored.
     :ivar state: ``starting``, ``connected`` or ``lost``.
-    :ivar since_s: since when, by the clock that was given.
-    :ivar problem: why it is lost, else empty.
-    :ivar counters: events by what became of them.
+    :ivar since_s: when ``state`` last changed, according to ``seconds``.
+    :ivar problem: why the platform is unreachable, or an empty string.
+    :ivar counters: the number of reports, by how they were handled.
     """
 
     def __init__(self, node: SinkHost, source: str, kinds: tuple[str, ...], seconds: Callable[[], float]) -> None:
@@ -107,13 +107,13 @@ class ChangeSink:
         self.counters: Counter[str] = Counter()
         self._node = node
         self._seconds = seconds
-        self._objects: dict[str, _Object] = {}
+        self._changes: dict[str, _TrackedChange] = {}
         self._closed = False
         self._full = False
-        self._refusal = ""
+        self._last_rejection = ""
 
     def close(self) -> None:
-        """Hear no more; what is under way is ended by its time, or by the next life of this adapter."""
+        """Ignore all further reports. Changes in progress end when they time out, or after the adapter restarts."""
         self._closed = True
 
     # --- changes ---------------------------------------------------------------------------
@@ -129,62 +129,62 @@ class ChangeSink:
         member: int | None = None,
     ) -> Deferred[Clearance]:
         """See :meth:`txvbcast.interfaces.IChangeSink.begin`."""
-        known = self._objects.get(source_id)
+        known = self._changes.get(source_id)
         if self._closed or kind not in self.kinds:
             self.counters["passed_over"] += 1
             return succeed(Clearance(confirmed=False))
-        if known is not None and self._is_repeat(known, sequence):
+        if known is not None and self._is_duplicate(known, sequence):
             return known.held.go
         if known is not None and not known.held.over:
-            self._begun_again(known, source_id, kind, member, facts)
+            self._on_repeated_begin(known, source_id, kind, member, facts)
             return known.held.go
-        if not self._make_room():
+        if not self._reserve_slot():
             self.counters["passed_over"] += 1
             return succeed(Clearance(confirmed=False))
         try:
             held = self._node.absences.hold(Notice(kind, facts, self.source, holdable, hold_s, member))
         except ValueError as error:
-            self._refused(str(error))
+            self._report_rejection(str(error))
             return succeed(Clearance(confirmed=False))
         self.counters["begun"] += 1
-        self._objects.pop(source_id, None)
-        self._objects[source_id] = _Object(kind, member, sequence, held)
+        self._changes.pop(source_id, None)
+        self._changes[source_id] = _TrackedChange(kind, member, sequence, held)
         return held.go
 
-    def _begun_again(
-        self, known: _Object, source_id: str, kind: str, member: int | None, facts: Mapping[str, object]
+    def _on_repeated_begin(
+        self, known: _TrackedChange, source_id: str, kind: str, member: int | None, facts: Mapping[str, object]
     ) -> None:
         if kind != known.kind:
-            self._contradict(known, source_id, f"it was said to be {known.kind} and is now said to be {kind}")
+            self._report_contradiction(known, source_id, f"its kind changed from {known.kind} to {kind}")
         elif member != known.member:
             before, now = (f"node {each}" if each else "this node" for each in (known.member, member))
-            self._contradict(known, source_id, f"it was said to happen to {before} and is now said to happen to {now}")
+            self._report_contradiction(known, source_id, f"the affected member changed from {before} to {now}")
         else:
             self.counters["updated"] += 1
             known.held.update(facts)
 
     def update(self, source_id: str, facts: Mapping[str, object], sequence: int | None = None) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.update`."""
-        known = self._heard_of(source_id, sequence)
+        known = self._find_current(source_id, sequence)
         if known is not None:
             self.counters["updated"] += 1
             known.held.update(facts)
 
     def end(self, source_id: str, outcome: str, sequence: int | None = None) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.end`."""
-        known = self._heard_of(source_id, sequence)
+        known = self._find_current(source_id, sequence)
         if known is None:
             return
         if outcome not in CHANGE_OUTCOMES:
-            self._contradict(known, source_id, f"it is said to have ended as {outcome!r}")
+            self._report_contradiction(known, source_id, f"it ended with the unknown outcome {outcome!r}")
             return
         self.counters["ended"] += 1
         known.held.end(outcome)
 
-    def _heard_of(self, source_id: str, sequence: int | None) -> _Object | None:
-        """The change that news are about; None if they are not news, or too late."""
-        known = self._objects.get(source_id)
-        if known is not None and not self._closed and self._is_repeat(known, sequence):
+    def _find_current(self, source_id: str, sequence: int | None) -> _TrackedChange | None:
+        """Return the change that a report refers to, or None if the report is a duplicate or comes too late."""
+        known = self._changes.get(source_id)
+        if known is not None and not self._closed and self._is_duplicate(known, sequence):
             return None
         if self._closed or known is None or known.held.over:
             self.counters["passed_over"] += 1
@@ -193,11 +193,11 @@ class ChangeSink:
 
     def in_progress(self) -> tuple[str, ...]:
         """See :meth:`txvbcast.interfaces.IChangeSink.in_progress`."""
-        return tuple(source_id for source_id, known in self._objects.items() if not known.held.over)
+        return tuple(source_id for source_id, known in self._changes.items() if not known.held.over)
 
     under_way = in_progress
 
-    def _is_repeat(self, known: _Object, sequence: int | None) -> bool:
+    def _is_duplicate(self, known: _TrackedChange, sequence: int | None) -> bool:
         if sequence is None:
             return False
         if known.sequence is not None and sequence <= known.sequence:
@@ -206,31 +206,33 @@ class ChangeSink:
         known.sequence = sequence
         return False
 
-    def _contradict(self, known: _Object, source_id: str, what: str) -> None:
-        """The node stays inactive, until the change's end or its time: that is the safe side."""
+    def _report_contradiction(self, known: _TrackedChange, source_id: str, what: str) -> None:
+        """Report a contradiction. To be safe, the node stays inactive until the change ends or times out."""
         self.counters["contradicted"] += 1
         if what in known.contradictions or len(known.contradictions) >= CONTRADICTIONS_MAX:
             return
         known.contradictions.add(what)
-        reason = f"adapter {self.source} contradicts itself about {source_id!r}: {what}; the node stays inactive"
+        reason = (
+            f"adapter {self.source} sent contradictory reports about {source_id!r}: {what}; the node stays inactive"
+        )
         self._node.tell("adapter_contradiction", reason, {"adapter": self.source, "source_id": source_id})
 
-    def _refused(self, why: str) -> None:
-        """The node knows no such member, say: told once, however often the platform repeats it."""
+    def _report_rejection(self, why: str) -> None:
+        """Report that the node rejected a change (for an unknown member, say), unless the reason is unchanged."""
         self.counters["passed_over"] += 1
-        if why != self._refusal:
-            self._refusal = why
-            reason = f"adapter {self.source} tells of a change that is passed over: {why}"
+        if why != self._last_rejection:
+            self._last_rejection = why
+            reason = f"ignored a VM change from adapter {self.source}: {why}"
             self._node.tell("adapter_refused", reason, {"adapter": self.source})
 
-    def _make_room(self) -> bool:
-        if len(self._objects) >= OBJECTS_MAX:
-            over = [source_id for source_id, known in self._objects.items() if known.held.over]
+    def _reserve_slot(self) -> bool:
+        if len(self._changes) >= CHANGES_MAX:
+            over = [source_id for source_id, known in self._changes.items() if known.held.over]
             for source_id in over[:1]:
-                del self._objects[source_id]
-        was_full, self._full = self._full, len(self._objects) >= OBJECTS_MAX
+                del self._changes[source_id]
+        was_full, self._full = self._full, len(self._changes) >= CHANGES_MAX
         if self._full and not was_full:
-            reason = f"adapter {self.source} has {OBJECTS_MAX} changes under way; no more are taken"
+            reason = f"adapter {self.source} has {CHANGES_MAX} VM changes in progress; ignoring new ones"
             self._node.tell("adapter_full", reason, {"adapter": self.source})
         return not self._full
 
@@ -251,7 +253,7 @@ class ChangeSink:
         if state != self.state:
             self.since_s = self._seconds()
         self.state, self.problem, self.where = state, problem, where
-        reason = f"adapter {self.source}: {problem or f'hears {where}'}"
+        reason = f"adapter {self.source}: {problem or f'connected to {where}'}"
         self._node.tell(f"adapter_{state}", reason, {"adapter": self.source})
 
     def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
@@ -272,7 +274,7 @@ class ChangeSink:
             self._node.stop_for(reason)
 
     def to_json(self) -> dict[str, object]:
-        """For ``status``, ready for JSON."""
+        """Return the adapter's status as a JSON object."""
         return {
             "adapter": self.source,
             "state": self.state,

@@ -1,4 +1,4 @@
-"""All adapters of a node: made from the configuration, started and stopped together."""
+"""Create a node's adapters from its configuration, and start and stop them together."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ from txvbcast.plugins import make
 
 log = Logger()
 
-#: A stopping node waits so long for an adapter to let go of its platform.
+#: Seconds that a stopping node waits for an adapter to stop.
 STOP_S_MAX = 5.0
-#: Every node has it, because nobody else tells of a pause that comes without a word.
+#: Every node runs the ``pause`` adapter, because no other adapter detects unannounced pauses.
 PAUSE: Final = PluginConfig("pause", "pause")
 
 
 class AdapterSupervisor:
-    """The adapters of one node: those of its configuration, and ``pause`` in any case.
+    """A node's adapters: the configured ones, plus ``pause`` if it is not among them.
 
-    :raises ConfigError: one cannot be had, or refuses its options or kinds.
+    :raises ConfigError: an adapter cannot be loaded, or rejects its options or kinds.
     """
 
-    def __init__(self, wanted: Sequence[PluginConfig], surroundings: AdapterContext) -> None:
+    def __init__(self, wanted: Sequence[PluginConfig], context: AdapterContext) -> None:
         self._adapters: list[tuple[str, tuple[str, ...], IChangeAdapter]] = []
         self._started: list[tuple[IChangeAdapter, ChangeSink]] = []
-        self._reactor = surroundings.reactor
+        self._reactor = context.reactor
         self._stopped = False
         names: Counter[str] = Counter()
-        for place, each in enumerate([*wanted, *_added(wanted)]):
-            adapter = load(place, each, surroundings)
+        for index, each in enumerate([*wanted, *_implicit_adapters(wanted)]):
+            adapter = load(index, each, context)
             names[each.plugin] += 1
             name = each.plugin if names[each.plugin] == 1 else f"{each.plugin}-{names[each.plugin]}"
             self._adapters.append((name, each.kinds or tuple(adapter.kinds), adapter))
 
     def start(self, node: SinkHost, seconds: Callable[[], float]) -> None:
-        """Have every adapter register with its platform; what one says at once may stop the node."""
+        """Start the adapters in order. If one stops the node while starting, the rest are not started."""
         for name, kinds, adapter in self._adapters:
             if self._stopped:
                 return
@@ -52,58 +52,58 @@ class AdapterSupervisor:
             maybeDeferred(adapter.start, sink).addErrback(self._cannot_start, sink)
 
     async def stop(self) -> None:
-        """Have every adapter let go; one that takes longer than :data:`STOP_S_MAX` is not waited for."""
+        """Stop all adapters, waiting at most :data:`STOP_S_MAX` seconds for them."""
         self._stopped = True
         for _, sink in self._started:
             sink.close()
-        await gatherResults([self._let_go(adapter, sink) for adapter, sink in self._started])
+        await gatherResults([self._stop_adapter(adapter, sink) for adapter, sink in self._started])
 
-    def _let_go(self, adapter: IChangeAdapter, sink: ChangeSink) -> Deferred[Any]:
-        letting_go: Deferred[Any] = maybeDeferred(adapter.stop)
-        letting_go.addTimeout(STOP_S_MAX, self._reactor)
-        return letting_go.addErrback(self._cannot_stop, sink)
+    def _stop_adapter(self, adapter: IChangeAdapter, sink: ChangeSink) -> Deferred[Any]:
+        stopping: Deferred[Any] = maybeDeferred(adapter.stop)
+        stopping.addTimeout(STOP_S_MAX, self._reactor)
+        return stopping.addErrback(self._cannot_stop, sink)
 
     def _cannot_start(self, failure: Failure, sink: ChangeSink) -> None:
-        # A defect of one adapter takes neither the others nor the node with it.
-        log.failure("adapter {name} cannot start", failure, name=sink.source)
-        sink.lost(f"it cannot start, see the log of this node: {failure.getErrorMessage()}")
+        # A bug in one adapter must not affect the other adapters or the node.
+        log.failure("adapter {name} failed to start", failure, name=sink.source)
+        sink.lost(f"failed to start (see this node's log): {failure.getErrorMessage()}")
 
     def _cannot_stop(self, failure: Failure, sink: ChangeSink) -> None:
-        log.failure("adapter {name} cannot be stopped", failure, name=sink.source)
+        log.failure("adapter {name} failed to stop", failure, name=sink.source)
 
     def documents(self) -> list[Mapping[str, object]]:
-        """Every adapter's state, for ``status``."""
+        """Return the status of each started adapter as a JSON object."""
         return [sink.to_json() for _, sink in self._started]
 
 
-def _added(wanted: Sequence[PluginConfig]) -> list[PluginConfig]:
-    """The adapter ``pause``, unless it is configured or the system has no clocks for it."""
+def _implicit_adapters(wanted: Sequence[PluginConfig]) -> list[PluginConfig]:
+    """Return the implicit ``pause`` adapter, unless it is configured or the system lacks the clocks it needs."""
     configured = any(each.plugin == PAUSE.plugin for each in wanted)
     return [PAUSE] if pause.is_supported() and not configured else []
 
 
-def load(place: int, wanted: PluginConfig, surroundings: AdapterContext) -> IChangeAdapter:
-    """The adapter for one item of ``adapters``.
+def load(index: int, wanted: PluginConfig, context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter for the item at ``index`` in the configuration's ``adapters`` list.
 
-    :raises ConfigError: there is no such plugin, it refuses its options, it cannot tell of a kind that is
-        wanted, or what it makes is not an adapter.
+    :raises ConfigError: the plugin does not exist, rejects its options, does not support a configured kind, or returns
+        something that is not an adapter.
     """
-    where = f"adapters[{place}]"
+    where = f"adapters[{index}]"
     adapter: IChangeAdapter = make(
         where,
         wanted.plugin,
         BUILT_IN,
         IChangeAdapterFactory,
         IChangeAdapter,
-        lambda factory: _make(factory, wanted, surroundings),
+        lambda factory: _make(factory, wanted, context),
     )
     return adapter
 
 
-def _make(factory: IChangeAdapterFactory, wanted: PluginConfig, surroundings: AdapterContext) -> IChangeAdapter:
-    adapter = factory.make(wanted.options, surroundings)
+def _make(factory: IChangeAdapterFactory, wanted: PluginConfig, context: AdapterContext) -> IChangeAdapter:
+    adapter = factory.make(wanted.options, context)
     for kind in wanted.kinds:
         if kind not in adapter.kinds:
-            told = ", ".join(adapter.kinds) or "no kind of change"
-            raise ValueError(f"kinds: it cannot tell of {kind!r}; it tells of: {told}")
+            supported = ", ".join(adapter.kinds) or "none"
+            raise ValueError(f"kinds: this adapter does not support {kind!r}; supported kinds: {supported}")
     return adapter

@@ -1,7 +1,7 @@
-"""Reads the page that a hypervisor shares with its guest to tell it of time: ``/dev/vmclock0``.
+"""Read ``/dev/vmclock0``, the memory page through which a hypervisor gives clock information to its guest.
 
-Layout and the rule of the sequence count: the specification UAPI.13 (VMClock), and
-``linux/vmclock-abi.h``, whose numbers hold where the two differ (flag 8, offset 0x68).
+The layout and the sequence count protocol follow the specification UAPI.13 (VMClock) and ``linux/vmclock-abi.h``. Where
+the two differ (flag 8, offset 0x68), the header file wins.
 """
 
 from __future__ import annotations
@@ -18,32 +18,32 @@ from txvbcast.adapters.polling import PlatformUnreachable
 
 MAGIC: Final = 0x4B4C4356
 VERSION: Final = 1
-#: The flag that says that there is a ``vm_generation_counter``.
+#: The flag that is set if the page has a ``vm_generation_counter``.
 GENERATION_PRESENT: Final = 1 << 8
-#: A smaller one ends before its flags do; one that ends before the generation does not tell of it.
+#: Minimum structure size, which includes the flags. A structure may still be too short for the generation counter.
 SIZE_BYTES_MIN: Final = 0x20
 
-#: magic, size, version, counter id, time type: constant.
+#: The constant fields: magic, size, version, counter ID and time type.
 _CONSTANT: Final = struct.Struct("<IIHBB")
 _SEQ_COUNT: Final = struct.Struct("<I")
 _SEQ_COUNT_AT: Final = 0x0C
-#: disruption marker, flags.
+#: The disruption marker and the flags.
 _MARKER_AND_FLAGS: Final = struct.Struct("<QQ")
 _MARKER_AT: Final = 0x10
 _GENERATION: Final = struct.Struct("<Q")
 _GENERATION_AT: Final = 0x68
 _USED_BYTES: Final = 0x70
 
-#: An update takes the hypervisor well under a microsecond, and each of these some.
+#: Number of attempts to get a consistent read. An update takes well under a microsecond, an attempt a few.
 _TRIES: Final = 100
 
 
 @attrs.frozen
 class VmclockReading:
-    """What a page says.
+    """A consistent reading of the vmclock page.
 
-    :ivar disruption: another number than before when the machine was moved, or loaded from a snapshot.
-    :ivar generation: another number than before when it was loaded from a snapshot; None if it is not told.
+    :ivar disruption: a marker that changes when the VM is migrated or restored from a VM snapshot.
+    :ivar generation: a counter that changes when the VM is restored from a VM snapshot, or None if not provided.
     """
 
     disruption: int
@@ -51,9 +51,9 @@ class VmclockReading:
 
 
 class VmclockPage:
-    """A page that was found to be a vmclock.
+    """A memory-mapped vmclock page whose header has been validated.
 
-    :raises PlatformUnreachable: it cannot be read, or is none.
+    :raises PlatformUnreachable: the path is unreadable or is not a vmclock.
     """
 
     def __init__(self, path: str) -> None:
@@ -63,26 +63,26 @@ class VmclockPage:
         if (magic, version) != (MAGIC, VERSION) or size_bytes < SIZE_BYTES_MIN:
             self.close()
             raise PlatformUnreachable(
-                f"{path} is not a vmclock of version {VERSION}: it begins with magic {magic:#x}, "
+                f"{path} is not a version {VERSION} vmclock: its header has magic {magic:#x}, "
                 f"version {version}, size {size_bytes}"
             )
         self._has_generation = size_bytes >= _USED_BYTES
 
     def close(self) -> None:
-        """Let go of the page."""
+        """Unmap the page."""
         self._memory.close()
 
     def read(self) -> VmclockReading:
-        """What it says now.
+        """Return the page's current values.
 
-        :raises PlatformUnreachable: it was being written to all the while.
+        :raises PlatformUnreachable: the hypervisor was updating the page during every attempt.
         """
         for _ in range(_TRIES):
             before = self._seq_count()
             used = self._memory[:_USED_BYTES]
             if not before & 1 and self._seq_count() == before:
                 return self._reading(used)
-        raise PlatformUnreachable(f"{self._path} is being written to, and is not done")
+        raise PlatformUnreachable(f"{self._path} cannot be read: the hypervisor has not finished updating it")
 
     def _seq_count(self) -> int:
         count: int = _SEQ_COUNT.unpack_from(self._memory, _SEQ_COUNT_AT)[0]
@@ -95,9 +95,9 @@ class VmclockPage:
 
 
 def _mapped(path: str) -> mmap.mmap:
-    """The page in memory: the driver's own ``read`` would spin for up to 100 ms beside a hypervisor that hangs."""
+    """Map the page into memory. The driver's ``read`` would spin for up to 100 ms if the hypervisor hangs."""
     try:
-        # A FIFO would keep the open waiting for its writer.
+        # Without O_NONBLOCK, opening a FIFO would block.
         file = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError as error:
         raise PlatformUnreachable(f"{path} cannot be opened: {error.strerror}") from error
@@ -106,7 +106,7 @@ def _mapped(path: str) -> mmap.mmap:
         if not (stat.S_ISCHR(mode) or stat.S_ISREG(mode)):
             raise PlatformUnreachable(f"{path} is neither a device nor a file")
         return mmap.mmap(file, mmap.PAGESIZE, flags=mmap.MAP_SHARED, prot=mmap.PROT_READ)
-    except (OSError, ValueError) as error:  # ValueError: a file that is shorter
+    except (OSError, ValueError) as error:  # ValueError: the file is shorter than a page
         raise PlatformUnreachable(f"{path} cannot be mapped into memory: {error}") from error
     finally:
         os.close(file)

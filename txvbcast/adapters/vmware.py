@@ -1,8 +1,8 @@
-"""VMware: asks the guest's tools whether the machine is about to be moved, and says when it may be.
+"""The ``vmware`` adapter: polls VMware Tools for vMotion notifications, and acknowledges them.
 
-The tools pass an RPC of the family ``vm-operation-notification`` to the host.  An application registers, is given a
-token once, and asks for events with it; each ``start`` is to be acknowledged, or the host waits until its timeout.
-Requests, replies and texts of errors are as VMware's documents and public scripts for it show them.
+VMware Tools forwards ``vm-operation-notification`` RPCs to the host. An application registers once, receives a token,
+and uses the token to poll for events. It must acknowledge each ``start`` event, or the host waits until its timeout.
+Requests, replies and error messages follow VMware's documentation and public scripts.
 """
 
 from __future__ import annotations
@@ -29,20 +29,20 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 log = Logger()
 
-#: A reply is a few hundred bytes.
+#: Maximum size of a reply. A real one is a few hundred bytes.
 REPLY_BYTES_MAX: Final = 64 * 1024
 
-#: One event comes with each question: so many questions in a row, as long as there are events.
+#: Maximum number of consecutive requests in one poll. Each request returns at most one event.
 EVENTS_PER_POLL_MAX: Final = 10
 
-#: How often an acknowledgement is tried.
+#: Maximum number of attempts to acknowledge an event.
 ACKNOWLEDGEMENTS_MAX: Final = 5
 
 TOKEN_BYTES_MAX: Final = 4096
 
 
 class _Reply(msgspec.Struct, rename="camel"):
-    """A reply to any of the requests; operation ids are beyond what a float can hold."""
+    """The host's reply to any RPC. Operation IDs must be integers, because they exceed a float's precision."""
 
     result: bool
     error_message: str = ""
@@ -58,17 +58,17 @@ class _Reply(msgspec.Struct, rename="camel"):
 
 
 class HostRefused(PlatformUnreachable):
-    """The host has answered No."""
+    """The host rejected a request."""
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-    """The adapter.
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
+    """Create the adapter.
 
-    :raises ValueError: an option cannot be used.
+    :raises ValueError: an option is unknown or invalid.
     """
     read = AdapterOptions(options)
     adapter = VmwareAdapter(
-        surroundings,
+        context,
         command=read.texts("command", ("vmtoolsd", "--cmd")),
         app_name=read.text("app_name", "txvbcast"),
         poll_s=read.duration_s("poll", "1s"),
@@ -81,21 +81,21 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
 
 @implementer(IChangeAdapter)
 class VmwareAdapter:
-    """Polls the tools.
+    """An adapter that polls VMware Tools for notifications of upcoming migrations.
 
-    :param command: what is run; the RPC's text follows as its last argument.
-    :param app_name: what the host is told that asks.
-    :param poll_s: between two questions.
-    :param timeout_s: a question that takes longer is given up, and its program killed.
-    :param margin_s: taken off the host's own timeout, for the acknowledgement to arrive.
-    :raises ValueError: ``command`` names no program.
+    :param command: the command to run. The RPC is appended as its last argument.
+    :param app_name: the application name under which the node registers with the host.
+    :param poll_s: the interval between polls.
+    :param timeout_s: the time after which a request fails and its process is killed.
+    :param margin_s: a safety margin, subtracted from the host's timeout so that the acknowledgement arrives in time.
+    :raises ValueError: ``command`` is empty or contains a NUL character.
     """
 
     kinds = ("migrate_out", "custom")
 
     def __init__(
         self,
-        surroundings: AdapterContext,
+        context: AdapterContext,
         command: tuple[str, ...],
         app_name: str,
         poll_s: float,
@@ -104,13 +104,13 @@ class VmwareAdapter:
     ) -> None:
         if not command or any("\0" in word for word in command):
             raise ValueError("command: expected a program and its arguments")
-        self._reactor = surroundings.reactor
+        self._reactor = context.reactor
         self._command = command
         self._app_name = app_name
         self._poll_s = poll_s
         self._timeout_s = timeout_s
         self._margin_s = margin_s
-        self._token_path = surroundings.data_dir / "vmware.token"
+        self._token_path = context.data_dir / "vmware.token"
         self._token = ""
         self._children: set[ChildProcess] = set()
         self._acknowledging: set[Deferred[None]] = set()
@@ -119,13 +119,13 @@ class VmwareAdapter:
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        # Each question has a timeout of its own, that says more: this one is for a defect only.
+        # Each request has its own timeout with a more specific message. This one only guards against bugs.
         poll_timeout_s = self._timeout_s * (EVENTS_PER_POLL_MAX + 2)
-        self._poller = Poller(self._reactor, self._ask, self._poll_s, poll_timeout_s, sink.lost)
+        self._poller = Poller(self._reactor, self._poll, self._poll_s, poll_timeout_s, sink.lost)
         self._poller.start()
 
     def stop(self) -> Deferred[None] | None:
-        """Stay registered: the token is good for the next start."""
+        """Stop polling. The node stays registered with the host, and reuses its token at the next start."""
         if self._poller is not None:
             self._poller.stop()
             self._poller = None
@@ -133,14 +133,14 @@ class VmwareAdapter:
             acknowledging.cancel()
         return DeferredList([child.ended() for child in self._children]).addCallback(lambda _: None)
 
-    # --- questions -----------------------------------------------------------------------
+    # --- requests ------------------------------------------------------------------------
 
-    async def _ask(self) -> None:
+    async def _poll(self) -> None:
         self._token = self._token or _read_token(self._token_path) or await self._register()
         for _ in range(EVENTS_PER_POLL_MAX):
             if not await self._check_for_event():
                 break
-        self._sink.connected(f"the host of this machine, by {self._command[0]}, as {self._app_name!r}")
+        self._sink.connected(f"the VMware host through {self._command[0]}, as {self._app_name!r}")
 
     async def _check_for_event(self) -> bool:
         try:
@@ -148,7 +148,7 @@ class VmwareAdapter:
         except HostRefused as error:
             if "token" not in str(error).lower():
                 raise
-            # Forgotten by the host.  The old token is kept until there is a new one: it may be remembered again.
+            # The host does not know the token. Keep the old one until there is a new one, as it may become valid again.
             self._token = await self._register()
             return True
         if reply.event_type:
@@ -156,15 +156,15 @@ class VmwareAdapter:
         return bool(reply.event_type)
 
     async def _register(self) -> str:
-        # The token is shown only once, and a machine has room for few applications: first see that it can be kept.
-        await self._in_thread(_write, _draft(self._token_path), "")
+        # The token is issued only once and a VM can register few applications, so first check that it can be saved.
+        await self._in_thread(_write, _temporary_path(self._token_path), "")
         wanted = {"appName": self._app_name, "notificationTypes": ["sla-miss"]}
         reply = await self._call("register", wanted)
         if not reply.unique_token:
-            raise PlatformUnreachable("the host has registered this node without a token")
-        await self._in_thread(_keep_token, self._token_path, reply.unique_token)
+            raise PlatformUnreachable("the host registered this node without a token")
+        await self._in_thread(_save_token, self._token_path, reply.unique_token)
         log.info(
-            "registered with the host as {name!r}: it waits for up to {wait_s} s, guaranteed: {guaranteed}",
+            "registered with the host as {name!r}: notification timeout {wait_s} s, guaranteed: {guaranteed}",
             name=self._app_name,
             wait_s=reply.notification_timeout_in_sec,
             guaranteed=reply.guaranteed,
@@ -172,41 +172,41 @@ class VmwareAdapter:
         return reply.unique_token
 
     async def _in_thread(self, write: Any, path: Path, text: str) -> None:
-        """A disk may be slow, and the reactor must not wait for it."""
+        """Write a file in a thread, so that a slow disk does not block the reactor."""
         try:
             await deferToThreadPool(self._reactor, self._reactor.getThreadPool(), write, path, text)
         except OSError as error:
-            raise PlatformUnreachable(f"the token cannot be kept in {path}: {error.strerror}") from error
+            raise PlatformUnreachable(f"cannot save the token in {path}: {error.strerror}") from error
 
     async def _call(self, rpc: str, parameters: Mapping[str, object]) -> _Reply:
-        """Run the program once.
+        """Run the command to make one RPC, and return the reply.
 
-        :raises PlatformUnreachable: there is no usable answer in time.
-        :raises HostRefused: the answer is No.
+        :raises PlatformUnreachable: there was no valid reply in time.
+        :raises HostRefused: the host rejected the request.
         """
-        said = bytearray()
+        output = bytearray()
         child = ChildProcess(
             self._reactor, [*self._command, f"vm-operation-notification.{rpc} {json.dumps(parameters)}"],
-            lambda data: said.extend(data) if len(said) <= REPLY_BYTES_MAX else child.kill(),
+            lambda data: output.extend(data) if len(output) <= REPLY_BYTES_MAX else child.kill(),
         )  # fmt: skip
         child.start()
         self._children.add(child)
         child.ended().addCallback(lambda _: self._children.discard(child))
-        program = f"{self._command[0]!r}, asked to {rpc},"
+        program = f"{self._command[0]!r} ({rpc})"
         try:
             ended = await child.ended().addTimeout(self._timeout_s, self._reactor)
         except TimeoutError as error:
-            raise PlatformUnreachable(f"{program} did not answer within {format_duration(self._timeout_s)}") from error
-        if len(said) > REPLY_BYTES_MAX:
-            raise PlatformUnreachable(f"{program} says more than {REPLY_BYTES_MAX} bytes")
-        # What the host refuses comes with an exit code and on standard error, or without and on standard output.
-        reply = _decode(bytes(said)) or _decode(ended.last_words.encode())
-        if reply is None and not said and not ended.last_words:
-            raise PlatformUnreachable(f"{program} said nothing; {ended}; is this machine a guest of VMware?")
+            raise PlatformUnreachable(f"{program} did not respond within {format_duration(self._timeout_s)}") from error
+        if len(output) > REPLY_BYTES_MAX:
+            raise PlatformUnreachable(f"{program} printed more than {REPLY_BYTES_MAX} bytes")
+        # A rejection arrives either on stderr with a non-zero exit code, or on stdout with exit code 0.
+        reply = _decode(bytes(output)) or _decode(ended.last_error_line.encode())
+        if reply is None and not output and not ended.last_error_line:
+            raise PlatformUnreachable(f"{program} printed nothing; {ended}; is this machine a VMware guest?")
         if reply is None:
-            raise PlatformUnreachable(f"{program} gave no answer that is understood, {bytes(said[:80])!r}; {ended}")
+            raise PlatformUnreachable(f"{program} printed an invalid reply: {bytes(output[:80])!r}; {ended}")
         if not reply.result:
-            raise HostRefused(f"{program} was refused: {reply.error_message or 'no reason is given'}")
+            raise HostRefused(f"{program} was rejected by the host: {reply.error_message or 'no reason given'}")
         return reply
 
     # --- events --------------------------------------------------------------------------
@@ -214,44 +214,44 @@ class VmwareAdapter:
     def _on_event(self, reply: _Reply) -> None:
         if reply.event_type == "timeout-change":
             log.info(
-                "the host will wait for {wait_s} s from now on, no longer for {before_s} s",
+                "the host's notification timeout changed from {before_s} s to {wait_s} s",
                 wait_s=reply.new_notification_timeout_in_sec,
                 before_s=reply.notification_timeout_in_sec,
             )
         elif reply.event_type not in ("start", "end") or reply.operation_id is None:
-            log.warn("an event of the host is not understood: {reply}", reply=reply)
+            log.warn("ignoring an unknown or invalid event from the host: {reply}", reply=reply)
         elif reply.event_type == "start":
             self._on_start(reply, reply.operation_id)
         else:
-            # Without a sequence: the hosts' clocks differ, and this comes from the other one.
+            # No sequence number: this event comes from the destination host, whose clock differs from the source's.
             self._sink.end(str(reply.operation_id), "done" if reply.op_status == "success" else "failed")
 
     def _on_start(self, reply: _Reply, operation_id: int) -> None:
         kind = "migrate_out" if reply.op_type == "host-migration" else "custom"
         hold_s = max(0.0, _left_s(reply) - self._margin_s)
-        go = self._sink.begin(kind, {"operation": reply.op_type}, str(operation_id), hold_s > 0, hold_s=hold_s)
-        go.addCallback(lambda _: self._begin_acknowledging(operation_id))
+        clearance = self._sink.begin(kind, {"operation": reply.op_type}, str(operation_id), hold_s > 0, hold_s=hold_s)
+        clearance.addCallback(lambda _: self._begin_acknowledging(operation_id))
 
     def _begin_acknowledging(self, operation_id: int) -> None:
-        if self._poller is None:  # the Go has come after the stop
+        if self._poller is None:  # the clearance arrived after the adapter was stopped
             return
         acknowledging = Deferred.fromCoroutine(self._acknowledge(operation_id))
         self._acknowledging.add(acknowledging)
         acknowledging.addBoth(lambda _: self._acknowledging.discard(acknowledging))
 
     async def _acknowledge(self, operation_id: int) -> None:
-        """Let the host go on; it goes on by itself when its time is over, so this is tried only a few times."""
+        """Acknowledge an operation. A few attempts suffice, because the host proceeds anyway after its timeout."""
         for attempt in range(ACKNOWLEDGEMENTS_MAX):
             try:
                 await self._call("ack-event", {"operationId": operation_id, "uniqueToken": self._token})
                 return
             except PlatformUnreachable as error:
-                log.warn("operation {id} is not acknowledged: {error}", id=operation_id, error=error)
+                log.warn("failed to acknowledge operation {id}: {error}", id=operation_id, error=error)
             await deferLater(self._reactor, back_off_s(attempt))
 
 
 def _left_s(reply: _Reply) -> float:
-    """How much longer the host waits, if its clock and this one agree well enough to tell; else its whole time."""
+    """Return how much longer the host will wait, or its full timeout if the two clocks disagree too much to tell."""
     if reply.event_gen_time_in_sec is None:
         return reply.notification_timeout_in_sec
     passed_s = time.time() - reply.event_gen_time_in_sec
@@ -274,21 +274,21 @@ def _read_token(path: Path) -> str:
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise PlatformUnreachable(f"the token cannot be read from {path}: {error.strerror}") from error
+        raise PlatformUnreachable(f"cannot read the token from {path}: {error.strerror}") from error
 
 
-def _draft(path: Path) -> Path:
+def _temporary_path(path: Path) -> Path:
     return path.with_suffix(".new")
 
 
-def _keep_token(path: Path, token: str) -> None:
-    """Replace the token, so that after a crash there is the old one or the new one.
+def _save_token(path: Path, token: str) -> None:
+    """Replace the token file atomically and durably.
 
-    :raises OSError: it cannot be.
+    :raises OSError: the file cannot be written.
     """
-    draft = _draft(path)
-    _write(draft, token)
-    draft.rename(path)
+    temporary = _temporary_path(path)
+    _write(temporary, token)
+    temporary.rename(path)
     folder = os.open(path.parent, os.O_RDONLY)
     try:
         os.fsync(folder)

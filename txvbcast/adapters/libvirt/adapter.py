@@ -20,22 +20,22 @@ from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
 #: Number of guests inspected concurrently. A daemon that has 5 outstanding requests on a connection (its default
 #: limit) stops reading from it, including keepalive messages.
-LOOKS_AT_ONCE = 3
+INSPECTIONS_AT_ONCE = 3
 #: Number of abandoned connections with hung calls at which no new connection is opened.
 HUNG_MAX = 4
 #: Seconds that stopping the adapter waits for its connections to close.
-LEAVE_S = 1.0
+CLOSE_TIMEOUT_S = 1.0
 
 #: The key of the query that lists all guests. Other queries use the guest's UUID.
 _ALL = ""
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
     """Create the adapter.
 
     :raises ValueError: an option is unknown or invalid.
     """
-    return LibvirtAdapter(read_settings(options, surroundings), surroundings.reactor)
+    return LibvirtAdapter(read_settings(options, context), context.reactor)
 
 
 @implementer(IChangeAdapter)
@@ -48,7 +48,7 @@ class LibvirtAdapter:
         self._reactor = reactor
         self._poller = Poller(reactor, self._poll, settings.interval_s, settings.timeout_s, self._lost)
         self._session: _Session | None = None
-        self._left: list[_Session] = []
+        self._abandoned: list[_Session] = []
 
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
@@ -58,12 +58,12 @@ class LibvirtAdapter:
         self._poller.start()
 
     def stop(self) -> Deferred[None]:
-        """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`; it takes :data:`LEAVE_S` at most."""
+        """See :meth:`txvbcast.interfaces.IChangeAdapter.stop`. This takes at most :data:`CLOSE_TIMEOUT_S` seconds."""
         self._poller.stop()
-        self._leave()
+        self._disconnect()
         self._tracker.stop()
-        leaving = DeferredList([session.left for session in self._left], consumeErrors=True)
-        return leaving.addTimeout(LEAVE_S, self._reactor).addBoth(lambda _: event_thread.release())
+        closing = DeferredList([session.closed for session in self._abandoned], consumeErrors=True)
+        return closing.addTimeout(CLOSE_TIMEOUT_S, self._reactor).addBoth(lambda _: event_thread.release())
 
     async def _poll(self) -> None:
         """Connect if necessary, list the running guests, and start inspecting some without waiting for the results."""
@@ -75,12 +75,12 @@ class LibvirtAdapter:
             query = self._tracker.begin_query(_ALL, "all guests")
             guests = await session.lane.call(session.connection.list_guests)
         except libvirt.libvirtError as error:
-            self._leave()
+            self._disconnect()
             raise PlatformUnreachable(
-                f"{self._settings.uri}: {error.get_error_message()}; does libvirt run there, and may this user use it?"
+                f"{self._settings.uri}: {error.get_error_message()}; is libvirt running, and can this user access it?"
             ) from error
         except CancelledError:
-            self._leave()
+            self._disconnect()
             raise
         if not self._tracker.finish_query(_ALL, query):
             return  # the connection was closed meanwhile
@@ -95,76 +95,76 @@ class LibvirtAdapter:
         :raises PlatformUnreachable: busy guests are blocking the queries about other guests.
         """
         late = self._tracker.overdue()
-        if len(late) > LOOKS_AT_ONCE:
+        if len(late) > INSPECTIONS_AT_ONCE:
             session.is_reported = False
-            busy = ", ".join(late[:LOOKS_AT_ONCE])
+            busy = ", ".join(late[:INSPECTIONS_AT_ONCE])
             raise PlatformUnreachable(
-                f"{self._settings.uri}: it is busy with {busy}, and does not answer about other guests"
+                f"{self._settings.uri}: libvirt is busy with {busy} and is not responding for other guests"
             )
         if not session.is_reported:
             session.is_reported = True
             refused = ", ".join(session.connection.refused)
-            without = f", whose daemon refuses to tell of {refused}" if refused else ""
+            without = f" (the daemon rejected these events: {refused})" if refused else ""
             self._sink.connected(f"{self._settings.uri} on {session.host}{without}")
 
     def _new_session(self) -> _Session:
-        self._left = [session for session in self._left if not session.has_ended]
-        if len(self._left) >= HUNG_MAX:
+        self._abandoned = [session for session in self._abandoned if not session.has_ended]
+        if len(self._abandoned) >= HUNG_MAX:
             raise PlatformUnreachable(
-                f"{self._settings.uri}: {len(self._left)} calls hang; no more are made until one returns"
+                f"{self._settings.uri}: {len(self._abandoned)} calls are hung; not reconnecting until one returns"
             )
-        mailbox = EventQueue(self._reactor, self._on_mail)
-        connection = LibvirtConnection(self._settings.uri, self._settings.keepalive_s, mailbox)
-        return _Session(Lane(self._reactor), Lane(self._reactor, LOOKS_AT_ONCE), connection, mailbox)
+        events = EventQueue(self._reactor, self._on_event)
+        connection = LibvirtConnection(self._settings.uri, self._settings.keepalive_s, events)
+        return _Session(Lane(self._reactor), Lane(self._reactor, INSPECTIONS_AT_ONCE), connection, events)
 
-    def _leave(self) -> None:
+    def _disconnect(self) -> None:
         """Close the connection, as soon as any call that hangs in it has returned."""
         session, self._session = self._session, None
         self._tracker.abandon_queries()
         if session is not None:
-            session.leave()
-            self._left.append(session)
+            session.close()
+            self._abandoned.append(session)
 
     def _lost(self, problem: str) -> None:
         self._sink.lost(problem)
 
-    def _on_mail(self, mail: DomainEvent | str) -> None:
-        if isinstance(mail, str):
-            self._leave()
-            self._lost(f"{self._settings.uri}: {mail}; it is tried again")
+    def _on_event(self, event: DomainEvent | str) -> None:
+        if isinstance(event, str):
+            self._disconnect()
+            self._lost(f"{self._settings.uri}: {event}; reconnecting")
         else:
-            self._tracker.on_event(mail)
+            self._tracker.on_event(event)
 
     def _inspect(self, session: _Session, guest: GuestState) -> None:
         query = self._tracker.begin_query(guest.uuid, guest.name)
 
-        def answered(seen: GuestState) -> None:
+        def on_state(seen: GuestState) -> None:
             if self._tracker.finish_query(guest.uuid, query):
                 self._tracker.on_guest_state(seen, query.superseded)
 
-        session.looks.call(lambda: session.connection.look(guest)).addCallback(answered)
+        session.inspections.call(lambda: session.connection.inspect(guest)).addCallback(on_state)
 
 
 @attrs.define(eq=False)
 class _Session:
     """A connection and the threads that make its calls.
 
-    :ivar looks: the threads for queries about single guests, which block while a guest is busy.
+    :ivar inspections: the threads for queries about single guests, which block while a guest is busy.
     """
 
     lane: Lane
-    looks: Lane
+    inspections: Lane
     connection: LibvirtConnection
-    mailbox: EventQueue
+    events: EventQueue
     host: str = ""
     is_reported: bool = False
-    left: Deferred[None] = attrs.field(init=False)
+    closed: Deferred[None] = attrs.field(init=False)
 
     @property
     def has_ended(self) -> bool:
-        return self.lane.has_ended and self.looks.has_ended
+        return self.lane.has_ended and self.inspections.has_ended
 
-    def leave(self) -> None:
-        self.mailbox.close()
-        self.looks.finish(lambda: None)
-        self.left = self.lane.finish(self.connection.close)
+    def close(self) -> None:
+        self.events.close()
+        self.inspections.finish(lambda: None)
+        self.closed = self.lane.finish(self.connection.close)

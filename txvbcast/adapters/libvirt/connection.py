@@ -104,7 +104,7 @@ class LibvirtConnection:
         self._domains = {domain.UUIDString(): domain for domain in self._connection.listAllDomains(_ACTIVE)}
         return [GuestState(uuid, domain.name()) for uuid, domain in self._domains.items()]
 
-    def look(self, guest: GuestState) -> GuestState:
+    def inspect(self, guest: GuestState) -> GuestState:
         """Return a guest from the latest list, with its state filled in.
 
         For a busy guest, libvirt blocks for 30 s before it reports that the state is unavailable.
@@ -134,8 +134,8 @@ _ACTIVE = libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE
 _LEFT_BEHIND = [libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_POSTCOPY_FAILED]
 _CLOSED = {
     libvirt.VIR_CONNECT_CLOSE_REASON_ERROR: "the connection failed",
-    libvirt.VIR_CONNECT_CLOSE_REASON_EOF: "the daemon has closed the connection",
-    libvirt.VIR_CONNECT_CLOSE_REASON_KEEPALIVE: "the daemon shows no sign of life",
+    libvirt.VIR_CONNECT_CLOSE_REASON_EOF: "the daemon closed the connection",
+    libvirt.VIR_CONNECT_CLOSE_REASON_KEEPALIVE: "the daemon stopped responding to keepalive messages",
 }
 
 
@@ -178,4 +178,4 @@ def _quietly(function: Callable[..., object], *arguments: object) -> None:
     try:
         function(*arguments)
     except libvirt.libvirtError:
-        return  # the connection is gone: so are its callbacks
+        return  # the connection is gone, and its callbacks with it

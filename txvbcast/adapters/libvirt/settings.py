@@ -32,12 +32,12 @@ class LibvirtSettings:
     """The parsed options.
 
     :ivar hosted: names or UUIDs of the guests that this node hosts, or ``*``.
-    :ivar inhabited: the node that runs inside each guest, by guest name or UUID.
+    :ivar member_guests: the node that runs inside each guest, by guest name or UUID.
     """
 
     uri: str
     hosted: frozenset[str]
-    inhabited: Mapping[str, Subject]
+    member_guests: Mapping[str, Subject]
     interval_s: float
     timeout_s: float
     settle_s: float
@@ -46,24 +46,24 @@ class LibvirtSettings:
 
     def subject(self, uuid: str, name: str) -> Subject | None:
         """Return the node that a guest's changes affect, or None if the guest is not configured."""
-        found = self.inhabited.get(name) or self.inhabited.get(uuid)
+        found = self.member_guests.get(name) or self.member_guests.get(uuid)
         if found is None and self.hosted & {"*", name, uuid}:
             return Subject(is_host=True)
         return found
 
 
-def read_settings(options: Mapping[str, object], surroundings: AdapterContext) -> LibvirtSettings:
+def read_settings(options: Mapping[str, object], context: AdapterContext) -> LibvirtSettings:
     """Parse the options.
 
     :raises ValueError: an option is unknown or invalid.
     """
     given = AdapterOptions(options)
-    inhabited = dict(_inhabited(text, surroundings) for text in given.texts("members"))
-    within = any(subject.member is None for subject in inhabited.values())
+    member_guests = dict(_parse_member(text, context) for text in given.texts("members"))
+    within = any(subject.member is None for subject in member_guests.values())
     settings = LibvirtSettings(
         uri=given.text("uri", "qemu:///system"),
         hosted=frozenset(given.texts("domains", () if within else ("*",))),
-        inhabited=inhabited,
+        member_guests=member_guests,
         interval_s=given.duration_s("interval", "500ms", least_s=0.05),
         timeout_s=given.duration_s("timeout", "20s"),
         settle_s=given.duration_s("settle", "1s"),
@@ -71,17 +71,17 @@ def read_settings(options: Mapping[str, object], surroundings: AdapterContext) -
         hotplug=given.flag("hotplug", False),
     )
     given.finish()
-    if not settings.hosted and not inhabited:
-        raise ValueError("domains: with none of them, and no members, there is nothing to hear of")
+    if not settings.hosted and not member_guests:
+        raise ValueError("domains: no guests to watch; set domains or members")
     return settings
 
 
-def _inhabited(text: str, surroundings: AdapterContext) -> tuple[str, Subject]:
+def _parse_member(text: str, context: AdapterContext) -> tuple[str, Subject]:
     guest, equals, member = text.partition("=")
     if not guest or not equals:
         raise ValueError(f"members: expected GUEST=MEMBER, got {text!r}")
-    if member not in surroundings.members:
-        known = ", ".join(surroundings.members)
-        raise ValueError(f"members: {text!r}: there is no member {member!r}; expected one of: {known}")
-    node_id = surroundings.members[member]
-    return guest, Subject(is_host=False, member=None if node_id == surroundings.node_id else node_id)
+    if member not in context.members:
+        known = ", ".join(context.members)
+        raise ValueError(f"members: {text!r}: unknown member {member!r}; expected one of: {known}")
+    node_id = context.members[member]
+    return guest, Subject(is_host=False, member=None if node_id == context.node_id else node_id)

@@ -90,14 +90,14 @@ class Lane:
 
     def call(self, function: Callable[[], Result]) -> Deferred[Result]:
         """Run ``function`` in a thread. Cancelling the result fails it immediately, but does not stop the call."""
-        answer: Deferred[Result] = Deferred()
+        result: Deferred[Result] = Deferred()
 
         def call() -> None:
             outcome = execute(function)
-            self._reactor.callFromThread(outcome.chainDeferred, answer)
+            self._reactor.callFromThread(outcome.chainDeferred, result)
 
         self._calls.put(call)
-        return answer
+        return result
 
     def finish(self, function: Callable[[], None]) -> Deferred[None]:
         """Queue ``function`` as the last call, after which the threads exit."""

@@ -25,7 +25,7 @@ from txvbcast.adapters.qmp.machine import RESIZED_EVERY_S
 from txvbcast.interfaces import IChangeSink
 
 #: Maximum number of idle guests inspected per poll. The others take their turn in later polls.
-LOOK_GUESTS_MAX = 16
+GUESTS_PER_POLL_MAX = 16
 
 #: Suspend reasons which mean that the guest runs, or is about to run, on another host.
 _MOVING = (
@@ -65,7 +65,7 @@ class ChangeTracker:
         self._reactor = reactor
         self._sink = sink
         self._guests: dict[str, GuestState] = {}
-        self._turn: list[str] = []
+        self._rotation: list[str] = []
         self._settling: dict[str, IDelayedCall] = {}
         self._facts: dict[str, Mapping[str, object]] = {}
         self._queries: dict[str, GuestQuery] = {}
@@ -116,11 +116,11 @@ class ChangeTracker:
         Guests with an outstanding query are skipped.
         """
         mine = {guest.uuid: guest for guest in guests if self._settings.subject(guest.uuid, guest.name) is not None}
-        turn = [uuid for uuid in self._turn if uuid in mine]
-        turn += [uuid for uuid in mine if uuid not in turn]
-        self._turn = turn[LOOK_GUESTS_MAX:] + turn[:LOOK_GUESTS_MAX]
+        rotation = [uuid for uuid in self._rotation if uuid in mine]
+        rotation += [uuid for uuid in mine if uuid not in rotation]
+        self._rotation = rotation[GUESTS_PER_POLL_MAX:] + rotation[:GUESTS_PER_POLL_MAX]
         changing = {source_id.partition(" ")[2] for source_id in self._sink.in_progress()}
-        wanted = changing.union(turn[:LOOK_GUESTS_MAX]).difference(self._queries)
+        wanted = changing.union(rotation[:GUESTS_PER_POLL_MAX]).difference(self._queries)
         return [guest for uuid, guest in mine.items() if uuid in wanted]
 
     def on_guest_list(self, guests: Sequence[GuestState], superseded: Container[str]) -> None:

@@ -1,7 +1,4 @@
-"""QEMU itself, by its machine protocol: migrations, stops, suspension, snapshots, and hardware that comes and goes.
-
-An adapter that needs nothing but a socket, for guests that no libvirt looks after.
-"""
+"""Keep a QMP connection to QEMU, and report migrations, pauses, suspends, VM snapshots and hot-plugging to the sink."""
 
 from __future__ import annotations
 
@@ -35,25 +32,25 @@ from txvbcast.config.addresses import parse_address
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.interfaces import AdapterContext, IChangeAdapter, IChangeSink
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
-#: How long after a QEMU has ended (or has let a guest go) it is looked for again.
+#: Seconds before reconnecting after QEMU has closed the connection, for example after its guest migrated away.
 _RECONNECT_S: Final = 1.0
 
-#: Answers are of one moment if nothing happens meanwhile; so often they are asked for again when something does.
-_LOOKS_MAX: Final = 10
+#: Maximum number of attempts to query a consistent state. An attempt is repeated if an event arrives during it.
+_POLL_ATTEMPTS_MAX: Final = 10
 
-#: Linux has room for no longer name of a socket.
+#: Maximum length of a UNIX socket path on Linux.
 _PATH_BYTES_MAX: Final = 107
 
-_WANTED: Final = "unix:PATH or tcp:HOST:PORT, as QEMU's option -qmp has it"
+_WANTED: Final = "unix:PATH or tcp:HOST:PORT, as in QEMU's -qmp option"
 
 
 @attrs.frozen
 class QmpSettings:
-    """The options of an adapter.
+    """The parsed options of the ``qmp`` adapter.
 
-    :ivar member: the node that the guest is, if it is not this one.
+    :ivar member: the ID of the node that runs in the guest, or None for this node.
     """
 
     socket: str
@@ -66,11 +63,11 @@ class QmpSettings:
     hotplug: bool
 
 
-def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
+def make(options: Mapping[str, object], context: AdapterContext) -> IChangeAdapter:
     """See :meth:`txvbcast.interfaces.IChangeAdapterFactory.make`."""
     given = AdapterOptions(options)
     socket = given.text("socket")
-    member = given.text("member", surroundings.node_name)
+    member = given.text("member", context.node_name)
     poll_migrating_s = given.duration_s("poll_migrating", "100ms", least_s=0.01)
     poll_idle_s = given.duration_s("poll_idle", "5s", least_s=0.1)
     timeout_s = given.duration_s("timeout", "5s")
@@ -79,15 +76,15 @@ def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChange
     given.finish()
     settings = QmpSettings(
         socket=socket,
-        endpoint=_endpoint(socket, timeout_s, surroundings.reactor),
-        member=_member(member, surroundings),
+        endpoint=_endpoint(socket, timeout_s, context.reactor),
+        member=_member(member, context),
         poll_migrating_s=poll_migrating_s,
         poll_idle_s=poll_idle_s,
         timeout_s=timeout_s,
         settle_s=settle_s,
         hotplug=hotplug,
     )
-    return QmpAdapter(settings, surroundings.reactor)
+    return QmpAdapter(settings, context.reactor)
 
 
 def _endpoint(socket: str, timeout_s: float, reactor: Any) -> IStreamClientEndpoint:
@@ -105,22 +102,22 @@ def _endpoint(socket: str, timeout_s: float, reactor: Any) -> IStreamClientEndpo
     return HostnameEndpoint(reactor, found.host, found.port, timeout=timeout_s)
 
 
-def _member(name: str, surroundings: AdapterContext) -> int | None:
-    if name == surroundings.node_name:
+def _member(name: str, context: AdapterContext) -> int | None:
+    if name == context.node_name:
         return None
-    if name not in surroundings.members:
-        raise ValueError(f"member: expected one of {', '.join(surroundings.members)}, got {name!r}")
-    return surroundings.members[name]
+    if name not in context.members:
+        raise ValueError(f"member: expected one of {', '.join(context.members)}, got {name!r}")
+    return context.members[name]
 
 
 @implementer(IChangeAdapter)
 class QmpAdapter:
-    """Watches one virtual machine.
+    """An adapter that watches one QEMU virtual machine.
 
-    Events begin and end changes while their lines are read.  A look, that is, all questions about the present
-    state, comes after each connection, after each event, and from time to time.
+    Events begin and end VM changes as soon as they are received. The adapter also polls QEMU's full state after
+    connecting, after each relevant event, and periodically.
 
-    :ivar has_looked: whether the state is known, on this connection.
+    :ivar has_polled: whether the state has been polled on the current connection.
     """
 
     def __init__(self, settings: QmpSettings, reactor: Any) -> None:
@@ -128,10 +125,10 @@ class QmpAdapter:
         self._settings = settings
         self._reactor = reactor
         self._machine = Machine(settings.hotplug, settings.settle_s)
-        self._told: dict[str, Mapping[str, object]] = {}
+        self._reported: dict[str, Mapping[str, object]] = {}
         self._sequence = 0
-        self._heard = 0
-        self.has_looked = False
+        self._event_count = 0
+        self.has_polled = False
         self._events_enabled = False
         self._qmp: QMP | None = None
         self._woken: Deferred[None] | None = None
@@ -139,7 +136,7 @@ class QmpAdapter:
     def start(self, sink: IChangeSink) -> None:
         """See :meth:`txvbcast.interfaces.IChangeAdapter.start`."""
         self._sink = sink
-        # A connection is one poll, however long it lasts.
+        # The poller treats a whole connection as one poll, however long it lasts.
         self._poller = Poller(self._reactor, self._watch, _RECONNECT_S, DURATION_S_MAX, self._lost)
         self._poller.start()
 
@@ -148,7 +145,8 @@ class QmpAdapter:
         self._poller.stop()
         if self._qmp is None:
             return None
-        self._qmp.give_up("this node has dropped it")  # now, even if this is called while the sink is told something
+        # Abort now, even if stop() was called from within a report to the sink.
+        self._qmp.give_up("this node closed the connection")
         return self._qmp.closed
 
     def _lost(self, problem: str) -> None:
@@ -157,21 +155,21 @@ class QmpAdapter:
     # --- one connection ------------------------------------------------------------------------
 
     async def _watch(self) -> None:
-        """Connect, and follow the machine until the connection is over."""
+        """Connect to QEMU and track the VM until the connection ends."""
         qmp = self._qmp = await self._connect()
         qmp.closed.addCallback(lambda _: self._wake())
-        self.has_looked = self._events_enabled = False
+        self.has_polled = self._events_enabled = False
         try:
-            await self._introduce(qmp)
+            await self._negotiate(qmp)
             while True:
-                await self._look(qmp)
-                await self._rest()
+                await self._poll(qmp)
+                await self._wait()
         except PlatformUnreachable:
-            if not (self.has_looked and qmp.was_closed):
-                raise  # and try again later and later
+            if not (self.has_polled and qmp.was_closed):
+                raise  # the poller retries with backoff
             self._lost(qmp.problem)
         finally:
-            qmp.give_up("this node has dropped it")
+            qmp.give_up("this node closed the connection")
 
     async def _connect(self) -> QMP:
         factory = Factory.forProtocol(lambda: QMP(self._reactor, self._settings.timeout_s, self._on_event))
@@ -182,21 +180,21 @@ class QmpAdapter:
             hint = f"was QEMU started with -qmp {self._settings.socket},server=on,wait=off?"
             raise PlatformUnreachable(f"cannot connect ({error}); {hint}") from error
 
-    async def _introduce(self, qmp: QMP) -> None:
+    async def _negotiate(self, qmp: QMP) -> None:
         await qmp.greeted
-        await self._ask(qmp, "qmp_capabilities", dict)
+        await self._query(qmp, "qmp_capabilities", dict)
         self._sink.connected(self._settings.socket)
         in_progress = self._sink.in_progress()
-        self._told = {name: facts for name, facts in self._told.items() if name in in_progress}
+        self._reported = {name: facts for name, facts in self._reported.items() if name in in_progress}
 
-    async def _rest(self) -> None:
-        """Until the next look is due, or something happens."""
+    async def _wait(self) -> None:
+        """Wait until the next poll is due, a relevant event arrives or the connection closes."""
         settings, machine = self._settings, self._machine
-        rest_s = settings.poll_migrating_s if machine.migrates else settings.poll_idle_s
+        wait_s = settings.poll_migrating_s if machine.migrates else settings.poll_idle_s
         if machine.has_plugs:
-            rest_s = min(rest_s, settings.settle_s)
+            wait_s = min(wait_s, settings.settle_s)
         self._woken = Deferred()
-        timer = self._reactor.callLater(rest_s, self._wake)
+        timer = self._reactor.callLater(wait_s, self._wake)
         try:
             await self._woken
         finally:
@@ -208,32 +206,32 @@ class QmpAdapter:
         if self._woken is not None:
             self._woken.callback(None)
 
-    # --- looks -----------------------------------------------------------------------------------
+    # --- polls -----------------------------------------------------------------------------------
 
-    async def _look(self, qmp: QMP) -> None:
-        """Ask for the present state, until it is of one moment."""
-        for _ in range(_LOOKS_MAX):
-            heard = self._heard
-            look = await self._ask_everything(qmp)
-            if heard == self._heard:
-                self.has_looked = True
-                self._machine.see(look)
-                self._tell(at_us=0)
+    async def _poll(self, qmp: QMP) -> None:
+        """Query QEMU's state, and repeat the queries if an event arrives in between."""
+        for _ in range(_POLL_ATTEMPTS_MAX):
+            event_count = self._event_count
+            result = await self._query_state(qmp)
+            if event_count == self._event_count:
+                self.has_polled = True
+                self._machine.on_poll(result)
+                self._report(at_us=0)
                 return
 
-    async def _ask_everything(self, qmp: QMP) -> PollResult:
+    async def _query_state(self, qmp: QMP) -> PollResult:
         if not self._events_enabled:
             self._events_enabled = await self._enable_events(qmp)
         return PollResult(
-            run_state=await self._ask(qmp, "query-status", RunState),
-            migration=await self._ask(qmp, "query-migrate", Migration),
-            jobs=await self._ask_if_known(qmp, "query-jobs", list[Job]),
-            memory=await self._ask_if_known(qmp, "query-memory-size-summary", MemorySize),
-            balloon=await self._ask_if_known(qmp, "query-balloon", Balloon) if self._settings.hotplug else None,
+            run_state=await self._query(qmp, "query-status", RunState),
+            migration=await self._query(qmp, "query-migrate", Migration),
+            jobs=await self._query_optional(qmp, "query-jobs", list[Job]),
+            memory=await self._query_optional(qmp, "query-memory-size-summary", MemorySize),
+            balloon=await self._query_optional(qmp, "query-balloon", Balloon) if self._settings.hotplug else None,
         )
 
     async def _enable_events(self, qmp: QMP) -> bool:
-        """Without this QEMU says nothing of migrations; it refuses while there is one."""
+        """Try to enable migration events, which are off by default. QEMU rejects this during a migration."""
         wanted = {"capabilities": [{"capability": "events", "state": True}]}
         try:
             await qmp.execute("migrate-set-capabilities", dict, wanted)
@@ -241,34 +239,34 @@ class QmpAdapter:
             return False
         return True
 
-    async def _ask(self, qmp: QMP, command: str, shape: type[Answer]) -> Answer:
+    async def _query(self, qmp: QMP, command: str, schema: type[Response]) -> Response:
         try:
-            return await qmp.execute(command, shape)
+            return await qmp.execute(command, schema)
         except CommandFailed as error:
             raise PlatformUnreachable(str(error)) from error
 
-    async def _ask_if_known(self, qmp: QMP, command: str, shape: type[Answer]) -> Answer | None:
-        """None from a QEMU that is too old, or that has no such device."""
+    async def _query_optional(self, qmp: QMP, command: str, schema: type[Response]) -> Response | None:
+        """Run a query, and return None if it fails because QEMU is too old or lacks the device."""
         try:
-            return await qmp.execute(command, shape)
+            return await qmp.execute(command, schema)
         except CommandFailed:
             return None
 
-    # --- what the node is told -----------------------------------------------------------------------
+    # --- reports to the sink -------------------------------------------------------------------------
 
     def _on_event(self, event: QmpEvent) -> None:
-        if not self.has_looked:
-            self._heard += 1  # whatever it is, the look that is being taken is out of date
-        elif self._machine.hear(event, self._reactor.seconds()):
-            self._heard += 1
-            self._tell(event.at_us)
+        if not self.has_polled:
+            self._event_count += 1  # any event makes the poll in progress stale
+        elif self._machine.on_event(event, self._reactor.seconds()):
+            self._event_count += 1
+            self._report(event.at_us)
             self._wake()
 
-    def _tell(self, at_us: int) -> None:
-        """Begin what is new before ending what is over: a change that follows on another leaves no gap."""
+    def _report(self, at_us: int) -> None:
+        """Report the current changes. New ones begin before finished ones end, so consecutive changes leave no gap."""
         changes = self._machine.changes(self._reactor.seconds())
         for name, change in changes.items():
-            if name not in self._told:
+            if name not in self._reported:
                 self._sink.begin(
                     change.kind,
                     change.facts,
@@ -277,13 +275,16 @@ class QmpAdapter:
                     sequence=self._next_sequence(at_us),
                     member=self._settings.member,
                 )
-            elif change.facts != self._told[name]:
+            elif change.facts != self._reported[name]:
                 self._sink.update(name, change.facts, self._next_sequence(at_us))
-        for name in [name for name in self._told if name not in changes]:
+        for name in [name for name in self._reported if name not in changes]:
             self._sink.end(name, self._machine.outcome(name), self._next_sequence(at_us))
-        self._told = {name: change.facts for name, change in changes.items()}
+        self._reported = {name: change.facts for name, change in changes.items()}
 
     def _next_sequence(self, at_us: int) -> int:
-        """The time of the event, unless the clock stands still or goes back: QEMU tells everything once, in order."""
+        """Return the event's timestamp, raised if necessary to stay increasing.
+
+        QEMU sends each event once, in order.
+        """
         self._sequence = max(self._sequence + 1, at_us)
         return self._sequence

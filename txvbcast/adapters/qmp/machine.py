@@ -1,9 +1,10 @@
-"""What QEMU has said last of its virtual machine, and which changes are under way by that.
+"""Track the state of a QEMU virtual machine, and derive the VM changes in progress from it.
 
-Events and looks (answers to questions) both lead here; the changes follow from the state alone, so that a
-missed event costs time and nothing else.  No connection, no clock.
+Both events and poll results update the state. The changes depend only on the state, so a missed event merely causes a
+delay. This module does no I/O and reads no clock.
 
-Facts about QEMU were found with version 7.2; its ``qapi/migration.json`` and ``qapi/run-state.json`` have the names.
+QEMU's behaviour was observed with version 7.2. The names come from its ``qapi/migration.json`` and
+``qapi/run-state.json``.
 """
 
 from __future__ import annotations
@@ -16,52 +17,52 @@ import msgspec
 
 from txvbcast.adapters.qmp.protocol import QmpEvent
 
-#: The kinds of change that stop a guest.
+#: Kinds of VM change that pause a guest.
 PAUSES: Final = ("migrate_out", "migrate_in", "freeze", "suspend", "snapshot")
 
-#: The kinds that do not: a guest whose hardware changes runs on.
+#: Kinds of hot-plug change, during which the guest keeps running.
 PLUGS: Final = ("memory", "vcpu", "device")
 
-#: So many jobs, and pieces of hardware that come or go, are remembered, and so much of their names.
+#: Limits on the number of tracked jobs and hot-plug changes, and on the length of their names.
 _JOBS_MAX: Final = 100
 _PLUGS_MAX: Final = 100
 _NAME_CHARS_MAX: Final = 100
 
-#: A migration in one of these states is over, or there was none; in any other it is under way.
+#: Migration statuses which mean that no migration is in progress. Any other status means that one is.
 _OUTCOMES: Final = {"completed": "done", "cancelled": "cancelled", "failed": "failed"}
 _OVER: Final = ("none", *_OUTCOMES)
 
-#: The guest runs at the destination already, and stands still again: its memory has not all arrived.
+#: Statuses of an interrupted post-copy: the guest has moved to the destination, but is waiting for its memory.
 _BROKEN_POSTCOPY: Final = ("postcopy-paused", "postcopy-recover-setup", "postcopy-recover")
-#: Of these, the one in which the source does nothing but wait for somebody to have it recover.
+#: The interrupted status in which the source only waits for an operator to start recovery.
 _GIVEN_UP: Final = "postcopy-paused"
 
-#: States of a machine that stands still and is meant to go on.
+#: Run states of a VM that is paused and expected to resume.
 _FROZEN: Final = ("paused", "io-error", "watchdog", "debug", "save-vm", "restore-vm")
 _DEAD: Final = ("guest-panicked", "internal-error", "shutdown")
 
 _SNAPSHOTS: Final = ("snapshot-save", "snapshot-load")
 _JOB_ACTIVE: Final = ("created", "running", "paused", "aborting")
 
-#: ACPI's words (_OST) for what a guest does with hardware: it is to take it out, and it has not finished.  Which
-#: status means that depends: 0x80 of an ejection is "not supported".  0 is success, any other status a refusal.
-_TAKEN_OUT: Final = (3, 0x103)
+#: ACPI _OST codes: the source events of an ejection, and the "in progress" statuses. A status depends on the operation:
+#: for an ejection, 0x80 means "not supported". 0 is success, and any other status is a failure.
+_EJECTION_SOURCES: Final = (3, 0x103)
 _EJECTION_IN_PROGRESS: Final = 0x84
 _INSERTION_IN_PROGRESS: Final = 0x80
 _SLOTS: Final = {"DIMM": "memory", "CPU": "vcpu"}
 
-#: QEMU tells of the size of a balloon, and of a memory device, at most once in so many seconds.
+#: Minimum interval, in seconds, between QEMU's size change events for a balloon or a memory device.
 RESIZED_EVERY_S: Final = 1.0
 
 
 class RunState(msgspec.Struct, frozen=True):
-    """An answer to ``query-status``."""
+    """The response to ``query-status``."""
 
     status: str
 
 
 class Ram(msgspec.Struct, frozen=True, rename="kebab"):
-    """How far the guest's memory has been copied; rates are averages over QEMU's last tenth of a second."""
+    """The progress of a migration's memory transfer. Rates are averaged over the last 100 ms."""
 
     total: int
     remaining: int
@@ -72,19 +73,18 @@ class Ram(msgspec.Struct, frozen=True, rename="kebab"):
 
 
 class Migration(msgspec.Struct, frozen=True, rename="kebab"):
-    """An answer to ``query-migrate``."""
+    """The response to ``query-migrate``."""
 
     status: str = "none"
     expected_downtime: float | None = None
     ram: Ram | None = None
 
     def facts(self) -> dict[str, object]:
-        """How far it is, as :data:`txvbcast.interfaces.FACTS`.
+        """Return the migration's progress as estimator facts (see :data:`txvbcast.interfaces.FACTS`).
 
-        Pages count here whether or not they are empty, as they do in ``remaining``: what went over the wire
-        (``mbps``) says less of how long the rest will take.  The rate at which the guest changes pages, and the
-        downtime that follows from it, are measured from the second pass on; before that QEMU gives what it was
-        configured with.
+        The bandwidth counts zero pages too, as ``remaining`` does, so it predicts the remaining time better than the
+        wire rate (``mbps``). The dirty rate and the expected downtime are included only from the second pass; before
+        that, QEMU reports configured values.
         """
         if self.ram is None:
             return {}
@@ -100,7 +100,7 @@ class Migration(msgspec.Struct, frozen=True, rename="kebab"):
 
 
 class Job(msgspec.Struct, frozen=True):
-    """One of the answers to ``query-jobs``; without a type while only an event has told of it."""
+    """An item of the response to ``query-jobs``. ``type`` is empty for a job known only from events."""
 
     id: str
     status: str
@@ -109,31 +109,34 @@ class Job(msgspec.Struct, frozen=True):
 
     @property
     def may_stop_the_guest(self) -> bool:
-        """Only a snapshot does, and what is not known may be one: QEMU answers no question while it makes it."""
+        """Whether the job is active and may be a VM snapshot, the only kind of job that pauses the guest.
+
+        A job of unknown type counts, because QEMU answers no queries while it takes a VM snapshot.
+        """
         return self.status in _JOB_ACTIVE and (not self.type or self.type in _SNAPSHOTS)
 
     @property
     def has_failed(self) -> bool:
-        """A job that cannot be done says so before it is concluded."""
+        """Whether the job is aborting or has an error. QEMU reports this before the job is concluded."""
         return self.status == "aborting" or bool(self.error)
 
 
 class MemorySize(msgspec.Struct, frozen=True, rename="kebab"):
-    """An answer to ``query-memory-size-summary``."""
+    """The response to ``query-memory-size-summary``."""
 
     base_memory: int
     plugged_memory: int = 0
 
 
 class Balloon(msgspec.Struct, frozen=True):
-    """An answer to ``query-balloon``, and what ``BALLOON_CHANGE`` says."""
+    """The response to ``query-balloon``, and the data of a ``BALLOON_CHANGE`` event."""
 
     actual: int
 
 
 @attrs.frozen
 class PollResult:
-    """Everything that was asked at one time; None for what this QEMU cannot tell."""
+    """The responses of one poll. A field is None if this QEMU does not support the query."""
 
     run_state: RunState
     migration: Migration
@@ -144,7 +147,7 @@ class PollResult:
 
 @attrs.frozen
 class QemuChange:
-    """A change that is under way."""
+    """A VM change in progress, with its estimator facts."""
 
     kind: str
     facts: Mapping[str, object]
@@ -182,9 +185,9 @@ class _SlotStatus(msgspec.Struct, frozen=True):
 
 @attrs.frozen
 class _Plug:
-    """Hardware that comes or goes.
+    """A hot-plug change in progress.
 
-    :ivar until_s: when it counts as settled unless more is heard of it; infinity if its end will be told.
+    :ivar until_s: when the change ends unless another event arrives. Infinity if an event will report its end.
     """
 
     change: QemuChange
@@ -193,11 +196,11 @@ class _Plug:
 
 
 class Machine:
-    """The virtual machine.
+    """The last known state of a QEMU virtual machine.
 
-    :param settle_s: hardware that came or went counts as settled when so long nothing more was heard of it; for
-        sizes of memory this time begins when the next word could have come.
-    :param plugs: whether hardware counts at all.
+    :param settle_s: the quiet period after which a hot-plug change ends. For memory size changes, the period starts
+        when QEMU could have sent its next event.
+    :param plugs: whether to track hot-plug changes.
     """
 
     def __init__(self, plugs: bool, settle_s: float) -> None:
@@ -206,7 +209,7 @@ class Machine:
         self._migration = Migration()
         self._incoming = False
         self._jobs: dict[str, Job] = {}
-        self._saving = ""  # the job that stopped the guest; to save it, QEMU migrates it into a file, and says so
+        self._saving = ""  # the snapshot job that paused the guest; QEMU reports it as a migration to a file
         self._memory_bytes = 0
         self._balloon_bytes = 0
         self._plugs: dict[str, _Plug] = {}
@@ -228,23 +231,23 @@ class Machine:
                 "DEVICE_DELETED": self._on_deleted,
             }
 
-    # --- what is under way ---------------------------------------------------------------------
+    # --- changes in progress -------------------------------------------------------------------
 
     @property
     def migrates(self) -> bool:
-        """Whether a migration is under way, in or out."""
-        # A destination is in setup while it waits for a source, and nobody knows for how long.
+        """Whether an incoming or outgoing migration is in progress."""
+        # A destination stays in "setup" while it waits for a source, which can take indefinitely.
         return self._migration.status not in _OVER and not (self._incoming and self._migration.status == "setup")
 
     @property
     def has_plugs(self) -> bool:
-        """Whether hardware comes or goes."""
+        """Whether a hot-plug change is in progress."""
         return bool(self._plugs)
 
     def changes(self, now_s: float) -> dict[str, QemuChange]:
-        """What is under way, by its name for the sink."""
+        """Return the VM changes in progress, by source ID."""
         self._plugs = {name: plug for name, plug in self._plugs.items() if now_s < plug.until_s}
-        kinds = [kind for kind, is_so in self._pauses().items() if is_so]
+        kinds = [kind for kind, is_active in self._pauses().items() if is_active]
         changes = {kind: QemuChange(kind, self._facts(kind)) for kind in kinds}
         if self._saves():
             changes[f"job:{self._saving}"] = QemuChange("snapshot", self._facts("snapshot"))
@@ -271,7 +274,7 @@ class Machine:
         return known | self._migration.facts() if kind == "migrate_out" else known
 
     def outcome(self, name: str) -> str:
-        """How a change that is no longer among :meth:`changes` has ended."""
+        """Return the outcome of a change that :meth:`changes` no longer returns."""
         if name in ("migrate_out", "migrate_in"):
             has_moved = name == "migrate_in" and self._run_state == "running"
             return "done" if has_moved else _OUTCOMES.get(self._migration.status, "failed")
@@ -282,24 +285,24 @@ class Machine:
             return "failed" if self._run_state in _DEAD else "done"
         return self._plug_outcomes.pop(name, "done")
 
-    # --- looks -----------------------------------------------------------------------------------
+    # --- polls -----------------------------------------------------------------------------------
 
-    def see(self, look: PollResult) -> None:
-        """What QEMU answers holds, whatever was heard before."""
-        self._run_state = look.run_state.status
+    def on_poll(self, result: PollResult) -> None:
+        """Update the state from a poll result, which overrides earlier events."""
+        self._run_state = result.run_state.status
         if self._run_state not in _FROZEN:
             self._saving = ""
-        self._incoming = self._run_state == "inmigrate" or (self._incoming and look.migration.status not in _OVER)
-        self._migration = look.migration
-        self._jobs = {_short(job.id): job for job in (look.jobs or [])[:_JOBS_MAX]}
-        self._see_memory(look)
+        self._incoming = self._run_state == "inmigrate" or (self._incoming and result.migration.status not in _OVER)
+        self._migration = result.migration
+        self._jobs = {_short(job.id): job for job in (result.jobs or [])[:_JOBS_MAX]}
+        self._update_memory(result)
 
-    def _see_memory(self, look: PollResult) -> None:
-        if look.balloon is not None and "balloon" not in self._plugs:
-            self._balloon_bytes = look.balloon.actual
-        if look.memory is None:
+    def _update_memory(self, result: PollResult) -> None:
+        if result.balloon is not None and "balloon" not in self._plugs:
+            self._balloon_bytes = result.balloon.actual
+        if result.memory is None:
             return
-        memory_bytes = look.memory.base_memory + look.memory.plugged_memory
+        memory_bytes = result.memory.base_memory + result.memory.plugged_memory
         slots = [name for name, plug in self._plugs.items() if plug.change.kind == "memory" and name != "balloon"]
         for name in slots:
             facts = {"memory_bytes": memory_bytes, "memory_delta_bytes": memory_bytes - self._memory_bytes}
@@ -309,20 +312,20 @@ class Machine:
 
     # --- events ------------------------------------------------------------------------------------
 
-    def hear(self, event: QmpEvent, now_s: float) -> bool:
-        """Take an event; False for one that means nothing here.
+    def on_event(self, event: QmpEvent, now_s: float) -> bool:
+        """Update the state from an event. Return False if the event is irrelevant.
 
-        :raises msgspec.ValidationError: it is not as QEMU's events of that name are.
+        :raises msgspec.ValidationError: the event's data is invalid.
         """
-        on_event = self._on.get(event.name)
-        if on_event is None:
+        handler = self._on.get(event.name)
+        if handler is None:
             return False
-        on_event(event.data, now_s)
+        handler(event.data, now_s)
         return True
 
     def _on_migration(self, data: Mapping[str, object], _: float) -> None:
         status = msgspec.convert(data, _Status).status
-        # What the last migration had copied says nothing of a new one.
+        # A new migration must not inherit the previous one's progress.
         self._migration = (
             Migration(status) if status == "setup" else msgspec.structs.replace(self._migration, status=status)
         )
@@ -346,17 +349,17 @@ class Machine:
         self._run_state = "suspended"
 
     def _on_job(self, data: Mapping[str, object], _: float) -> None:
-        said = msgspec.convert(data, _JobStatus)
-        name = _short(said.id)
+        event = msgspec.convert(data, _JobStatus)
+        name = _short(event.id)
         known = self._jobs.pop(name, None)
-        if said.status == "null":
+        if event.status == "null":
             return
         if len(self._jobs) >= _JOBS_MAX:
             del self._jobs[next(iter(self._jobs))]
         if known is not None and known.has_failed:
-            self._jobs[name] = Job(name, said.status, known.type, known.error or "it was aborted")
+            self._jobs[name] = Job(name, event.status, known.type, known.error or "it was aborted")
         else:
-            self._jobs[name] = Job(name, said.status, known.type if known is not None else "")
+            self._jobs[name] = Job(name, event.status, known.type if known is not None else "")
 
     # --- hardware ------------------------------------------------------------------------------------
 
@@ -375,11 +378,11 @@ class Machine:
         if kind is None:
             return
         name = f"slot:{slot.slot_type}:{_short(slot.slot)}"
-        taken_out = slot.source in _TAKEN_OUT
-        facts: dict[str, object] = {"vcpu_delta": -1 if taken_out else 1} if kind == "vcpu" else {}
-        if slot.status == (_EJECTION_IN_PROGRESS if taken_out else _INSERTION_IN_PROGRESS):
+        is_ejection = slot.source in _EJECTION_SOURCES
+        facts: dict[str, object] = {"vcpu_delta": -1 if is_ejection else 1} if kind == "vcpu" else {}
+        if slot.status == (_EJECTION_IN_PROGRESS if is_ejection else _INSERTION_IN_PROGRESS):
             self._plug(name, kind, facts, float("inf"), slot.device)
-        elif slot.status == 0 and not taken_out:
+        elif slot.status == 0 and not is_ejection:
             self._plug(name, kind, facts, now_s + self._settle_s, slot.device)
         else:
             self._unplug(name, "failed" if slot.status else "done")
@@ -387,7 +390,7 @@ class Machine:
     def _on_deleted(self, data: Mapping[str, object], now_s: float) -> None:
         device = _short(msgspec.convert(data, _Deleted).device)
         if not device:
-            return  # a part of a device; the device itself is told of as well
+            return  # part of a device; the device itself has its own event
         for name in [name for name, plug in self._plugs.items() if plug.device == device]:
             self._unplug(name, "done")
             return

@@ -1,6 +1,6 @@
-"""QEMU's machine protocol: a JSON document a line; answers and events come over the same connection.
+"""A client for the QEMU Machine Protocol (QMP): one JSON object per line, with responses and events interleaved.
 
-From QEMU's own description (``docs/interop/qmp-spec``), as far as an adapter needs it.
+This implements the parts of QEMU's ``docs/interop/qmp-spec`` that the adapter needs.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from twisted.python.failure import Failure
 from txvbcast.adapters.polling import PlatformUnreachable
 from txvbcast.config.units import format_duration
 
-#: A line that is longer is not from QEMU: what an adapter asks for is answered in a few kilobytes.
+#: Maximum length of a line. QEMU's responses to the adapter's queries are a few kilobytes.
 LINE_BYTES_MAX: Final = 1 << 20
 
-#: So much of a line that nobody understands is shown to people.
-_SHOWN_BYTES_MAX: Final = 60
+#: Number of bytes of an invalid line that are quoted in the error message.
+_EXCERPT_BYTES_MAX: Final = 60
 
-Answer = TypeVar("Answer")
+Response = TypeVar("Response")
 
 
 class CommandFailed(Exception):
-    """QEMU refuses a command, or does not know it; the text says why."""
+    """QEMU rejected a command or does not know it. The message gives the reason."""
 
 
 class _Time(msgspec.Struct, frozen=True):
-    """By the host's wall clock; QEMU writes -1 when it cannot tell."""
+    """An event's timestamp on the host's wall clock. QEMU sends -1 if it cannot read the clock."""
 
     seconds: int = 0
     microseconds: int = 0
@@ -45,7 +45,7 @@ class _Error(msgspec.Struct, frozen=True):
 
 
 class _Line(msgspec.Struct, frozen=True, rename={"greeting": "QMP", "answer": "return"}):
-    """Any document that QEMU sends: which of the first four it has says what it is."""
+    """Any message from QEMU. Its type depends on which of the first four fields is set."""
 
     greeting: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
     event: str | msgspec.UnsetType = msgspec.UNSET
@@ -58,9 +58,9 @@ class _Line(msgspec.Struct, frozen=True, rename={"greeting": "QMP", "answer": "r
 
 @attrs.frozen
 class QmpEvent:
-    """What QEMU tells unasked.
+    """An asynchronous event from QEMU.
 
-    :ivar at_us: when, in microseconds, by the host's wall clock.
+    :ivar at_us: the event's time in microseconds, on the host's wall clock.
     """
 
     name: str
@@ -69,31 +69,31 @@ class QmpEvent:
 
 
 @attrs.frozen
-class _Asked(Generic[Answer]):
+class _PendingCommand(Generic[Response]):
     command: str
-    shape: type[Answer]
-    answered: Deferred[Answer]
+    schema: type[Response]
+    result: Deferred[Response]
     timer: IDelayedCall
 
 
 class QMP(LineOnlyReceiver):
-    """One connection to a QEMU.
+    """A QMP connection to one QEMU process.
 
-    Its end is final: whatever is wrong with it, it is dropped, and every question fails with
-    :class:`txvbcast.adapters.polling.PlatformUnreachable`, which says what was wrong.
+    Any error closes the connection for good. All outstanding and later commands then fail with a
+    :class:`txvbcast.adapters.polling.PlatformUnreachable` that describes the error.
 
-    :param reactor: timers.
-    :param timeout_s: for the greeting, and for each answer.
-    :param on_event: told of each event while its line is read; raises ``Unreachable`` for one that makes no sense.
-    :ivar greeted: fires when QEMU has greeted: then it takes ``qmp_capabilities``, and after that any other command.
-    :ivar problem: why the connection is over, else empty.
-    :ivar was_closed: it is over, and QEMU ended it.
-    :ivar closed: fires when nothing of it is left.
+    :param reactor: the reactor that provides timers.
+    :param timeout_s: the time limit for the greeting and for each response.
+    :param on_event: called synchronously with each event. It may raise ``PlatformUnreachable`` for an invalid one.
+    :ivar greeted: fires when QEMU's greeting arrives. The first command must then be ``qmp_capabilities``.
+    :ivar problem: why the connection ended, or an empty string while it is open.
+    :ivar was_closed: whether QEMU closed the connection.
+    :ivar closed: fires when the connection is fully closed.
     """
 
     delimiter = b"\n"
     MAX_LENGTH = LINE_BYTES_MAX
-    transport: Any  # of TCP or a UNIX socket: what they share has no name
+    transport: Any  # TCP or UNIX; no interface covers the methods that both have
 
     def __init__(self, reactor: Any, timeout_s: float, on_event: Callable[[QmpEvent], None]) -> None:
         self.greeted: Deferred[None] = Deferred()
@@ -104,37 +104,37 @@ class QMP(LineOnlyReceiver):
         self._timeout_s = timeout_s
         self._on_event = on_event
         self._numbers = count(1)
-        self._asked: dict[int, _Asked[Any]] = {}
+        self._pending: dict[int, _PendingCommand[Any]] = {}
 
     def connectionMade(self) -> None:
-        """Wait for the greeting."""
-        self._greeting_timer = self._out_of_time_after("no greeting")
+        """Start the timeout for QEMU's greeting."""
+        self._greeting_timer = self._start_timeout("no greeting")
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The connection is over."""
         self.was_closed = not self.problem
-        self.give_up("QEMU has closed the connection")
+        self.give_up("QEMU closed the connection")
         self.closed.callback(None)
 
     def execute(
-        self, command: str, shape: type[Answer], arguments: Mapping[str, object] | None = None
-    ) -> Deferred[Answer]:
-        """Have QEMU perform a command.
+        self, command: str, schema: type[Response], arguments: Mapping[str, object] | None = None
+    ) -> Deferred[Response]:
+        """Send a command to QEMU.
 
-        :param shape: what the answer must be.
-        :returns: fires with the answer; fails with :class:`CommandFailed` or ``Unreachable``.
+        :param schema: the type to decode the response as.
+        :returns: a Deferred that fires with the response, or fails with :class:`CommandFailed` or
+            ``PlatformUnreachable``.
         """
         if self.problem:
             return fail(PlatformUnreachable(self.problem))
         number = next(self._numbers)
-        timer = self._out_of_time_after(f"no answer to {command}")
-        asked = self._asked[number] = _Asked(command, shape, Deferred(), timer)
+        timer = self._start_timeout(f"no response to {command}")
+        pending = self._pending[number] = _PendingCommand(command, schema, Deferred(), timer)
         document = {"execute": command, "id": number, "arguments": arguments or {}}
         self.transport.write(msgspec.json.encode(document) + self.delimiter)
-        return asked.answered
+        return pending.result
 
     def give_up(self, problem: str) -> None:
-        """Drop the connection, once and for all."""
+        """Abort the connection, and fail all outstanding commands with ``problem``."""
         if self.problem:
             return
         self.problem = problem
@@ -143,65 +143,62 @@ class QMP(LineOnlyReceiver):
             self._greeting_timer.cancel()
         if not self.greeted.called:
             self.greeted.errback(PlatformUnreachable(problem))
-        while self._asked:
-            _, asked = self._asked.popitem()
-            if asked.timer.active():
-                asked.timer.cancel()
-            asked.answered.errback(PlatformUnreachable(problem))
+        while self._pending:
+            _, pending = self._pending.popitem()
+            if pending.timer.active():
+                pending.timer.cancel()
+            pending.result.errback(PlatformUnreachable(problem))
 
     def lineLengthExceeded(self, line: bytes) -> None:
-        """Not from QEMU."""
-        self.give_up(f"it sends a line of more than {LINE_BYTES_MAX} bytes")
+        self.give_up(f"received a line of more than {LINE_BYTES_MAX} bytes")
 
     def lineReceived(self, line: bytes) -> None:
-        """Take one document."""
         if self.problem or not line.strip():
             return
         try:
-            self._take(msgspec.json.decode(line, type=_Line))
+            self._dispatch(msgspec.json.decode(line, type=_Line))
         except (msgspec.MsgspecError, RecursionError):
-            self.give_up(f"it sends what is not of QEMU's machine protocol: {line[:_SHOWN_BYTES_MAX]!r}")
+            self.give_up(f"received an invalid QMP message: {line[:_EXCERPT_BYTES_MAX]!r}")
         except PlatformUnreachable as error:
             self.give_up(str(error))
 
-    def _take(self, line: _Line) -> None:
+    def _dispatch(self, line: _Line) -> None:
         if not self.greeted.called:
             self._on_greeting(line)
         elif line.event is not msgspec.UNSET:
             at_us = line.timestamp.seconds * 1_000_000 + line.timestamp.microseconds
             self._on_event(QmpEvent(line.event, line.data, at_us))
         else:
-            self._on_answer(line)
+            self._on_response(line)
 
     def _on_greeting(self, line: _Line) -> None:
         if line.greeting is msgspec.UNSET:
-            raise PlatformUnreachable("it does not greet as QEMU's machine protocol does")
+            raise PlatformUnreachable("the first message is not a QMP greeting")
         self._greeting_timer.cancel()
         self.greeted.callback(None)
 
-    def _on_answer(self, line: _Line) -> None:
+    def _on_response(self, line: _Line) -> None:
         if line.id is None and line.error is not msgspec.UNSET:
-            raise PlatformUnreachable(
-                line.error.desc
-            )  # QEMU could not read what was asked, so it cannot say which it was
-        asked = self._asked.pop(line.id, None) if type(line.id) is int else None
-        if asked is None:
+            # QEMU could not parse a command, so the error has no ID.
+            raise PlatformUnreachable(line.error.desc)
+        pending = self._pending.pop(line.id, None) if type(line.id) is int else None
+        if pending is None:
             return  # "Clients should drop all the responses that have an unknown id field"
-        asked.timer.cancel()
+        pending.timer.cancel()
         if line.error is not msgspec.UNSET:
-            asked.answered.errback(CommandFailed(f"{asked.command}: {line.error.desc}"))
+            pending.result.errback(CommandFailed(f"{pending.command}: {line.error.desc}"))
             return
         try:
             if line.answer is msgspec.UNSET:
-                raise msgspec.ValidationError("there is no answer in it")
-            answer = msgspec.json.decode(line.answer, type=asked.shape)
+                raise msgspec.ValidationError("missing 'return' field")
+            answer = msgspec.json.decode(line.answer, type=pending.schema)
         except msgspec.MsgspecError as error:
-            problem = PlatformUnreachable(f"it answers {asked.command} with what makes no sense: {error}")
-            asked.answered.errback(problem)
+            problem = PlatformUnreachable(f"invalid response to {pending.command}: {error}")
+            pending.result.errback(problem)
             raise problem from error
-        asked.answered.callback(answer)
+        pending.result.callback(answer)
 
-    def _out_of_time_after(self, what: str) -> IDelayedCall:
+    def _start_timeout(self, what: str) -> IDelayedCall:
         problem = f"{what} within {format_duration(self._timeout_s)}"
         timer: IDelayedCall = self._reactor.callLater(self._timeout_s, self.give_up, problem)
         return timer
