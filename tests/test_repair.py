@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
 from tests.store.test_corrupt_files import contents
-from tests.test_service import EmbeddedCase, Listener, Register, reactor
+from tests.test_service import EmbeddedCase, RecordingObserver, Register, reactor
 from txvbcast import Service
 from txvbcast.config import Config
 from txvbcast.core.election import ALONE_S
@@ -82,14 +82,14 @@ class RepairedTests(RepairCase):
         await self.start_with_data()
         data_dir = await self.stop(3)
         lose_database(data_dir)
-        files, listener = contents(data_dir), Listener()
+        files, listener = contents(data_dir), RecordingObserver()
         service = self.restart(3)
         service.observe(listener)
         self.assertIsNone(service.status()["master"])
         self.failureResultOf(service.submit("register", b"too early"), NoQuorum)
         await self.assert_repaired(3)
         self.assertEqual(self.registers[2].held, b"last payload")
-        self.assertIn(("node_repaired", 3), listener.heard)
+        self.assertIn(("node_repaired", 3), listener.events)
         (folder,) = self.set_aside(3)
         self.assertEqual(contents(Path(folder["path"])), files)
         self.assertIn("log.sqlite is missing", folder["reason"])

@@ -1,4 +1,4 @@
-"""Nodes embedded in a program: three of them in this process, over real sockets."""
+"""Tests of embedded nodes: three of them in this process, over real sockets."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ POLL_INTERVAL_S = 0.02
 
 @implementer(IResourceManager)
 class Register:
-    """Remembers the last payload; refuses ``no``."""
+    """A resource manager that stores the last payload, and refuses the payload ``no``."""
 
     name = "register"
     applied_seq = 0
@@ -61,36 +61,31 @@ class Register:
         self.held = b""
 
     def prepare(self, tx: Tx) -> bool | Refused:
-        """Vote."""
         return Refused("it says no") if tx.payload == b"no" else True
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform; the result is what was there before."""
+        """Store the payload, and return the previous one."""
         before, self.held = self.held, tx.payload
         return before
 
-    def abort(self, tx: Tx) -> None:
-        """Nothing was kept."""
+    def abort(self, tx: Tx) -> None: ...
 
     def snapshot(self) -> bytes:
-        """All there is."""
         return self.held
 
     def restore(self, state: bytes, seq: int) -> None:
-        """All there is."""
         self.held = state
 
 
 @implementer(IObserver)
-class Listener:
-    """Remembers what it is told."""
+class RecordingObserver:
+    """An observer that records the kind and node ID of each event."""
 
     def __init__(self) -> None:
-        self.heard: list[tuple[object, object]] = []
+        self.events: list[tuple[object, object]] = []
 
     def observe(self, event: Mapping[str, object]) -> None:
-        """Take note."""
-        self.heard.append((event["kind"], event["node_id"]))
+        self.events.append((event["kind"], event["node_id"]))
 
 
 class EmbeddedCase(unittest.TestCase):
@@ -117,16 +112,16 @@ class EmbeddedCase(unittest.TestCase):
         await self.until(self.settled)
 
     async def tearDown(self) -> None:
-        """Stop every node that runs."""
+        """Stop every running node."""
         await gatherResults([service.stopService() for service in self.services if service.running])
 
     async def until(self, condition: Any) -> None:
-        """Wait for a condition; the test's own timeout bounds it."""
+        """Wait for a condition; the test's own timeout limits the wait."""
         while not condition():
             await deferLater(reactor, POLL_INTERVAL_S)
 
     def settled(self) -> bool:
-        """Whether every node takes every node for normal, under one master."""
+        """Return whether every node sees all members as normal, with node 1 as master."""
         documents: list[Any] = [service.status() for service in self.services]
         standings = [member["standing"] for document in documents for member in document["members"]]
         masters = {document["master"] for document in documents}
@@ -191,17 +186,16 @@ react(main)
         self.assertEqual(await self.run_node("monotonic"), {"touched": [], "warned": 0})
 
 
-class Secured(EmbeddedCase):
+class TlsTests(EmbeddedCase):
     """Nodes with certificates."""
 
-    async def test_status(self) -> None:
-        """It says how others may connect, who comes in plain, and how long the certificate is valid."""
-        there, now = CertDirectory(Path(self.mktemp())), datetime.datetime.now(datetime.UTC)
-        there.path.mkdir()
-        there.found("embedded", self.configs[0].cluster_id, now)
-        for place, config in enumerate(self.configs[:2]):
-            files = there.add_node(NodeIdentity(config.cluster_id, config.node_id), now, [])
-            self.configs[place] = attrs.evolve(config, security=SecurityConfig(files.ca, files.certificate, files.key))
+    async def test_status_shows_mode_plaintext_members_and_certificate_validity(self) -> None:
+        cert_dir, now = CertDirectory(Path(self.mktemp())), datetime.datetime.now(datetime.UTC)
+        cert_dir.path.mkdir()
+        cert_dir.found("embedded", self.configs[0].cluster_id, now)
+        for index, config in enumerate(self.configs[:2]):
+            files = cert_dir.add_node(NodeIdentity(config.cluster_id, config.node_id), now, [])
+            self.configs[index] = attrs.evolve(config, security=SecurityConfig(files.ca, files.certificate, files.key))
         await self.start()
         documents: list[Any] = [service.status()["security"] for service in self.services]
         self.assertEqual([document["mode"] for document in documents], ["both", "both", "plain"])
@@ -209,17 +203,14 @@ class Secured(EmbeddedCase):
         self.assertEqual((documents[2]["valid_until"], documents[2]["valid_ms"]), (None, None))
         self.assertTrue(729 < documents[0]["valid_ms"] / 86_400_000 <= 730, documents[0])
 
-    def test_files_that_are_not_there(self) -> None:
+    def test_missing_credential_file_raises_config_error(self) -> None:
         files = SecurityConfig(*map(Path, ("ca.pem", "node1.pem", "node1-key.pem")))
         refused = self.assertRaises(ConfigError, Service, attrs.evolve(self.configs[0], security=files))
         self.assertEqual(str(refused), "ca.pem: is not there: correct the path, or put the certificate there")
 
 
-class Embedded(EmbeddedCase):
-    """What a program can do with a node of its own."""
-
-    async def test_submit(self) -> None:
-        """Every node performs it; the one that was asked gives the result of its own."""
+class EmbeddingApiTests(EmbeddedCase):
+    async def test_submit_applies_on_every_node_and_returns_the_local_result(self) -> None:
         await self.start()
         first = await self.services[1].submit("register", b"one")
         self.assertEqual((first.index, first.result), (0, b""))
@@ -233,31 +224,29 @@ class Embedded(EmbeddedCase):
         self.assertRaises(ValueError, self.services[0].submit, "no such manager", b"")
         self.assertRaises(ValueError, self.services[0].submit, "register", b"", mode="4pc")
 
-    async def test_inactive(self) -> None:
-        """An absence lasts as long as its block; every node's observers hear of it."""
+    async def test_absence_lasts_for_the_block_and_reaches_all_observers(self) -> None:
         await self.start()
-        listeners = [Listener() for _ in self.services]
-        ends = [service.observe(listener) for service, listener in zip(self.services, listeners, strict=True)]
+        recorders = [RecordingObserver() for _ in self.services]
+        ends = [service.observe(recorder) for service, recorder in zip(self.services, recorders, strict=True)]
         async with self.services[2].inactive("snapshot", expected=5.0) as change:
             self.assertTrue(change.confirmed)
-            self.assertEqual(self.seen(self.services[0], 3)["kind"], "snapshot")
+            self.assertEqual(self.member_status(self.services[0], 3)["kind"], "snapshot")
             await self.services[0].submit("register", b"meanwhile", mode="3pc")
         await self.until(self.settled)
         await self.until(lambda: self.registers[2].held == b"meanwhile")
-        for listener in listeners:
-            kinds = [kind for kind, node_id in listener.heard if node_id == 3 and str(kind).startswith("node_")]
+        for recorder in recorders:
+            kinds = [kind for kind, node_id in recorder.events if node_id == 3 and str(kind).startswith("node_")]
             self.assertEqual(kinds, ["node_inactive", "node_catching_up", "node_normal"])
         for end in ends:
             end()
-        before = [len(listener.heard) for listener in listeners]
+        before = [len(recorder.events) for recorder in recorders]
         self.services[0].end_change((await self.services[0].begin_change("freeze", 1.0)).change_id)
         await self.until(
             lambda: self.settled() and self.services[0].driver.absences.documents()[-1]["outcome"] == "done"
         )
-        self.assertEqual([len(listener.heard) for listener in listeners], before)
+        self.assertEqual([len(recorder.events) for recorder in recorders], before)
 
-    async def test_hook_before_the_change(self) -> None:
-        """Its command runs by the time that the platform may go on, on the master and on others."""
+    async def test_hook_is_running_when_the_change_is_cleared(self) -> None:
         self.configs = [
             attrs.evolve(config, hooks=(HookConfig(("node_inactive",), ("sleep", "100"), member=config.node_id),))
             for config in self.configs
@@ -271,8 +260,7 @@ class Embedded(EmbeddedCase):
             change.end("done")
             await self.until(self.settled)
 
-    async def test_unsafe(self) -> None:
-        """What the cluster cannot afford does not begin."""
+    async def test_unsafe_absence_does_not_enter_the_block(self) -> None:
         floor = attrs.evolve(self.configs[0].protocol.quorum, planned_floor=3)
         self.configs = [
             attrs.evolve(config, protocol=attrs.evolve(config.protocol, quorum=floor)) for config in self.configs
@@ -285,31 +273,28 @@ class Embedded(EmbeddedCase):
         self.assertIn("1 of 3 voters would be left, quorum.planned_floor is 3", str(caught.exception))
         await self.until(self.settled)
 
-    async def test_virtual_machines(self) -> None:
-        """Every node shows which virtual machines each node hosts."""
+    async def test_status_lists_the_vms_of_every_member(self) -> None:
         await self.start()
         for service in self.services:
-            self.assertEqual([self.seen(service, k)["vms"] for k in (1, 2, 3)], [["vm1"], ["vm2"], ["vm3"]])
+            self.assertEqual([self.member_status(service, k)["vms"] for k in (1, 2, 3)], [["vm1"], ["vm2"], ["vm3"]])
 
-    async def test_observers(self) -> None:
-        """What one does with an event is its own affair."""
-
-        class Clearing(Listener):
+    async def test_each_observer_gets_its_own_copy_of_an_event(self) -> None:
+        class Clearing(RecordingObserver):
             def observe(self, event: Any) -> None:
                 super().observe(event)
                 event.clear()
 
         await self.start()
         service = self.services[0]
-        first, second = Clearing(), Listener()
+        first, second = Clearing(), RecordingObserver()
         for observer in (first, second):
             service.observe(observer)
         service.driver.tell("adapter_lost", "a test", {})
-        self.assertEqual((first.heard, second.heard), ([("adapter_lost", 1)],) * 2)
+        self.assertEqual((first.events, second.events), ([("adapter_lost", 1)],) * 2)
         self.assertRaises(TypeError, service.observe, None)
 
-    async def test_fork(self) -> None:
-        """A child has no node: it would speak over its parent's links."""
+    async def test_forked_child_cannot_use_the_node(self) -> None:
+        """The child would otherwise write to its parent's links."""
         await self.start()
         child = os.fork()
         if not child:
@@ -322,14 +307,13 @@ class Embedded(EmbeddedCase):
         self.assertEqual(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), 0)
         self.assertEqual((await self.services[0].submit("register", b"1")).result, b"")
 
-    async def test_started_twice(self) -> None:
-        """Its managers would perform everything again on top of what they hold."""
+    async def test_second_start_raises_runtime_error(self) -> None:
+        """The resource managers would otherwise apply the whole log again, on top of their data."""
         await self.start()
         await self.services[2].stopService()
         self.assertRaises(RuntimeError, self.services[2].startService)
 
-    async def test_stop(self) -> None:
-        """A master that stops in order hands over first: nobody has to find out that it is gone."""
+    async def test_master_hands_over_when_it_stops(self) -> None:
         await self.start()
         waiting: Deferred[Any] = self.services[1].submit("register", b"on the way")
         await self.services[0].stopService()
@@ -342,23 +326,22 @@ class Embedded(EmbeddedCase):
         self.assertIn("the master leaves (handover)", reasons)
 
     async def client(self, node: int) -> Client:
-        """A client of that node, greeted."""
+        """Connect a client to a node, and wait for its welcome."""
         address = self.configs[node - 1].listen.client
         endpoint = TCP4ClientEndpoint(reactor, address.host, address.port)
         client = await endpoint.connect(Factory.forProtocol(lambda: Client(lambda: None)))
         assert isinstance(client, Client)
-        self.addCleanup(self.hang_up, client)
+        self.addCleanup(self.disconnect, client)
         client.say(ClientHello(version_min=1, version_max=1, session="s"))
         await self.until(lambda: bool(client.got))
         return client
 
-    def hang_up(self, client: Client) -> Deferred[None]:
-        """End a connection; fires when it is gone."""
+    def disconnect(self, client: Client) -> Deferred[None]:
+        """Abort a connection. The Deferred fires when it is closed."""
         client.tcp.abortConnection()
         return Deferred.fromCoroutine(self.until(lambda: client.lost))
 
-    async def test_clients(self) -> None:
-        """They are told where all nodes are, and read on one what they wrote by way of another."""
+    async def test_clients_learn_all_addresses_and_read_writes_made_through_another_node(self) -> None:
         await self.start()
         first, second = await self.client(1), await self.client(2)
         everyone = tuple(
@@ -374,8 +357,7 @@ class Embedded(EmbeddedCase):
         await self.until(lambda: bool(first.of(Values)))
         self.assertEqual([each.value for each in first.of(Values)[0].values], [b"0", b"999"])
 
-    async def test_stop_with_clients(self) -> None:
-        """They hear it first; what they asked before is answered; what they ask then is not."""
+    async def test_stopping_node_notifies_clients_and_answers_outstanding_requests(self) -> None:
         await self.start()
         client = await self.client(1)
         payload = put_payload("k", b"v")
@@ -384,34 +366,29 @@ class Embedded(EmbeddedCase):
         await self.services[0].stopService()
         self.services.pop(0)
         await self.until(lambda: client.lost)
-        self.assertEqual(client.of(Leaving), [Leaving("node 1 stops")])
+        self.assertEqual(client.of(Leaving), [Leaving("node 1 is stopping")])
         answers = [*client.of(Committed), *client.of(Failed)]
         self.assertEqual(len(answers), 1)
 
-    def seen(self, service: Service, node_id: int) -> dict[str, Any]:
-        """A member as ``service`` shows it."""
+    def member_status(self, service: Service, node_id: int) -> dict[str, Any]:
+        """Return a member's entry in the status of ``service``."""
         document: Any = service.status()
         return next(member for member in document["members"] if member["node_id"] == node_id)
 
 
-class Making(EmbeddedCase):
-    """Services that cannot be made."""
-
-    def test_name_taken(self) -> None:
-        """Two managers of one name are one too many."""
+class InvalidServiceTests(EmbeddedCase):
+    def test_duplicate_manager_name_raises_config_error(self) -> None:
         other = Register()
         other.name = "kv"
         self.assertRaises(ConfigError, Service, self.configs[0], [other])
 
-    def test_no_manager(self) -> None:
-        """What is not a resource manager is refused before the node has touched anything."""
+    def test_invalid_manager_is_rejected_before_the_data_directory_is_touched(self) -> None:
         self.assertRaises(TypeError, Service, self.configs[0], [None])
         self.patch(self.registers[0], "applied_seq", None)
         self.assertRaises(TypeError, Service(self.configs[0], [self.registers[0]]).startService)
         self.assertEqual(list(self.configs[0].data_dir.iterdir()), [self.configs[0].bootstrap_permit])
 
-    def test_not_started(self) -> None:
-        """Before it is started there is no node to ask."""
+    def test_status_before_start_raises_runtime_error(self) -> None:
         service = Service.from_config(self.configs[0])
         self.assertIsInstance(service.config, Config)
         self.assertRaises(RuntimeError, service.status)

@@ -9,7 +9,7 @@ from txvbcast.kv.manager import KeyValueManager
 
 def install_snapshot(source: KeyValueManager, target: KeyValueManager) -> None:
     """Replace the state of ``target`` by that of ``source``, which must not have been snapshotted before."""
-    seq = source.store.performed
+    seq = source.store.last_applied
     for title, table in target.tables.items():
         rows = dict(source.tables[title].changed_rows())
         packed = msgspec.msgpack.encode({name: row for name, row in rows.items() if row is not None})

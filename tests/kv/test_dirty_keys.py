@@ -1,4 +1,4 @@
-"""What a key-value store hands over to be put on disk: every key that has changed, as it was at that moment."""
+"""Tests that a snapshot gets every changed key of a key-value store, as of the moment it is taken."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LEVEL, Mode
 
-#: Keys to put or to delete in one entry, how many rows are read next of each state, or another state.
+#: Steps that put or delete keys in one entry, read some rows of each open snapshot, or take another snapshot.
 STEPS = st.lists(
     st.one_of(
         st.tuples(
@@ -32,13 +32,15 @@ STEPS = st.lists(
 )
 
 
-class ChangesTests(unittest.TestCase):
-    """Against the plain truth: a copy of all rows, and the keys that were written."""
+class DirtyKeysTests(unittest.TestCase):
+    """Compare ``changed_rows`` with a model: a copy of all rows, and the set of written keys."""
 
     @examples(300)
     @given(STEPS, st.booleans())
-    def test_as_of_the_call(self, steps: list[tuple[str, object]], has_revisions: bool) -> None:
-        """Whatever is written while somebody reads; members of other versions hand over, and compare, the same rows."""
+    def test_changed_rows_are_unaffected_by_later_writes(
+        self, steps: list[tuple[str, object]], has_revisions: bool
+    ) -> None:
+        """Members of other versions must report exactly the same rows, because checksums of them are compared."""
         self.patch(dirty_keys, "STEP_KEYS", 2)
         kv, written = KeyValueManager(), set[str]()
         if has_revisions:
@@ -73,8 +75,7 @@ class ChangesTests(unittest.TestCase):
         for _, expected, found in readers:
             self.assertEqual(found, expected)
 
-    def test_reader_gone(self) -> None:
-        """What is kept for somebody who has stopped reading goes with him."""
+    def test_abandoned_reader_frees_its_captured_rows(self) -> None:
         kv = KeyValueManager()
         kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", 1, range(1), (put_payload("a", b"1"),), (), 1))
         row, reader = kv.store.values["a"], kv.changed_rows()
@@ -83,8 +84,7 @@ class ChangesTests(unittest.TestCase):
         del reader
         self.assertEqual(getrefcount(row), held - 1)
 
-    def test_pauses(self) -> None:
-        """Where many keys are passed over, or let go of, the reader may do something else in between."""
+    def test_reader_pauses_while_skipping_or_freeing_many_keys(self) -> None:
         puts = [put_payload(str(key), b"") for key in range(9001)]
         for seq, written, pauses in ((2, puts[1:], 9000 // dirty_keys.STEP_KEYS), (4, puts, 9000 // FORGOTTEN_KEYS)):
             kv = KeyValueManager()

@@ -1,4 +1,4 @@
-"""The clock of leases, on a master whose members come and go: nothing but its time is made up."""
+"""Tests of lease timing on a master with a fake clock, while members become absent and return."""
 
 from __future__ import annotations
 
@@ -21,40 +21,36 @@ from txvbcast.wire.messages import Standing
 TIMEOUT_S = 1.0
 HOLD_MAX_S = 60.0
 FULL_S = 20
-#: Of lease 7.
+#: The keys of lease 7, as they are displayed.
 KEYS = ["\\xff", "leader7"]
 
 
 @attrs.define(eq=False)
-class Keys:
-    """Leases, by their ids."""
+class FakeLeaseStore:
+    """A fake lease store that holds the TTL of each lease by ID."""
 
     name: str = "kv"
     leases: dict[int, int] = attrs.field(factory=dict)
 
     def lease_times(self) -> Mapping[int, int]:
-        """The full time of each."""
         return self.leases
 
     def lease_count(self) -> int:
-        """How many there are."""
         return len(self.leases)
 
     def keys_of(self, lease: int) -> Collection[str]:
-        """Names of keys."""
         return {f"leader{lease}", "\0\xff"}
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Nobody is told."""
         return lambda: None
 
 
-class Master:
-    """Node 1 of three, the master; what it submits is performed at once."""
+class FakeMaster:
+    """A fake driver for node 1, the master of three. It applies submitted commands immediately."""
 
-    def __init__(self, keys: Keys) -> None:
+    def __init__(self, keys: FakeLeaseStore) -> None:
         self.keys = keys
-        self.told: list[str] = []
+        self.reasons: list[str] = []
         self.batches: list[int] = []
         peers = {member: SimpleNamespace(core=SimpleNamespace(standing=Standing.NORMAL, kind="")) for member in (2, 3)}
         config = SimpleNamespace(heartbeat=SimpleNamespace(timeout_s=TIMEOUT_S), limits=LimitsConfig())
@@ -66,13 +62,12 @@ class Master:
         )
 
     def read_barrier(self, timeout_s: float = 5.0) -> Deferred[int]:
-        """It is master."""
         return succeed(1)
 
     def submit(self, rm: str, payload: bytes, *how: object) -> Deferred[Any]:
-        """End leases."""
+        """Apply a command that expires leases."""
         if len(payload) > self.replica.context.config.limits.payload:
-            raise ValueError("the payload is above limits.payload")
+            raise ValueError("the payload exceeds limits.payload")
         leases = msgspec.msgpack.decode(payload, type=ExpireLeases).leases
         self.batches.append(len(leases))
         for lease in leases:
@@ -80,104 +75,100 @@ class Master:
         return succeed(None)
 
     def tell(self, kind: str, reason: str, facts: Mapping[str, Any]) -> None:
-        """An event."""
+        """Record the reason of a ``lease_held`` event."""
         assert kind == "lease_held"
-        self.told.append(reason)
+        self.reasons.append(reason)
 
 
 class LeaseTests(unittest.TestCase):
     """Lease 7, which nobody renews, and lease 8, which is renewed every 5 seconds."""
 
     def setUp(self) -> None:
-        self.keys = Keys(leases={7: FULL_S, 8: FULL_S})
-        self.master = Master(self.keys)
+        self.keys = FakeLeaseStore(leases={7: FULL_S, 8: FULL_S})
+        self.master = FakeMaster(self.keys)
         self.clock = Clock()
         self.leases = Lessor(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
         self.leases.start()
         self.addCleanup(self.leases.stop)
-        self.go(1)
+        self.advance(1)
         self.leases.keep(7)
 
-    def go(self, seconds: float) -> None:
-        """Let time pass."""
+    def advance(self, seconds: float) -> None:
+        """Advance the clock, renewing lease 8 every 5 seconds."""
         for step in range(int(seconds / POLL_INTERVAL_S)):
             if step * POLL_INTERVAL_S % 5 == 0:
                 self.leases.keep(8)
             self.clock.advance(POLL_INTERVAL_S)
 
-    def stand(self, member: int, standing: Standing, kind: str = "") -> None:
-        """Have a member go, or be back."""
+    def set_standing(self, member: int, standing: Standing, kind: str = "") -> None:
+        """Set a member's standing and its kind of absence."""
         self.master.replica.peers[member].core = SimpleNamespace(standing=standing, kind=kind)
 
     def held(self) -> list[tuple[int, list[str]]]:
-        """Because of which members which keys are kept, as the status says."""
+        """Return each absent member with the keys that its absence preserves, according to the status."""
         return [(each["member"], each["keys"]) for each in self.leases.to_json()["held"]]
 
-    def test_runs_out(self) -> None:
-        """Nobody is away, and who does not renew loses."""
-        self.go(FULL_S - 1)
+    def test_unrenewed_lease_expires_after_its_ttl(self) -> None:
+        self.advance(FULL_S - 1)
         self.assertIn(7, self.keys.leases)
-        self.go(2)
+        self.advance(2)
         self.assertEqual(list(self.keys.leases), [8])
 
-    def test_held(self) -> None:
-        """A lease outlives an absence, is told of when it would have run out, and has its full time behind it."""
-        self.go(10)
-        self.stand(2, Standing.INACTIVE, "snapshot")
-        self.go(9)
-        self.assertEqual((self.held(), self.master.told), ([], []))
-        self.go(2)
+    def test_absence_suspends_lease_reports_it_once_and_resets_its_ttl(self) -> None:
+        self.advance(10)
+        self.set_standing(2, Standing.INACTIVE, "snapshot")
+        self.advance(9)
+        self.assertEqual((self.held(), self.master.reasons), ([], []))
+        self.advance(2)
         self.assertEqual(self.held(), [(2, KEYS)])
-        self.go(30)
+        self.advance(30)
         self.assertEqual(self.held(), [(2, KEYS)])
-        self.assertEqual(self.master.told, ["leases stand still while node 2 is away (snapshot): \\xff, leader7"])
-        self.stand(2, Standing.NORMAL)
-        self.go(FULL_S - 1)
+        self.assertEqual(
+            self.master.reasons, ["leases are suspended while node 2 is absent (snapshot): \\xff, leader7"]
+        )
+        self.set_standing(2, Standing.NORMAL)
+        self.advance(FULL_S - 1)
         self.assertEqual(self.held(), [])
         self.assertIn(7, self.keys.leases)
-        self.go(2)
+        self.advance(2)
         self.assertNotIn(7, self.keys.leases)
 
-    def test_renewed_while_held(self) -> None:
-        """Whose holder is heard after all is held no more."""
-        self.stand(2, Standing.INACTIVE, "snapshot")
-        self.go(FULL_S + 1)
+    def test_lease_renewed_during_an_absence_is_no_longer_suspended(self) -> None:
+        self.set_standing(2, Standing.INACTIVE, "snapshot")
+        self.advance(FULL_S + 1)
         self.assertEqual(self.held(), [(2, KEYS)])
         self.leases.keep(7)
-        self.go(1)
+        self.advance(1)
         self.assertEqual(self.held(), [])
-        self.go(FULL_S)
+        self.advance(FULL_S)
         self.assertNotIn(7, self.keys.leases)
 
-    def test_hold_max(self) -> None:
-        """However long an absence is, a lease stands still for no longer than that, and runs on."""
-        self.stand(2, Standing.INACTIVE, "snapshot")
-        self.go(HOLD_MAX_S - 1)
+    def test_suspension_ends_after_hold_max(self) -> None:
+        self.set_standing(2, Standing.INACTIVE, "snapshot")
+        self.advance(HOLD_MAX_S - 1)
         self.assertEqual(self.held(), [(2, KEYS)])
-        self.go(2)
+        self.advance(2)
         self.assertEqual(self.held(), [])
-        self.go(FULL_S - 3)
+        self.advance(FULL_S - 3)
         self.assertIn(7, self.keys.leases)
-        self.go(3)
+        self.advance(3)
         self.assertNotIn(7, self.keys.leases)
 
-    def test_two_absences(self) -> None:
-        """Time stands still because of two members, and does not run backwards."""
-        self.stand(2, Standing.INACTIVE, "snapshot")
-        self.stand(3, Standing.INACTIVE, "freeze")
-        self.go(30)
+    def test_two_absences_do_not_extend_a_lease_twice(self) -> None:
+        self.set_standing(2, Standing.INACTIVE, "snapshot")
+        self.set_standing(3, Standing.INACTIVE, "freeze")
+        self.advance(30)
         self.assertEqual(self.held(), [(2, KEYS), (3, KEYS)])
-        self.stand(2, Standing.FAILED)
-        self.stand(3, Standing.FAILED)
-        self.go(FULL_S - 1)
+        self.set_standing(2, Standing.FAILED)
+        self.set_standing(3, Standing.FAILED)
+        self.advance(FULL_S - 1)
         self.assertIn(7, self.keys.leases)
-        self.go(2)
+        self.advance(2)
         self.assertNotIn(7, self.keys.leases)
 
-    def test_reboot(self) -> None:
-        """Others are to take over from a machine that is rebooted."""
-        self.stand(2, Standing.INACTIVE, "reboot")
-        self.go(FULL_S + 1)
+    def test_reboot_does_not_suspend_leases(self) -> None:
+        self.set_standing(2, Standing.INACTIVE, "reboot")
+        self.advance(FULL_S + 1)
         self.assertNotIn(7, self.keys.leases)
 
 
@@ -186,8 +177,8 @@ class MassExpiryTests(unittest.TestCase):
 
     def start(self, count: int, payload: int = LimitsConfig().payload) -> None:
         """Run until the check at which ``count`` leases with the longest possible IDs are overdue."""
-        self.keys = Keys(leases={(1 << 62) + number: FULL_S for number in range(count)})
-        self.master, self.clock = Master(self.keys), Clock()
+        self.keys = FakeLeaseStore(leases={(1 << 62) + number: FULL_S for number in range(count)})
+        self.master, self.clock = FakeMaster(self.keys), Clock()
         self.limit_payload(payload)
         self.leases = Lessor(self.master, self.keys, self.clock, lambda peer, message: None, 1, HOLD_MAX_S)
         self.leases.start()

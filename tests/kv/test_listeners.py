@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 from tests.kv.snapshots import install_snapshot
-from tests.kv.test_store import Case
+from tests.kv.test_store import StoreCase
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.wire.kv import put_payload
 
 
-class ListenerTests(Case):
-    """When listeners are called."""
-
+class ListenerTests(StoreCase):
     def test_listener_sees_the_installed_snapshot(self) -> None:
-        self.perform(put_payload("a", b"1"))
+        self.apply(put_payload("a", b"1"))
         lagging, seen = KeyValueManager(), []
         lagging.subscribe(lambda: seen.append(lagging.get("a")))
         install_snapshot(self.kv, lagging)
@@ -22,5 +20,5 @@ class ListenerTests(Case):
         seen = []
         unsubscribe = self.kv.subscribe(lambda: unsubscribe())
         self.kv.subscribe(lambda: seen.append(self.kv.get("a")))
-        self.perform(put_payload("a", b"1"))
+        self.apply(put_payload("a", b"1"))
         self.assertEqual(seen, [(b"1", 2)])

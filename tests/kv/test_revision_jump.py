@@ -10,7 +10,7 @@ from tests.api.grpc import in_memory_port
 from tests.api.http import test_kv_watch
 from tests.api.http.test_app import HttpCase, until
 from tests.api.native import test_kv
-from tests.kv.test_store import EPOCH, Case
+from tests.kv.test_store import EPOCH, StoreCase
 from txvbcast.api.etcd.proto.messages import WatchRequest
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.interfaces import Tx
@@ -39,7 +39,7 @@ def jump_on(node: FakeNode) -> int:
     return node.applied
 
 
-class StoreTests(Case):
+class StoreTests(StoreCase):
     def jump(self, min_revision: int = NOW_US) -> None:
         self.seq += 1
         jump(self.kv, self.seq, min_revision)
@@ -61,43 +61,43 @@ class StoreTests(Case):
         self.assertEqual(self.kv.store.revision, 1)
 
     def test_old_keys_keep_their_revisions_and_new_keys_lie_above(self) -> None:
-        self.perform(put_payload("old", b""))
+        self.apply(put_payload("old", b""))
         self.jump()
-        self.perform(put_payload("new", b""))
+        self.apply(put_payload("new", b""))
         self.do(PutOp(b"lock", b"", 0))
         created = {name: value.created for name, value in self.kv.store.values.items()}
         self.assertEqual(created, {"old": 2, "new": NOW_US + 1, "lock": NOW_US + 2})
 
     def test_history_is_complete_from_the_jump_on(self) -> None:
-        self.perform(put_payload("a", b"1"))
+        self.apply(put_payload("a", b"1"))
         self.jump()
         self.assertEqual(self.limits(self.kv)[:4], (NOW_US, NOW_US, NOW_US, 3))
-        self.perform(put_payload("a", b"2"))
+        self.apply(put_payload("a", b"2"))
         self.assertEqual(self.limits(self.kv)[:4], (NOW_US + 1, NOW_US, NOW_US, 3))
-        self.assertEqual(self.held(self.kv.store.history.position_after(NOW_US)), {b"a": b"1"})
+        self.assertEqual(self.contents(self.kv.store.history.position_after(NOW_US)), {b"a": b"1"})
 
     def test_history_after_the_jump_is_trimmed_as_usual(self) -> None:
         self.patch(history, "CHANGES", 10)
         self.patch(history, "PART_CHANGES", 5)
         self.jump()
         for _ in range(40):
-            self.perform(put_payload("a", b""))
+            self.apply(put_payload("a", b""))
         self.assertEqual(self.kv.store.watched_from, NOW_US + 31)
 
     def test_snapshot_keeps_the_jump(self) -> None:
         for writes in (0, 1):
             self.setUp()
-            self.perform(put_payload("a", b"1"))
+            self.apply(put_payload("a", b"1"))
             self.jump()
-            self.perform(*[put_payload("a", b"2")] * writes)
-            restored = self.again()
+            self.apply(*[put_payload("a", b"2")] * writes)
+            restored = self.restarted()
             self.assertEqual(self.limits(restored), self.limits(self.kv))
             self.assertEqual(restored.store.history.parts, self.kv.store.history.parts)
 
     def test_store_without_revisions_begins_them(self) -> None:
         """The entry that jumps may also be the one that raises the level."""
         self.kv = KeyValueManager()
-        self.perform(put_payload("a", b"1"))
+        self.apply(put_payload("a", b"1"))
         self.jump()
         self.kv.on_level(MEMBERS_LEVEL, self.seq)
         self.assertEqual(self.limits(self.kv)[:4], (NOW_US, NOW_US, NOW_US, 3))
@@ -146,7 +146,7 @@ class EtcdTests(test_services.ServicesCase):
 
 
 class NativeWatchTests(test_kv.KeyCase):
-    async def test_watch_from_before_the_jump_is_told_of_the_gap(self) -> None:
+    async def test_watch_from_before_the_jump_reports_a_gap(self) -> None:
         client = await self.welcomed()
         self.put("a")
         await self.waits(client, self.ask_changes(1, first=3))
@@ -160,7 +160,7 @@ class NativeWatchTests(test_kv.KeyCase):
 
 
 class HttpWatchTests(Revisions, HttpCase):
-    async def test_open_watch_is_told_of_the_gap_and_continues(self) -> None:
+    async def test_open_watch_reports_a_gap_and_continues(self) -> None:
         self.put("a")
         client = await self.raw(b"GET /v1/kv?watch=1 HTTP/1.1\r\nHost: x\r\n\r\n")
         await until(lambda: b"\nid: " in client.got)

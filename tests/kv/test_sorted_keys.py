@@ -1,4 +1,4 @@
-"""Keys in their order: what comes of it, and how much is done for it in one go."""
+"""Tests of key ordering: its results, and the work that it does per step."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from txvbcast.kv.sorted_keys import RUN_KEYS, SortedKeys
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.messages import Label, Mode
 
-#: Comparisons for one key that is sorted among those of a run, and a few more.
+#: An upper limit for the comparisons per key when one run is sorted.
 COMPARISONS_MAX = 20
 
 
@@ -33,7 +33,7 @@ class Counted(str):
 
 
 def work_of_steps(steps: Iterator[object]) -> list[int]:
-    """How many comparisons each step takes, the last one included, which yields nothing."""
+    """Return the number of comparisons in each step, including the final step that yields nothing."""
     work, end = [], object()
     while True:
         Counted.compared = 0
@@ -43,7 +43,7 @@ def work_of_steps(steps: Iterator[object]) -> list[int]:
             return work
 
 
-class KeyOrderTests(unittest.TestCase):
+class SortedKeysTests(unittest.TestCase):
     """A store of ten runs of keys."""
 
     def setUp(self) -> None:
@@ -52,16 +52,14 @@ class KeyOrderTests(unittest.TestCase):
         self.keys = {Counted(f"{number:06}"): (b"", 1) for number in numbers}
         self.order = SortedKeys(self.keys)  # type: ignore[arg-type]
 
-    def test_short_steps(self) -> None:
-        """Neither the first arrangement nor any key of a listing takes more work than sorting one run."""
+    def test_no_step_costs_more_than_sorting_one_run(self) -> None:
         steps = work_of_steps(self.order.sort_keys())
         self.assertEqual(len(steps), 10)
         listed = work_of_steps(self.order.between("", None, ""))
         self.assertEqual(len(listed), len(self.keys) + 1)
         self.assertLess(max(steps + listed), COMPARISONS_MAX * RUN_KEYS)
 
-    def test_little_is_new(self) -> None:
-        """What has been arranged stays so, and keys that come later cost what they are."""
+    def test_new_key_does_not_cause_a_full_sort(self) -> None:
         list(self.order.sort_keys())
         list(self.order.between("", None, ""))
         self.keys[Counted("000000a")] = (b"", 2)
@@ -71,8 +69,7 @@ class KeyOrderTests(unittest.TestCase):
         self.assertEqual(list(self.order.between("000000", "000001", "")), ["000000", "000000a"])
         self.assertLess(Counted.compared, COMPARISONS_MAX * RUN_KEYS)
 
-    def test_keys_that_go(self) -> None:
-        """What is gone is not kept for ever."""
+    def test_deleted_keys_are_eventually_dropped(self) -> None:
         list(self.order.between("", None, ""))
         kept = dict(list(self.keys.items())[:100])
         self.keys.clear()
@@ -89,12 +86,11 @@ class ListingTests(unittest.TestCase):
 
     @examples(200)
     @given(st.lists(st.tuples(st.sampled_from("abcdefghijklmnop"), st.booleans(), st.integers(0, 9)), max_size=60))
-    def test_like_a_dict(self, asked: list[tuple[str, bool, int]]) -> None:
-        """A listing tells what was there when it began, whatever is written while it is read."""
+    def test_listing_is_unaffected_by_concurrent_writes(self, operations: list[tuple[str, bool, int]]) -> None:
         kv, model = KeyValueManager(), dict[str, tuple[bytes, int]]()
         listings = []
-        for seq, (key, puts, place) in enumerate(asked, 1):
-            if not place:
+        for seq, (key, puts, choice) in enumerate(operations, 1):
+            if not choice:
                 listings.append((kv.items(), [], [(name, *model[name]) for name in sorted(model)]))
             payload = put_payload(key, b"%d" % seq) if puts else delete_payload(key)
             kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", seq, range(1), (payload,), (Label(1, "kv"),)))
@@ -107,8 +103,7 @@ class ListingTests(unittest.TestCase):
             self.assertEqual(found + list(listing), wanted)
         self.assertEqual([key for key, _, _ in kv.items()], sorted(model))
 
-    def test_restored_meanwhile(self) -> None:
-        """A listing goes on with what was before another state came."""
+    def test_listing_continues_with_old_data_after_a_restore(self) -> None:
         kv, other = KeyValueManager(), KeyValueManager()
         for manager, keys in ((kv, "abc"), (other, "bcd")):
             payloads = [put_payload(key, keys.encode()) for key in keys]

@@ -1,4 +1,4 @@
-"""The key-value store's revisions, history, leases and transactions: against a plain model, and through its states."""
+"""Tests of the key-value store's revisions, history, leases and transactions, including across snapshots."""
 
 from __future__ import annotations
 
@@ -38,35 +38,35 @@ from txvbcast.wire.kv_operations import (
 from txvbcast.wire.messages import LEVEL, MEMBERS_LEVEL, Mode
 
 EPOCH = 65537
-#: Keys that meet: prefixes of each other, no text, with the first and the last byte.
+#: Keys that are likely to collide: prefixes of each other, invalid UTF-8, and the lowest and highest bytes.
 KEYS = st.sampled_from([b"a", b"a\x00", b"ab", b"b", b"\x00", b"\x00\xff", b"\xc3", b"\xc3\xa9", b"\xff", b"z\xff"])
 ENDS = st.none() | KEYS
 
 
-class Case(unittest.TestCase):
-    """A store in a cluster whose members all know of revisions."""
+class StoreCase(unittest.TestCase):
+    """A store in a cluster whose feature level has revisions."""
 
     def setUp(self) -> None:
         self.kv = KeyValueManager()
         self.seq = 1
         self.kv.on_level(LEVEL, 1)
 
-    def perform(self, *payloads: bytes, epoch: int = EPOCH) -> Sequence[bytes]:
-        """An entry of the log."""
+    def apply(self, *payloads: bytes, epoch: int = EPOCH) -> Sequence[bytes]:
+        """Apply the payloads as the next log entry, and return their results."""
         self.seq += 1
         run = Run("kv", Mode.BROADCAST, "1.1.1", self.seq, range(len(payloads)), payloads, (), epoch)
         return self.kv.commit_many(run)
 
     def do(self, command: Command, epoch: int = EPOCH) -> CommandResult:
-        """What comes of a command."""
-        return decode_outcome(self.perform(encode_command(command), epoch=epoch)[0])
+        """Apply a command and return its result."""
+        return decode_outcome(self.apply(encode_command(command), epoch=epoch)[0])
 
-    def held(self, place: int | None = None) -> dict[bytes, bytes]:
-        """All keys and values, in their order."""
+    def contents(self, place: int | None = None) -> dict[bytes, bytes]:
+        """Return all keys and values in order, optionally as of a history position."""
         return {key_of(name): value.value for name, value in self.kv.store.between(b"", None, place)}
 
-    def again(self) -> KeyValueManager:
-        """Another one that goes on from what this one would put on disk."""
+    def restarted(self) -> KeyValueManager:
+        """Return a new store that is restored from a snapshot of this one."""
         new = KeyValueManager()
         for title, table in new.tables.items():
             changed = dict(self.kv.tables[title].changed_rows())
@@ -76,21 +76,22 @@ class Case(unittest.TestCase):
         return new
 
 
-class Keys(unittest.TestCase):
+class KeyNameTests(unittest.TestCase):
     @examples(300)
     @given(st.binary(max_size=5), st.text(max_size=3))
-    def test_order(self, key: bytes, text: str) -> None:
-        """Names keep apart what is no text, and a text has the place of its bytes."""
+    def test_names_round_trip_and_strings_sort_like_their_bytes(self, key: bytes, text: str) -> None:
         self.assertEqual(key_of(name_of(key)), key)
         first = first_text(key)
         self.assertEqual(first is not None and text >= first, text.encode() >= key, (key, text, first))
 
 
-class Changes(Case):
+class HistoryTests(StoreCase):
     @examples(200)
     @given(st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=2)), max_size=30), KEYS, ENDS)
-    def test_as_it_was(self, writes: list[tuple[bytes, bytes | None]], key: bytes, end: bytes | None) -> None:
-        """Every revision can be read again, the same after a start; None: a deletion."""
+    def test_every_revision_is_readable_also_after_a_restart(
+        self, writes: list[tuple[bytes, bytes | None]], key: bytes, end: bytes | None
+    ) -> None:
+        """A value of None in ``writes`` is a deletion."""
         self.setUp()
         was = {1: dict[bytes, bytes]()}
         for name, value in writes:
@@ -103,63 +104,60 @@ class Changes(Case):
                 now.pop(name, None)
             was[revision] = now
         self.assertEqual(sorted(was), list(range(1, max(was) + 1)))
-        for kv in (self.kv, self.again()):
+        for kv in (self.kv, self.restarted()):
             self.kv = kv
             for revision, expected in was.items():
                 place = kv.store.history.position_after(revision)
-                self.assertEqual(list(self.held(place).items()), sorted(expected.items()))
+                self.assertEqual(list(self.contents(place).items()), sorted(expected.items()))
                 some = [key_of(each) for each, _ in kv.store.between(key, end, place)]
                 self.assertEqual(some, [each for each in sorted(expected) if key <= each and (not end or each < end)])
 
-    def test_both_ways_to_write(self) -> None:
-        """What the released interface calls a version is the seq of the entry, beside the revision."""
-        first, second = self.perform(put_payload("k", "1"), put_payload("k", "2"))
+    def test_version_is_the_entry_seq_alongside_the_revision(self) -> None:
+        first, second = self.apply(put_payload("k", "1"), put_payload("k", "2"))
         self.assertEqual(decode_result(second), KvResult(True, 2, 2))
         value = self.kv.store.values["k"]
         self.assertEqual((value.version, value.created, value.modified, value.count), (2, 2, 3, 2))
         self.do(PutOp(b"k", b"3"))
         self.assertEqual(self.kv.get("k"), (b"3", 3))
-        self.assertEqual(decode_result(self.perform(delete_payload("k", 3))[0]), KvResult(True, 0, 3))
+        self.assertEqual(decode_result(self.apply(delete_payload("k", 3))[0]), KvResult(True, 0, 3))
         self.assertEqual([change.after.count for change in self.kv.store.history.since(0)], [1, 2, 3, 0])
 
     def test_range_after_a_put_in_the_same_entry_sees_every_key(self) -> None:
         """Whether a node has listed its keys before must not matter, and no key may drop out of later listings."""
         for has_listed in (False, True):
             self.setUp()
-            self.perform(put_payload("a", b""))
+            self.apply(put_payload("a", b""))
             if has_listed:
-                self.held()
-            self.perform(put_payload("b", b""), encode_command(DeleteRangeOp(b"b", b"c")), put_payload("c", b""))
-            self.assertEqual((list(self.kv.store.values), list(self.held())), (["a", "c"], [b"a", b"c"]))
-            self.perform(put_payload("d", b""))
-            self.perform(put_payload("e", b""), encode_command(DeleteRangeOp(b"x", b"y")))
-            self.assertEqual(list(self.held()), [b"a", b"c", b"d", b"e"])
+                self.contents()
+            self.apply(put_payload("b", b""), encode_command(DeleteRangeOp(b"b", b"c")), put_payload("c", b""))
+            self.assertEqual((list(self.kv.store.values), list(self.contents())), (["a", "c"], [b"a", b"c"]))
+            self.apply(put_payload("d", b""))
+            self.apply(put_payload("e", b""), encode_command(DeleteRangeOp(b"x", b"y")))
+            self.assertEqual(list(self.contents()), [b"a", b"c", b"d", b"e"])
 
-    def test_keys_from_before(self) -> None:
-        """They have the seq that wrote them as revision, and are named by their bytes from then on."""
+    def test_keys_from_before_revisions_use_their_seq_as_revision(self) -> None:
         self.kv = KeyValueManager()
-        self.perform(put_payload("\0old", "1"), put_payload("old", "2"))
+        self.apply(put_payload("\0old", "1"), put_payload("old", "2"))
         self.assertIn("is not an operation", self.do_early(PutOp(b"new", b"")).reason)
         self.kv.on_level(MEMBERS_LEVEL, 9)
         self.assertEqual(self.kv.get("\0old"), (b"1", 2))
-        self.assertEqual(self.held(), {b"\0old": b"1", b"old": b"2"})
+        self.assertEqual(self.contents(), {b"\0old": b"1", b"old": b"2"})
         self.assertEqual(self.do(PutOp(b"old", b"3")).revision, 10)
-        value = self.again().store.values["old"]
+        value = self.restarted().store.values["old"]
         self.assertEqual((value.created, value.modified, value.count), (2, 10, 2))
         self.assertEqual((self.kv.store.compacted, self.kv.store.watched_from), (9, 10))
         self.assertEqual(self.kv.store.watched_after, 9)
 
     def do_early(self, command: Command) -> KvResult:
-        """What comes of a command that no earlier program would understand."""
-        return decode_result(self.perform(encode_command(command))[0])
+        """Apply a command before the feature level supports it, and return the result."""
+        return decode_result(self.apply(encode_command(command))[0])
 
-    def test_bounded(self) -> None:
-        """The oldest changes go when there are enough later ones, the same after a start."""
+    def test_oldest_events_are_dropped_also_after_a_restart(self) -> None:
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for number in range(100):
             self.do(PutOp(b"%d" % (number % 7), b"v"))
-        for kv in (self.kv, self.again()):
+        for kv in (self.kv, self.restarted()):
             kept = [change.after.modified for change in kv.store.history.since(0)]
             self.assertEqual(kept, list(range(kept[0], 102)))
             self.assertTrue(20 <= len(kept) < 30, kept)
@@ -168,78 +166,74 @@ class Changes(Case):
     def test_garbage_collector_skips_finished_parts(self) -> None:
         """Otherwise each full collection would stall the node for milliseconds. This also holds after a restart."""
         self.patch(history, "PART_CHANGES", 5)
-        self.perform(*[put_payload(f"{number}", b"v") for number in range(20)])
-        for kv in (self.kv, self.again()):
+        self.apply(*[put_payload(f"{number}", b"v") for number in range(20)])
+        for kv in (self.kv, self.restarted()):
             gc.collect()  # a tuple is untracked by the first collection that sees it
             finished = kv.store.history.parts[:-1]
             columns = [column for part in finished for column in (part.names, part.after, part.before)]
             self.assertEqual([gc.is_tracked(column) for column in columns], [False] * 12)
 
-    def test_same_parts_after_a_start(self) -> None:
-        """Nodes compare what they have on disk, so one that was restarted has to begin new parts where others do."""
+    def test_restarted_store_starts_parts_at_the_same_positions(self) -> None:
+        """Nodes compare checksums of their snapshots, so their parts must be identical."""
         self.patch(history, "PART_CHANGES", 5)
         for _ in range(5):
             self.do(PutOp(b"a", b"v"))
-        restarted = self.again()
+        restarted = self.restarted()
         other, seq = self.kv, self.seq
         for kv in (other, restarted):
             self.kv, self.seq = kv, seq
             self.do(PutOp(b"a", b"v"))
             self.assertEqual([(part.first, len(part.names)) for part in kv.store.history.parts], [(0, 5), (5, 1)])
 
-    def test_same_history_after_a_start(self) -> None:
-        """What is kept of it decides which transactions are refused, so it has to be the same on every node."""
+    def test_restarted_store_retains_the_same_history(self) -> None:
+        """The retained history decides which transactions are rejected, so it must be the same on every node."""
         self.patch(history, "BYTES_MAX", 2000)
         self.patch(history, "PART_BYTES", 300)
         kept: list[list[int]] = []
-        for goes_on in (self.kv, None):
-            self.kv, self.seq = goes_on or KeyValueManager(), 1
+        for running in (self.kv, None):
+            self.kv, self.seq = running or KeyValueManager(), 1
             self.kv.on_level(MEMBERS_LEVEL, 1)
             for number in range(60):
                 self.do(PutOp(b"a", b"v" * (number * 7 % 40)))
-                if goes_on is None and number % 9 == 0:
-                    self.kv = self.again()
+                if running is None and number % 9 == 0:
+                    self.kv = self.restarted()
             kept.append([part.first for part in self.kv.store.history.parts])
             self.assertLess(sum(part.size_bytes for part in self.kv.store.history.parts), 2000 + 300)
         self.assertEqual(kept[0], kept[1])
         self.assertGreater(kept[0][0], 0)
 
-    def test_one_change_larger_than_the_history(self) -> None:
-        """What is gone with it is still known to be gone."""
+    def test_event_larger_than_the_history_still_records_what_was_dropped(self) -> None:
         self.patch(history, "BYTES_MAX", 1000)
         self.patch(history, "PART_BYTES", 100)
         for key in (b"a", b"b"):
             self.do(PutOp(key, b"v" * 600))
         self.do(DeleteRangeOp(b"", None))
-        for kv in (self.kv, self.again()):
+        for kv in (self.kv, self.restarted()):
             self.assertEqual((kv.store.compacted, kv.store.watched_from, kv.store.history.end), (3, 4, 4))
 
-    def test_large_entries(self) -> None:
-        """Their changes are in several parts, and go together."""
+    def test_large_entry_spans_several_parts_and_is_dropped_as_a_whole(self) -> None:
         self.patch(history, "CHANGES", 20)
         self.patch(history, "PART_CHANGES", 5)
         for _ in range(10):
-            self.perform(*[put_payload(f"{number}", "v") for number in range(12)])
-        for kv in (self.kv, self.again()):
+            self.apply(*[put_payload(f"{number}", "v") for number in range(12)])
+        for kv in (self.kv, self.restarted()):
             self.kv = kv
             self.assertEqual({len(part.names) for part in kv.store.history.parts}, {0, 6})
             entries = [(seq, len(changes)) for seq, changes in kv.store.history.entries(0)]
             self.assertEqual(entries, [(seq, 12) for seq in range(self.seq + 1 - len(entries), self.seq + 1)])
             self.assertEqual(len(entries), 2)
 
-    def test_entries_that_change_nothing(self) -> None:
-        """They begin no part, whatever their size, and count the same after a start."""
+    def test_entries_without_events_start_no_part_and_count_after_a_restart(self) -> None:
         self.patch(history, "PART_BYTES", 10)
         for _ in range(5):
-            self.perform(put_payload("k", "v" * 10, if_version=99))
-        self.assertEqual(self.again().store.history.parts, self.kv.store.history.parts)
+            self.apply(put_payload("k", "v" * 10, if_version=99))
+        self.assertEqual(self.restarted().store.history.parts, self.kv.store.history.parts)
         self.do(PutOp(b"k", b"v"))
-        for kv in (self.kv, self.again()):
+        for kv in (self.kv, self.restarted()):
             self.assertEqual([(part.first, len(part.names)) for part in kv.store.history.parts], [(0, 1), (1, 0)])
 
-    def test_entries(self) -> None:
-        """Changes come by the entry that has made them; which ones are all known is never said too early."""
-        self.perform(put_payload("a", "1"), put_payload("b", "1"))
+    def test_events_are_grouped_by_entry_and_watched_after_is_never_too_low(self) -> None:
+        self.apply(put_payload("a", "1"), put_payload("b", "1"))
         self.do(Compact(1))
         self.do(DeleteRangeOp(b"", None))
         entries = self.kv.store.history.entries
@@ -258,11 +252,10 @@ class Changes(Case):
         self.assertEqual(self.kv.store.watched_after, kept[0])
 
 
-class Transactions(Case):
-    def test_all_or_nothing(self) -> None:
-        """One revision for all; a step that cannot be done undoes those before it."""
+class TransactionTests(StoreCase):
+    def test_transaction_is_atomic_and_has_one_revision(self) -> None:
         done = self.do(TxnCommand((Txn((), 3), PutOp(b"a", b"1"), PutOp(b"b", b"2"), RangeOp(b"a", None))))
-        self.assertEqual((done.revision, self.held()), (2, {b"a": b"1", b"b": b"2"}))
+        self.assertEqual((done.revision, self.contents()), (2, {b"a": b"1", b"b": b"2"}))
         assert done.done is not None
         self.assertEqual([step.place for step in done.done.steps[0].steps], [0, 1, 2])
         for step, failure in (
@@ -271,18 +264,17 @@ class Transactions(Case):
             (RangeOp(b"c", None, 99), CommandFailure.IN_FUTURE),
         ):
             found = self.do(TxnCommand((Txn((), 2), PutOp(b"a", b"new"), step)))
-            self.assertEqual((found.failure, found.revision, self.held()[b"a"]), (failure, 2, b"1"))
+            self.assertEqual((found.failure, found.revision, self.contents()[b"a"]), (failure, 2, b"1"))
 
-    def test_compares_come_first(self) -> None:
-        """A choice within a choice does not see what was written before it."""
+    def test_nested_comparison_does_not_see_earlier_writes(self) -> None:
         absent = Compare(b"k", b"k\0", Target.VERSION, Relation.EQUAL, 0)
         inner = Txn((absent,), 1, 1)
         steps = (Txn((absent,), 4), PutOp(b"k", b""), inner, PutOp(b"then", b""), PutOp(b"else", b""))
         self.do(TxnCommand(steps))
-        self.assertEqual(sorted(self.held()), [b"k", b"then"])
+        self.assertEqual(sorted(self.contents()), [b"k", b"then"])
 
-    def test_compares(self) -> None:
-        """Every key of a span has to be so; a key that is not there has zeros, and no value."""
+    def test_comparison_must_hold_for_every_key_in_its_range(self) -> None:
+        """A missing key has zero for every number, and no value."""
         self.do(PutOp(b"a", b"1"))
         self.do(PutOp(b"b", b"2"))
         for target, relation, operand, key, end, expected in (
@@ -299,8 +291,7 @@ class Transactions(Case):
             assert done is not None
             self.assertEqual(done.steps[0].succeeded, expected, compare)
 
-    def test_nonsense(self) -> None:
-        """What no client would say changes nothing, on every node alike."""
+    def test_malformed_transaction_is_rejected_and_changes_nothing(self) -> None:
         for steps in (
             (Txn((), 2), PutOp(b"a", b"")),
             (Txn((), 1, 1), Txn((), 1), PutOp(b"a", b"")),
@@ -311,34 +302,33 @@ class Transactions(Case):
             self.assertEqual(self.do(TxnCommand(steps)).failure, CommandFailure.MALFORMED)
         self.assertEqual(self.kv.store.revision, 1)
 
-    def test_compacted(self) -> None:
-        """What was before cannot be read."""
+    def test_compacted_revision_cannot_be_read(self) -> None:
         for value in (b"1", b"2", b"3"):
             self.do(PutOp(b"a", value))
         self.assertEqual(self.do(Compact(3)).failure, CommandFailure.NONE)
         self.assertEqual(self.do(Compact(3)).failure, CommandFailure.COMPACTED)
         self.assertEqual(self.do(Compact(5)).failure, CommandFailure.IN_FUTURE)
         self.assertEqual(self.do(TxnCommand((Txn((), 1), RangeOp(b"a", None, 2)))).failure, CommandFailure.COMPACTED)
-        self.assertEqual(self.again().store.compacted, 3)
+        self.assertEqual(self.restarted().store.compacted, 3)
 
 
-class Leases(Case):
-    def test_keys_go_with_it(self) -> None:
-        """All of them in one revision; those that were written again without it stay."""
+class LeaseTests(StoreCase):
+    def test_revoking_deletes_the_attached_keys_in_one_revision(self) -> None:
+        """A key that was overwritten without the lease stays."""
         self.do(GrantLease(7, 20))
         self.assertEqual(self.do(GrantLease(7, 20)).failure, CommandFailure.LEASE_EXISTS)
         for key in (b"b", b"a", b"stays"):
             self.do(PutOp(key, b"", 7))
-        self.perform(put_payload("stays", "1"))
-        self.kv = self.again()
+        self.apply(put_payload("stays", "1"))
+        self.kv = self.restarted()
         self.assertEqual(self.kv.lease_times(), {7: 20})
         revision = self.do(RevokeLease(7)).revision
         ended = [(change.name, change.after.modified) for change in self.kv.store.history.since(4)]
-        self.assertEqual((ended, sorted(self.held())), ([("a", revision), ("b", revision)], [b"stays"]))
+        self.assertEqual((ended, sorted(self.contents())), ([("a", revision), ("b", revision)], [b"stays"]))
         self.assertEqual(self.do(RevokeLease(7)).failure, CommandFailure.NO_SUCH_LEASE)
 
-    def test_runs_out_by_the_master_who_says_so(self) -> None:
-        """Another one has given it its full time anew."""
+    def test_expiry_from_another_epoch_is_ignored(self) -> None:
+        """The new master has reset the lease to its full TTL."""
         self.do(GrantLease(7, 20))
         self.do(ExpireLeases(EPOCH, (7,)), epoch=EPOCH + 1)
         self.assertEqual(self.kv.lease_times(), {7: 20})

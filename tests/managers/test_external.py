@@ -1,4 +1,4 @@
-"""Programs that serve a resource manager: both ends as they are, and everything between them lost now and then."""
+"""Tests of external resource managers, with the real client and node sides over a lossy connection."""
 
 from __future__ import annotations
 
@@ -18,13 +18,13 @@ from txvbcast.config import PluginConfig
 from txvbcast.errors import Committed, ConfigError
 from txvbcast.interfaces import IResourceManager, Refused, Tx
 from txvbcast.managers import loader
-from txvbcast.managers.external import work as program_work
+from txvbcast.managers.external import work as external_work
 from txvbcast.managers.external.manager import ExternalManager
 from txvbcast.node.resource_managers import ResourceManagers
 from txvbcast.wire.external_messages import state_manager
 from txvbcast.wire.messages import Flight, Mode, Refusal
 
-#: Random runs, and what happens in each.
+#: The number of random runs, and of steps in each.
 SEEDS, STEPS = 100, 300
 #: About ten transactions.
 KEEP_BYTES = 3000
@@ -32,18 +32,18 @@ KEEP_BYTES = 3000
 
 @implementer(IResourceManager)
 class Journal:
-    """Performs each once, in order, and keeps its promises."""
+    """A resource manager that checks that each transaction is applied once, in order, and prepared at most once."""
 
     name = "journal"
 
     def __init__(self) -> None:
         self.applied_seq = 0
-        self.performed: list[list[int]] = []
+        self.applied: list[list[int]] = []
         self.prepared: set[tuple[str, int]] = set()
         self.asked_twice: set[tuple[str, int]] = set()
 
     def prepare(self, tx: Tx) -> bool | Refused:
-        """No to odd ones."""
+        """Refuse the payload ``odd``, and prepare any other."""
         if tx.payload == b"odd":
             return Refused("it is odd")
         self.asked_twice |= {(tx.flight, tx.index)} & self.prepared
@@ -51,28 +51,26 @@ class Journal:
         return True
 
     def commit(self, tx: Tx) -> bytes:
-        """Note its place."""
-        place = [tx.seq, tx.index]
-        assert not self.performed or place > self.performed[-1], tx
+        """Record the transaction's position in the log."""
+        position = [tx.seq, tx.index]
+        assert not self.applied or position > self.applied[-1], tx
         self.prepared.discard((tx.flight, tx.index))
-        self.performed.append(place)
-        return b"nobody hears this"
+        self.applied.append(position)
+        return b"this result is discarded"
 
     def abort(self, tx: Tx) -> None:
-        """Only what was promised."""
+        """Release a transaction, which must have been prepared."""
         self.prepared.remove((tx.flight, tx.index))
 
     def snapshot(self) -> bytes:
-        """All places."""
-        return json.dumps(self.performed).encode()
+        return json.dumps(self.applied).encode()
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Take them over."""
-        self.performed = json.loads(state)
+        self.applied = json.loads(state)
 
 
 class Node:
-    """What is on one node."""
+    """The node's side of the external resource manager, with its stored rows."""
 
     def __init__(self, waits: bool) -> None:
         self.manager = ExternalManager("journal", KEEP_BYTES, waits)
@@ -80,7 +78,7 @@ class Node:
         self.rows: tuple[dict[str, Any], dict[str, Any]] = ({}, {})
 
     def write(self) -> None:
-        """Put what has changed on disk."""
+        """Store the rows that have changed."""
         for rows, manager in zip(self.rows, (self.manager, self.manager.state), strict=True):
             for key, row in manager.changed_rows().items():
                 if row is None:
@@ -89,73 +87,73 @@ class Node:
                     rows[key] = row
 
 
-class Program:
-    """One that serves, over a connection that breaks."""
+class ExternalClient:
+    """A client that serves the resource manager over an unreliable connection."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.journal = Journal()
         self.serving = ExternalManagerRunner(self.journal)
-        self.engagement: Any = None
+        self.registration: Any = None
         self.node = world.random.choice(world.nodes)
-        self.answers: list[tuple[Tx, Any]] = []  # that the manager takes its time for
-        self.votes: list[Any] = []  # that are on their way
-        self.giving: Iterator[Any] = iter(())
+        self.answers: list[tuple[Tx, Any]] = []  # votes that the manager has not returned yet
+        self.votes: list[Any] = []  # votes in transit
+        self.upload: Iterator[Any] = iter(())
 
-    def cut(self) -> None:
-        """Its connection is lost; the next one goes to any node."""
-        if self.engagement is not None:
-            self.node.manager.leave(self.engagement, self)
-        self.engagement = None
+    def disconnect(self) -> None:
+        """Drop the connection, and pick a random node for the next one."""
+        if self.registration is not None:
+            self.node.manager.leave(self.registration, self)
+        self.registration = None
         self.node = self.world.random.choice(self.world.nodes)
 
     def restart(self) -> None:
-        """It ends, and begins anew with what is on its disk."""
-        self.cut()
+        """Restart the client with only its durable data."""
+        self.disconnect()
         self.answers.clear()
         self.votes.clear()
-        self.giving = iter(())
+        self.upload = iter(())
         self.journal.prepared.clear()
-        self.journal.applied_seq = self.journal.performed[-1][0] if self.journal.performed else 0
+        self.journal.applied_seq = self.journal.applied[-1][0] if self.journal.applied else 0
         self.serving = ExternalManagerRunner(self.journal)
 
     def ask(self) -> bool:
-        """Ask what there is to do, and do it; whether there was something."""
+        """Fetch work and do it. Return whether there was any."""
         question, manager = self.serving.question, self.node.manager
         if question.applied > self.world.seq:
             raise AssertionError(question)
-        if self.engagement is None or self.engagement.life != question.life:
-            self.engagement = manager.engage(question.life, self)
-        work = manager.work(self.engagement, question, self.world.seq)
+        if self.registration is None or self.registration.life != question.life:
+            self.registration = manager.engage(question.life, self)
+        work = manager.work(self.registration, question, self.world.seq)
         if work is None:
             return False
-        if self.world.is_safe or self.world.random.random() < 0.8:  # else the answer is lost, and the connection
+        if self.world.is_safe or self.world.random.random() < 0.8:  # otherwise the connection drops
             self.answers += [(tx, self.serving.ask(tx)) for tx in self.serving.take(work)]
             if work.state_above:
-                self.giving = self.give(work.state_above)
+                self.upload = self.upload_snapshot(work.state_above)
         else:
-            self.cut()
+            self.disconnect()
         return True
 
     def answer(self) -> None:
-        """The manager has made up its mind."""
+        """Complete the manager's pending votes."""
         answers, self.answers = self.answers, []
         self.votes += [self.serving.vote(tx, answer) for tx, answer in answers]
 
     def vote(self) -> None:
-        """Votes arrive; they may have been on their way to another node."""
+        """Deliver the votes in transit, which may have been meant for another node."""
         votes, self.votes = [vote for vote in self.votes if vote is not None], []
         if votes:
             ballot = self.serving.ballot(votes)
             self.node.manager.cast(ballot.life, ballot.votes)
 
-    def give(self, keep_bytes: int) -> Iterator[None]:
-        """Give the state, piece by piece, while other things happen."""
-        pieces = yield from self.submit(offer_state(self.serving, keep_bytes, 200))
-        yield from self.submit(give_state(pieces))
+    def upload_snapshot(self, keep_bytes: int) -> Iterator[None]:
+        """Upload a snapshot, yielding after each chunk so that other steps can interleave."""
+        chunks = yield from self.submit(offer_state(self.serving, keep_bytes, 200))
+        yield from self.submit(give_state(chunks))
 
     def submit(self, flow: Any) -> Iterator[Any]:
-        """Carry out a flow that submits; a step at each piece."""
+        """Run a flow that submits transactions, yielding after each one."""
         answer = None
         while True:
             try:
@@ -163,12 +161,12 @@ class Program:
             except StopIteration as done:
                 return done.value
             assert isinstance(wanted, SubmitStep)
-            answer = Committed(1, 0, self.world.perform(flight_with(0, item(wanted.payload, rm=wanted.rm))))
+            answer = Committed(1, 0, self.world.apply(flight_with(0, item(wanted.payload, rm=wanted.rm))))
             yield
 
 
 class World:
-    """Two nodes with one log, and programs."""
+    """Two nodes that share a log, and three clients."""
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
@@ -176,93 +174,90 @@ class World:
         waits = self.random.random() < 0.5
         self.nodes = [Node(waits) for _ in range(2)]
         self.seq = self.flights = 0
-        self.places: list[list[int]] = []
+        self.positions: list[list[int]] = []
         self.open: dict[int, tuple[Flight, list[tuple[Refusal, ...]]]] = {}
-        self.programs = [Program(self) for _ in range(3)]
+        self.clients = [ExternalClient(self) for _ in range(3)]
 
-    def perform(self, flight: Flight) -> bytes:
-        """The next entry of the log; its first result."""
+    def apply(self, flight: Flight) -> bytes:
+        """Apply a flight as the next log entry, and return its first result."""
         self.seq += 1
         done = [node.resource_managers.apply(entry(self.seq, flight), dead=False) for node in self.nodes]
         assert done[0] == done[1]
         if flight.labels[0].rm == "journal":
-            self.places += [[self.seq, index] for index in range(len(flight.items))]
+            self.positions += [[self.seq, index] for index in range(len(flight.items))]
         return done[0].results[0]
 
     def make(self, *payloads: bytes, mode: Mode = Mode.BROADCAST) -> Flight:
-        """A flight of these."""
+        """Return a new flight with these payloads."""
         self.flights += 1
         return flight_with(self.flights, *(item(payload, rm="journal") for payload in payloads), mode=mode)
 
     def submit(self) -> None:
-        """Something that nobody votes on."""
-        self.perform(self.make(*[b"even"] * self.random.choice((1, 1, 2, 5))))
+        """Commit transactions in broadcast mode, without a vote."""
+        self.apply(self.make(*[b"even"] * self.random.choice((1, 1, 2, 5))))
 
     def ask(self) -> None:
-        """Have the programs of the first node vote."""
+        """Ask the first node's clients to vote on a new flight."""
         flight = self.make(*self.random.choices((b"even", b"odd"), (5, 1), k=2), mode=Mode.TWO_PHASE)
-        told: list[tuple[Refusal, ...]] = []
-        self.open[self.flights] = flight, told
-        self.nodes[0].resource_managers.prepare(flight, told.append)
+        refusals: list[tuple[Refusal, ...]] = []
+        self.open[self.flights] = flight, refusals
+        self.nodes[0].resource_managers.prepare(flight, refusals.append)
 
     def decide(self) -> None:
-        """The others decide, perhaps without the first node's vote."""
+        """Commit or abort an open flight, possibly without the first node's vote."""
         if not self.open:
             return
-        flight, told = self.open.pop(self.random.choice(list(self.open)))
-        if (told and told[0]) or self.random.random() < 0.3:
+        flight, refusals = self.open.pop(self.random.choice(list(self.open)))
+        if (refusals and refusals[0]) or self.random.random() < 0.3:
             self.nodes[0].resource_managers.release(flight.id)
         else:
-            self.perform(flight)
+            self.apply(flight)
 
     def restart(self) -> None:
-        """A node begins anew, with what is on the other one's disk."""
+        """Restart a random node from its stored rows, which must equal those of the other node."""
         for node in self.nodes:
             node.write()
-        place = self.random.randrange(2)
-        old, other = self.nodes[place], self.nodes[1 - place]
+        position = self.random.randrange(2)
+        old, other = self.nodes[position], self.nodes[1 - position]
         assert old.rows == other.rows
-        fresh = self.nodes[place] = Node(waits=True)
+        fresh = self.nodes[position] = Node(waits=True)
         fresh.rows = (dict(old.rows[0]), dict(old.rows[1]))
         fresh.manager.restore_rows(dict(old.rows[0]), self.seq)
         fresh.manager.state.restore_rows(dict(old.rows[1]), self.seq)
-        if place == 0:
+        if position == 0:
             self.open.clear()
-        for program in self.programs:
-            if program.node is old:
-                program.engagement = None
-                program.cut()
+        for client in self.clients:
+            if client.node is old:
+                client.registration = None
+                client.disconnect()
 
     def run(self) -> None:
-        """Let things happen, then see that every program has it all."""
-        things = [self.submit, self.ask, self.decide]
-        for program in self.programs:
-            things += [program.ask, program.ask, program.answer, program.vote, lambda it=program: next(it.giving, None)]
-        rare = [self.restart, *(call for program in self.programs for call in (program.cut, program.restart))]
+        """Run random steps, then check that every client has applied the whole log."""
+        actions = [self.submit, self.ask, self.decide]
+        for client in self.clients:
+            actions += [client.ask, client.ask, client.answer, client.vote, lambda it=client: next(it.upload, None)]
+        rare = [self.restart, *(call for client in self.clients for call in (client.disconnect, client.restart))]
         for _ in range(STEPS):
-            self.random.choice(things if self.random.random() < 0.97 else rare)()
+            self.random.choice(actions if self.random.random() < 0.97 else rare)()
         self.is_safe = True
         while self.open:
             self.decide()
         is_busy = True
         while is_busy:
             is_busy = False
-            for program in self.programs:
-                is_busy |= program.ask() or bool(program.answers or program.votes)
-                program.answer()
-                program.vote()
-        for program in self.programs:
-            assert program.journal.performed == self.places
-            assert not program.journal.prepared
-            assert not program.journal.asked_twice
+            for client in self.clients:
+                is_busy |= client.ask() or bool(client.answers or client.votes)
+                client.answer()
+                client.vote()
+        for client in self.clients:
+            assert client.journal.applied == self.positions
+            assert not client.journal.prepared
+            assert not client.journal.asked_twice
 
 
-class Serve(unittest.TestCase):
-    """Whatever is lost."""
-
-    def test_random(self) -> None:
-        """Every program performs the log, each entry once, and releases what it has prepared."""
-        self.patch(program_work, "WORK_BYTES", 1000)
+class ServingTests(unittest.TestCase):
+    def test_clients_apply_each_entry_once_and_release_reservations_despite_losses(self) -> None:
+        self.patch(external_work, "WORK_BYTES", 1000)
         given = 0
         for seed in range(SEEDS):
             world = World(seed)
@@ -275,11 +270,8 @@ class Serve(unittest.TestCase):
         self.assertGreater(given, SEEDS // 2)
 
 
-class Options(unittest.TestCase):
-    """What a configuration says of it."""
-
-    def test_refused(self) -> None:
-        """Each wrong option is named."""
+class OptionTests(unittest.TestCase):
+    def test_invalid_option_is_named_in_the_error(self) -> None:
         for options, words in (
             ({"away": "maybe"}, "away: expected refuse or wait, got 'maybe'"),
             ({"keep": "1KiB"}, "keep: expected a size of at least 1MiB, got '1KiB'"),
@@ -290,8 +282,7 @@ class Options(unittest.TestCase):
                 loader.load(PluginConfig("journal", "program", options))
             self.assertIn(words, str(caught.exception))
 
-    def test_taken(self) -> None:
-        """The manager that takes its states has a name that says so."""
+    def test_valid_options_create_a_manager_with_a_named_snapshot_companion(self) -> None:
         manager = loader.load(PluginConfig("journal", "program", {"away": "wait", "keep": "2MiB"}))
         assert isinstance(manager, ExternalManager)
         self.assertEqual(manager.state.name, state_manager("journal"))

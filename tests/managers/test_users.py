@@ -1,4 +1,4 @@
-"""Users and roles: whatever is done to them, all nodes agree, and everybody may what a plain model says."""
+"""Tests that all nodes agree on users and roles, and that permissions match a simple model."""
 
 from __future__ import annotations
 
@@ -43,18 +43,20 @@ from txvbcast.wire.users import (
     encode_command,
 )
 
-#: Few of each, so that they meet.
+#: Only a few of each, so that commands collide.
 NAMES = ("admin", "eve", "bob")
 ROLES = ("read", "write", "operate", "admin", "app", "web")
 KEYS = (b"a", b"a\0", b"b", b"c")
-RIGHTS = (*((right, KeyRange(key, key + b"\0")) for right in (Action.READ, Action.WRITE) for key in KEYS), *(
-    (right, EVERYTHING) for right in Action
+REQUIREMENTS = (*((action, KeyRange(key, key + b"\0")) for action in (Action.READ, Action.WRITE) for key in KEYS), *(
+    (action, EVERYTHING) for action in Action
 ))  # fmt: skip
 
 names, roles, own = st.sampled_from(NAMES), st.sampled_from(ROLES), st.sampled_from(("app", "web", "read"))
 some_roles = st.lists(roles, max_size=2).map(tuple)
-spans = st.tuples(st.sampled_from(KEYS), st.sampled_from([*KEYS, None]))
-permissions = st.builds(lambda allowed, span: Permission(allowed, *span), st.sampled_from(Allowed), spans)
+key_ranges = st.tuples(st.sampled_from(KEYS), st.sampled_from([*KEYS, None]))
+permissions = st.builds(
+    lambda allowed, key_range: Permission(allowed, *key_range), st.sampled_from(Allowed), key_ranges
+)
 digests = st.sampled_from([bytes([number]) * 32 for number in range(3)])
 COMMANDS = st.one_of(
     st.builds(AddUser, names, st.just(b""), some_roles),
@@ -63,15 +65,17 @@ COMMANDS = st.one_of(
     st.builds(AddToken, names, digests, st.just("note")),
     st.builds(RemoveToken, digests.map(lambda digest: digest[:8].hex())),
     st.builds(AddRole, own),
-    st.builds(ChangeRole, own, st.lists(permissions, max_size=2).map(tuple), st.lists(spans, max_size=1).map(tuple)),
+    st.builds(
+        ChangeRole, own, st.lists(permissions, max_size=2).map(tuple), st.lists(key_ranges, max_size=1).map(tuple)
+    ),
     st.builds(RemoveRole, own),
 )
 
 
 class Member:
-    """A node's users, whose state goes to disk now and then.
+    """The users of one node, which can be saved to a snapshot and restored.
 
-    :ivar disk: what is there.
+    :ivar disk: the encoded rows of the snapshot.
     """
 
     def __init__(self) -> None:
@@ -90,7 +94,7 @@ class Member:
         return decode_outcome(self.manager.commit(tx))
 
     def save(self) -> None:
-        """Put on disk what has changed."""
+        """Store the rows that have changed."""
         for key, row in self.manager.changed_rows().items():
             if row is None:
                 self.disk.pop(key, None)
@@ -98,7 +102,7 @@ class Member:
                 self.disk[key] = msgspec.msgpack.encode(row)
 
     def restart(self) -> None:
-        """Begin with what is on disk."""
+        """Save the rows, and restore a new manager from them."""
         self.save()
         self.start()
         rows = {key: msgspec.msgpack.decode(row, type=self.manager.row_type) for key, row in self.disk.items()}
@@ -109,14 +113,14 @@ class Member:
 
 
 class Model:
-    """The same, in the plainest way: sets, and keys one by one."""
+    """A simple model of users and roles, which checks each key individually."""
 
     def __init__(self) -> None:
         self.roles_of: dict[str, set[str]] = {"admin": {"admin"}}
-        self.spans: dict[str, dict[tuple[bytes, bytes | None], Allowed]] = {}
+        self.key_ranges: dict[str, dict[tuple[bytes, bytes | None], Allowed]] = {}
 
     def do(self, command: Command) -> None:
-        """What a command changes that is not refused."""
+        """Apply a command that was not rejected."""
         match command:
             case AddUser(name=name, roles=roles):
                 self.roles_of[name] = set(roles)
@@ -125,18 +129,18 @@ class Model:
             case RemoveUser(name=name):
                 del self.roles_of[name]
             case AddRole(name=name):
-                self.spans[name] = {}
+                self.key_ranges[name] = {}
             case ChangeRole(name=name, allow=allow, forbid=forbid):
-                for span in forbid:
-                    self.spans[name].pop(span, None)
-                self.spans[name] |= {(each.key, each.end): each.allowed for each in allow}
+                for key_range in forbid:
+                    self.key_ranges[name].pop(key_range, None)
+                self.key_ranges[name] |= {(each.key, each.end): each.allowed for each in allow}
             case RemoveRole(name=name):
-                del self.spans[name]
+                del self.key_ranges[name]
                 for roles in self.roles_of.values():
                     roles.discard(name)
 
-    def may(self, name: str, right: Action, key: bytes | None) -> bool:
-        """Whether somebody may do that with a key; None: with all there can be."""
+    def may(self, name: str, action: Action, key: bytes | None) -> bool:
+        """Return whether a user may perform an action on a key, or on all keys if ``key`` is None."""
         roles = self.roles_of.get(name, set())
         wanted = {
             Action.READ: {"read", "write", "admin"},
@@ -144,25 +148,22 @@ class Model:
             Action.OPERATE: {"operate", "admin"},
             Action.ADMIN: {"admin"},
         }
-        if roles & wanted[right]:
+        if roles & wanted[action]:
             return True
-        if key is None or right not in (Action.READ, Action.WRITE):
+        if key is None or action not in (Action.READ, Action.WRITE):
             return False
-        good = {Allowed.WRITE, Allowed.READ if right is Action.READ else Allowed.WRITE_ONLY}
+        good = {Allowed.WRITE, Allowed.READ if action is Action.READ else Allowed.WRITE_ONLY}
         return any(
             allowed in good and begin <= key and (end is None or key < end)
             for role in roles
-            for (begin, end), allowed in self.spans.get(role, {}).items()
+            for (begin, end), allowed in self.key_ranges.get(role, {}).items()
         )
 
 
 class AgreementTests(unittest.SynchronousTestCase):
-    """Any sequence of changes."""
-
     @examples(300)
     @given(commands=st.lists(st.tuples(COMMANDS, st.booleans(), st.booleans()), max_size=25))
-    def test_all_agree(self, commands: list[tuple[Command, bool, bool]]) -> None:
-        """With a node that is started anew between them, and with one that is given its state; and with the model."""
+    def test_running_and_restarted_nodes_agree_with_the_model(self, commands: list[tuple[Command, bool, bool]]) -> None:
         steady, restarted, model = Member(), Member(), Model()
         begin = [(AddRole("app"), False, False), (AddUser("eve", roles=("app",)), False, True)]
         for command, saves, restarts in [*begin, *commands]:
@@ -179,29 +180,28 @@ class AgreementTests(unittest.SynchronousTestCase):
         self.assertEqual(steady.state(), restarted.state())
         self.assertEqual(steady.disk, restarted.disk)
         for name in (*NAMES, "stranger"):
-            for right, span in RIGHTS:
-                key = None if span is EVERYTHING else span.key
+            for action, key_range in REQUIREMENTS:
+                key = None if key_range is EVERYTHING else key_range.key
                 found = {
-                    member.users.may(AuthContext(Trust.NAMED, name), right, span) for member in (steady, restarted)
+                    member.users.may(AuthContext(Trust.NAMED, name), action, key_range)
+                    for member in (steady, restarted)
                 }
-                self.assertEqual(found, {model.may(name, right, key)}, (name, right, span))
+                self.assertEqual(found, {model.may(name, action, key)}, (name, action, key_range))
         self.assertTrue(any("admin" in user.roles for user in steady.users.users.values()))
 
 
 class CommandTests(unittest.SynchronousTestCase):
-    """What is refused, and why."""
-
     def setUp(self) -> None:
         self.member = Member()
         self.do = self.member.do
 
-    def refused(self, failure: UserFailure, command: Command, name: str = "") -> None:
+    def assert_rejected(self, failure: UserFailure, command: Command, name: str = "") -> None:
         before = self.member.state()
         outcome = self.do(command)
         self.assertEqual((outcome.failure, outcome.name or name), (failure, name or outcome.name))
         self.assertEqual(self.member.state(), before)
 
-    def test_refusals(self) -> None:
+    def test_invalid_commands_are_rejected_and_change_nothing(self) -> None:
         self.do(AddUser("eve"))
         self.do(AddRole("app", (Permission(Allowed.READ, b"a", b"b"),)))
         for failure, command, name in (
@@ -222,31 +222,29 @@ class CommandTests(unittest.SynchronousTestCase):
             (UserFailure.NO_SUCH_ROLE, ChangeRole("web"), "web"),
             (UserFailure.NOT_ALLOWED, ChangeRole("app", forbid=((b"a", None),)), "app"),
         ):
-            self.refused(failure, command, name)
+            self.assert_rejected(failure, command, name)
 
-    def test_bounds(self) -> None:
+    def test_commands_beyond_the_limits_are_rejected(self) -> None:
         for name in ("USERS_MAX", "ROLES_MAX", "TOKENS_MAX", "PERMISSIONS_MAX"):
             self.patch(users, name, 1)
-        self.refused(UserFailure.TOO_MANY, AddUser("eve"), "there are 1 users")
+        self.assert_rejected(UserFailure.TOO_MANY, AddUser("eve"), "there are 1 users")
         self.do(AddToken("admin", bytes(32)))
-        self.refused(UserFailure.TOO_MANY, AddToken("admin", b"x" * 32))
+        self.assert_rejected(UserFailure.TOO_MANY, AddToken("admin", b"x" * 32))
         two = tuple(Permission(Allowed.READ, key, None) for key in (b"a", b"b"))
-        self.refused(UserFailure.TOO_MANY, AddRole("app", two))
+        self.assert_rejected(UserFailure.TOO_MANY, AddRole("app", two))
         self.do(AddRole("app"))
-        self.refused(UserFailure.TOO_MANY, AddRole("web"), "there are 1 roles")
+        self.assert_rejected(UserFailure.TOO_MANY, AddRole("web"), "there are 1 roles")
 
-    def test_anything_else(self) -> None:
-        """No payload stops a node."""
+    def test_malformed_payload_is_rejected_without_raising(self) -> None:
         for payload in (b"", b"\x00", encode_command(RemoveUser("x" * 65)), msgspec.msgpack.encode(["user-", 5])):
             tx = Tx(USERS_MANAGER, payload, Mode.BROADCAST, "1.1.1", 0, 9)
             self.assertEqual(decode_outcome(self.member.manager.commit(tx)).failure, UserFailure.MALFORMED)
 
-    def test_level(self) -> None:
-        """Before every member understands it, nothing is taken, changed or on disk; the first user is there."""
+    def test_below_the_feature_level_only_the_initial_user_exists(self) -> None:
         users = Users()
         manager = UsersManager(users)
         manager.on_level(MEMBERS_LEVEL, 1)
-        self.assertIn("a node has run an older version", manager.objection)
+        self.assertIn("a node may still run an older version", manager.objection)
         tx = Tx(USERS_MANAGER, encode_command(AddUser("eve")), Mode.BROADCAST, "1.1.1", 0, 2)
         self.assertEqual(decode_outcome(manager.commit(tx)).failure, UserFailure.MALFORMED)
         self.assertEqual((set(users.users), manager.changed_rows()), ({"admin"}, {}))
@@ -257,10 +255,7 @@ class CommandTests(unittest.SynchronousTestCase):
 
 
 class WitnessTests(unittest.SynchronousTestCase):
-    """A node without data."""
-
-    def test_knows_the_users(self) -> None:
-        """From the log, whatever else is in a flight; and from a state of others, of which it takes nothing else."""
+    def test_witness_takes_only_the_users_from_the_log_and_from_snapshots(self) -> None:
         member, witness = Users(), Users()
         members = ResourceManagers([KeyValueManager(), UsersManager(member)])
         witnesses = Witness([UsersManager(witness)])
@@ -280,7 +275,7 @@ class WitnessTests(unittest.SynchronousTestCase):
         resource_managers = Witness([UsersManager(late)])
         loaded = resource_managers.empty()
         loaded.add(DeltaHeader(VERSION, CompactedPrefix(3, 0, (), (), ()), 0, (), (), 0.0), "state", 1)
-        for part in members.cut():
+        for part in members.capture_changes():
             for rows in pack_rows(part.name, part.rows):
                 loaded.add(rows, "state", 2)
         loaded.add(End(0, 0), "state", 3)

@@ -1,1 +1,1 @@
-"""Tests of what a node does with the core."""
+"""Tests of ``txvbcast.node``."""

@@ -1,4 +1,4 @@
-"""Backups as bytes: what is packed comes out again, and nothing that was damaged does."""
+"""Tests that backups round-trip, and that corruption is always detected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ SEED = 20_261
 
 
 def run(since: int, seq: int) -> list[Frame]:
-    """What has changed from one seq to another, but for the end."""
+    """Return the frames of a delta from ``since`` to ``seq``, without its end frame."""
     prefix = CompactedPrefix(seq, 0, (Run(1, 65537),), (), ())
     return [
         DeltaHeader(VERSION, prefix, since, (), (), 1.5),
@@ -39,7 +39,7 @@ def run(since: int, seq: int) -> list[Frame]:
 
 
 def packed(runs: Iterable[list[Frame]]) -> bytes:
-    """As a state has them on disk."""
+    """Encode deltas as a snapshot file."""
     data = b""
     for frames in runs:
         packer = Packer()
@@ -48,43 +48,40 @@ def packed(runs: Iterable[list[Frame]]) -> bytes:
 
 
 def title(seq: int, state: bytes = b"") -> BackupHeader:
-    """Of a backup of three nodes."""
+    """Return the header of a backup of three nodes."""
     return BackupHeader(seq, "name", "id", 2, (1, 2, 3), 7.25, len(state))
 
 
 def pieces(first: int, last: int) -> Iterator[tuple[bytes, ...]]:
-    """Entries of a log, two together."""
+    """Return encoded log entries in chunks of two."""
     log = [encode_entry(entry) for entry in entries(first, last)]
     return (tuple(log[at : at + 2]) for at in range(0, len(log), 2))
 
 
-def again(*parts: bytes) -> bytes:
-    """A file with these parts whose digest is right."""
+def with_digest(*parts: bytes) -> bytes:
+    """Join the parts, and append a final frame with the correct digest."""
     data = b"".join(parts)
     return data + pack_frame(Complete(hashlib.sha256(data).digest()))[0]
 
 
 class BackupCase(unittest.TestCase):
-    """One with two runs and five entries behind them."""
+    """A backup with two deltas, followed by five log entries."""
 
     def setUp(self) -> None:
         self.state = packed([run(0, 3), run(3, 5)])
         self.title = title(10, self.state)
         self.data = b"".join(pack(self.title, [self.state[:100], self.state[100:]], pieces(6, 10)))
 
-    def check_refused(self, data: bytes, *words: str) -> None:
-        """It is of no use, and the error says why."""
+    def assert_rejected(self, data: bytes, *words: str) -> None:
+        """Assert that unpacking ``data`` fails with an error that contains all ``words``."""
         with self.assertRaises(StoreError) as caught:
             list(unpack([data]))
         for word in words:
             self.assertIn(word, str(caught.exception))
 
 
-class Whole(BackupCase):
-    """What comes out."""
-
-    def test_contents(self) -> None:
-        """The same however it is cut, in order."""
+class IntactBackupTests(BackupCase):
+    def test_contents_are_the_same_for_any_chunk_size(self) -> None:
         self.assertTrue(self.data.startswith(b"txvbcast backup 2\n"))
         for size in (1, 7, 1000, len(self.data)):
             found = list(unpack(self.data[at : at + size] for at in range(0, len(self.data), size)))
@@ -101,80 +98,69 @@ class Whole(BackupCase):
             self.assertTrue(b"".join(mark_without_quorum([data])).startswith(line))
             self.assertEqual(next(unpack([data])), at_level)
 
-    def test_without_state(self) -> None:
-        """The log from its beginning, or nothing at all."""
+    def test_backup_without_a_snapshot_holds_the_whole_log(self) -> None:
         found: list[Content] = list(unpack(pack(title(3), (), pieces(1, 3))))
         self.assertEqual(tuple(found[1:-1]), entries(1, 3))
         self.assertEqual(len(list(unpack(pack(title(0), (), ())))), 2)
 
 
-class Damaged(BackupCase):
-    """What does not."""
-
-    def test_flipped(self) -> None:
-        """A bit at any place; the error names the place, or what begins there."""
+class CorruptBackupTests(BackupCase):
+    def test_flipped_bit_is_reported_with_the_offset_of_its_frame(self) -> None:
         random = Random(SEED)
-        for place in sorted({*range(len(FIRST_LINE)), *random.sample(range(len(self.data)), 300)}):
+        for offset in sorted({*range(len(FIRST_LINE)), *random.sample(range(len(self.data)), 300)}):
             data = bytearray(self.data)
-            data[place] ^= 1 << random.randrange(8)
-            with self.assertRaises(StoreError, msg=f"byte {place}") as caught:
+            data[offset] ^= 1 << random.randrange(8)
+            with self.assertRaises(StoreError, msg=f"byte {offset}") as caught:
                 list(unpack([bytes(data)]))
-            said = str(caught.exception)
-            if place >= len(FIRST_LINE):
-                self.assertRegex(said, "damaged, at byte [0-9]+: ")
-                at = int(said.partition("at byte ")[2].partition(":")[0])
-                self.assertTrue(at <= place < at + 1500, (said, place))
+            message = str(caught.exception)
+            if offset >= len(FIRST_LINE):
+                self.assertRegex(message, "corrupt at byte [0-9]+: ")
+                at = int(message.partition("at byte ")[2].partition(":")[0])
+                self.assertTrue(at <= offset < at + 1500, (message, offset))
 
-    def test_cut_off(self) -> None:
-        """Anywhere, also between two frames."""
+    def test_truncation_at_any_byte_is_detected(self) -> None:
         for end in range(len(self.data)):
-            self.check_refused(self.data[:end], "at byte ")
+            self.assert_rejected(self.data[:end], "at byte ")
 
-    def test_more_behind(self) -> None:
-        """Whatever it is."""
-        self.check_refused(self.data + b"\n", f"at byte {len(self.data)}: something follows its end")
+    def test_trailing_data_is_rejected(self) -> None:
+        self.assert_rejected(self.data + b"\n", f"at byte {len(self.data)}: unexpected data after the final frame")
 
-    def test_other_files(self) -> None:
-        """They are told from damaged ones, and from those of another version."""
-        self.check_refused(b"\x1f\x8b" + self.data, "it is no backup of txvbcast")
+    def test_foreign_file_and_newer_version_have_their_own_errors(self) -> None:
+        self.assert_rejected(b"\x1f\x8b" + self.data, "not a txvbcast backup")
         newer = self.data.replace(b"backup 2\n", b"backup 4\n")
-        self.check_refused(newer, "a backup of version 4", "reads up to version 3", "use the newer program")
+        self.assert_rejected(newer, "has format version 4", "reads up to version 3", "use a newer release")
 
-    def test_version_1(self) -> None:
-        """It is read as it is; one that only says so was damaged."""
-        log = [pack_frame(LogChunk(piece))[0] for piece in pieces(6, 10)]
-        earlier = again(b"txvbcast backup 1\n", pack_frame(self.title)[0], self.state, *log)
+    def test_version_1_is_read_but_an_altered_version_line_is_detected(self) -> None:
+        log = [pack_frame(LogChunk(chunk))[0] for chunk in pieces(6, 10)]
+        earlier = with_digest(b"txvbcast backup 1\n", pack_frame(self.title)[0], self.state, *log)
         self.assertEqual(list(unpack([earlier]))[:-1], list(unpack([self.data]))[:-1])
-        self.check_refused(self.data.replace(b"backup 2\n", b"backup 1\n"), "SHA-256")
+        self.assert_rejected(self.data.replace(b"backup 2\n", b"backup 1\n"), "SHA-256")
 
-    def test_parts_missing(self) -> None:
-        """Runs and entries follow each other, and end where the title says."""
+    def test_missing_delta_or_entry_is_detected(self) -> None:
         gap = packed([run(0, 3), run(4, 5)])
         head = FIRST_LINE + pack_frame(title(10, gap))[0]
-        self.check_refused(again(head, gap), "lacks a part: what has changed since 3")
+        self.assert_rejected(with_digest(head, gap), "lacks the delta after seq 3")
         head = FIRST_LINE + pack_frame(self.title)[0] + self.state
-        log = [pack_frame(LogChunk(piece))[0] for piece in pieces(6, 10)]
-        self.assertEqual(again(head, *log), self.data)
-        self.check_refused(again(head, log[0], log[2]), "entry 8 of the log is missing")
-        self.check_refused(again(head, *log[:2]), "it ends with entry 9 of the log in place of 10")
+        log = [pack_frame(LogChunk(chunk))[0] for chunk in pieces(6, 10)]
+        self.assertEqual(with_digest(head, *log), self.data)
+        self.assert_rejected(with_digest(head, log[0], log[2]), "log entry 8 is missing")
+        self.assert_rejected(with_digest(head, *log[:2]), "the log ends at entry 9 instead of 10")
 
-    def test_damaged_before(self) -> None:
-        """An entry that the node's disk has damaged."""
+    def test_entry_corrupted_on_the_source_disk_is_detected(self) -> None:
         entry = bytearray(encode_entry(entries(1, 1)[0]))
         entry[-1] ^= 1
         data = b"".join(pack(title(1), (), [(bytes(entry),)]))
-        self.check_refused(data, "entry 1 of the log was damaged before it was backed up")
+        self.assert_rejected(data, "log entry 1 was corrupt before it was backed up")
 
-    def test_run_without_end(self) -> None:
-        """The state is as long as the title says, and whole."""
+    def test_delta_without_an_end_frame_is_detected(self) -> None:
         packer = Packer()
         state = b"".join(map(packer.pack, run(0, 3)))
         self.assertNotIsInstance(run(0, 3)[-1], End)
-        self.check_refused(again(FIRST_LINE, pack_frame(title(3, state))[0], state), "it ends too early")
+        self.assert_rejected(with_digest(FIRST_LINE, pack_frame(title(3, state))[0], state), "the data is truncated")
 
 
 class MarkWithoutQuorumTests(BackupCase):
-    def test_only_the_title_and_the_digest_change(self) -> None:
+    def test_only_the_header_and_the_digest_change(self) -> None:
         marked = msgspec.structs.replace(self.title, without_quorum=True)
         expected = b"".join(pack(marked, [self.state], pieces(6, 10)))
         for size in (1, 1000, len(self.data)):

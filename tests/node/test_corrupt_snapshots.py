@@ -10,7 +10,7 @@ from unittest import mock
 from twisted.trial import unittest
 from zope.interface import implementer
 
-from tests.node.test_snapshotter import Node, StatesCase, Sum, prefix
+from tests.node.test_snapshotter import Node, SnapshotCase, Sum, prefix
 from txvbcast.core.effects import ReadSnapshot
 from txvbcast.core.inputs import (
     SnapshotChunkStored,
@@ -37,19 +37,19 @@ def flipped(data: bytes, offset: int) -> bytes:
 
 class BlockChecksumTests(unittest.SynchronousTestCase):
     def test_any_range_is_verified_however_the_file_was_added(self) -> None:
-        chance = random.Random(3)
-        data, checksums, added = chance.randbytes(5 * BLOCK_BYTES + 17), BlockChecksums("file"), 0
+        rng = random.Random(3)
+        data, checksums, added = rng.randbytes(5 * BLOCK_BYTES + 17), BlockChecksums("file"), 0
         while added < len(data):
-            size = chance.choice([0, 1, 1000, BLOCK_BYTES, BLOCK_BYTES + 1])
+            size = rng.choice([0, 1, 1000, BLOCK_BYTES, BLOCK_BYTES + 1])
             checksums.add(data[added : added + size])
             added += size
         for _ in range(100):
-            offset = chance.randrange(len(data))
-            count = chance.randint(1, len(data) - offset)
+            offset = rng.randrange(len(data))
+            count = rng.randint(1, len(data) - offset)
             begin, length = checksums.blocks(offset, count)
             read = data[begin : begin + length]
             self.assertTrue(checksums.verified(offset, count, read) == data[offset : offset + count])
-            for bad in (flipped(read, chance.randrange(length)), read[:-1]):
+            for bad in (flipped(read, rng.randrange(length)), read[:-1]):
                 self.assertRaises(CorruptStore, checksums.verified, offset, count, bad)
 
 
@@ -66,7 +66,7 @@ class ChangesOnly(Sum):
         self.value = rows["sum"]
 
 
-class CorruptSnapshotTests(StatesCase):
+class CorruptSnapshotTests(SnapshotCase):
     """The node has a snapshot at seq 40 of several chunks, and has applied two more entries."""
 
     def setUp(self) -> None:
@@ -78,11 +78,11 @@ class CorruptSnapshotTests(StatesCase):
         node.resource_managers.on_level(LEVEL, 1)
         for seq in range(2, 41):
             node.apply(seq, put_payload(f"key{seq % 30}", b"%d" % seq * 5000))
-        node.states.cut(prefix(40))
+        node.states.take_snapshot(prefix(40))
         node.settle()
         node.apply(41, delete_payload("key7"))
         node.apply(42, b"5", "sum")
-        node.told.clear()
+        node.inputs.clear()
         self.file, self.intact = node.names, node.files[node.names]
 
     def corrupt(self) -> None:
@@ -95,23 +95,23 @@ class CorruptSnapshotTests(StatesCase):
             name, offset = (chunks[-1].name, chunks[-1].offset + len(chunks[-1].data)) if chunks else ("", 0)
             self.node.states.sender.read(ReadSnapshot(7, name, offset))
             self.node.settle()
-            if not isinstance(self.node.told[-1], SnapshotRead):
+            if not isinstance(self.node.inputs[-1], SnapshotRead):
                 break
-            chunks.append(self.node.told.pop())
+            chunks.append(self.node.inputs.pop())
         return chunks
 
     def assert_replaced(self, seq: int) -> None:
         """Take the snapshot that the core would ask for: it alone restores everything, and deltas can follow it."""
         node = self.node
-        self.assertIn(SnapshotCorrupt(), node.told)
-        node.states.cut(prefix(seq))
+        self.assertIn(SnapshotCorrupt(), node.inputs)
+        node.states.take_snapshot(prefix(seq))
         node.settle()
-        self.assertEqual(node.told[-1], SnapshotRetained(seq))
+        self.assertEqual(node.inputs[-1], SnapshotRetained(seq))
         self.assertTrue(node.names.startswith(f"0-{seq}-") and " " not in node.names, node.names)
         self.assertEqual({chunk.seq for chunk in self.send()}, {seq})
         self.assert_restorable()
         node.apply(seq + 1, delete_payload("key8"))
-        node.states.cut(prefix(seq + 1))
+        node.states.take_snapshot(prefix(seq + 1))
         node.settle()
         self.assert_restorable()
         self.assertEqual(([kind for kind, _ in node.events], node.failures), (["disk_corrupt"], []))
@@ -127,14 +127,14 @@ class CorruptSnapshotTests(StatesCase):
                 node.resource_managers.outcome("s#42"),
             )
 
-        self.assertTrue(data(self.node.again()) == data(self.node))
+        self.assertTrue(data(self.node.restarted()) == data(self.node))
 
     def test_corrupt_chunk_is_not_sent(self) -> None:
         self.corrupt()
         self.assertTrue(
             b"".join(chunk.data for chunk in self.send()) == self.intact[: 2 * snapshot_transfer.CHUNK_BYTES]
         )
-        self.assertEqual(self.node.told, [SnapshotCorrupt(), SnapshotUnreadable(7)])
+        self.assertEqual(self.node.inputs, [SnapshotCorrupt(), SnapshotUnreadable(7)])
         self.assertEqual(self.send(), [])
         self.assert_replaced(42)
 
@@ -144,7 +144,7 @@ class CorruptSnapshotTests(StatesCase):
         self.assert_replaced(42)
 
     def test_snapshot_loaded_at_the_start_is_verified_too(self) -> None:
-        self.node = self.node.again()
+        self.node = self.node.restarted()
         self.assertTrue(b"".join(chunk.data for chunk in self.send()) == self.intact)
         self.corrupt()
         self.send()
@@ -153,7 +153,7 @@ class CorruptSnapshotTests(StatesCase):
     def test_merge_that_finds_corruption_is_abandoned(self) -> None:
         self.corrupt()
         with mock.patch.object(snapshot_merge, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
-            self.node.states.cut(prefix(42))
+            self.node.states.take_snapshot(prefix(42))
             self.node.settle()
         self.assert_replaced(42)
         self.assertEqual(set(self.node.files), set(self.node.names.split()))
@@ -162,8 +162,8 @@ class CorruptSnapshotTests(StatesCase):
         node = self.node
         self.patch(snapshot_merge, "READ_BYTES", 500)  # which makes the merge slow
         with mock.patch.object(snapshot_merge, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
-            node.states.cut(prefix(42))
-            while not node.told:
+            node.states.take_snapshot(prefix(42))
+            while not node.inputs:
                 self.clock.advance(0.001)
             snapshot = node.states.lend()
             self.assertRaises(CorruptStore, snapshot.checksums[self.file].verified, 0, 1, b"")
@@ -174,10 +174,10 @@ class CorruptSnapshotTests(StatesCase):
     def test_corruption_found_while_a_delta_is_written_is_replaced_afterwards(self) -> None:
         self.node.files[self.file] = b""
         self.node.states.sender.read(ReadSnapshot(7, "", 0))
-        self.node.states.cut(prefix(42))
+        self.node.states.take_snapshot(prefix(42))
         self.node.settle()
-        told = [type(each) for each in self.node.told if not isinstance(each, SnapshotUnreadable)]
-        self.assertEqual(told, [SnapshotCorrupt, SnapshotRetained, SnapshotCorrupt])
+        inputs = [type(each) for each in self.node.inputs if not isinstance(each, SnapshotUnreadable)]
+        self.assertEqual(inputs, [SnapshotCorrupt, SnapshotRetained, SnapshotCorrupt])
         self.assert_replaced(42)
 
     def test_backup_that_finds_corruption_has_the_snapshot_replaced(self) -> None:
@@ -202,10 +202,11 @@ class CorruptSnapshotTests(StatesCase):
         self.fill()
         self.corrupt()
         self.send()
-        self.node.states.cut(prefix(42))
+        self.node.states.take_snapshot(prefix(42))
         self.node.settle()
         self.assertEqual(
-            ([type(told) for told in self.node.told], self.node.failures), ([SnapshotUnreadable, SnapshotRetained], [])
+            ([type(each) for each in self.node.inputs], self.node.failures),
+            ([SnapshotUnreadable, SnapshotRetained], []),
         )
         ((_, reason),) = self.node.events
         self.assertIn("resource manager sum cannot list its rows", reason)
@@ -213,7 +214,7 @@ class CorruptSnapshotTests(StatesCase):
     def receive(self, receiver: Node, name: str, data: bytes) -> SnapshotChunkStored:
         receiver.states.receiver.take(SnapshotChunk(1, 1, name, 40, 1, len(self.intact), 0, data))
         receiver.settle()
-        return receiver.told.pop()
+        return receiver.inputs.pop()
 
     def test_receiver_rejects_a_corrupt_snapshot_and_keeps_one_file(self) -> None:
         receiver = Node(self.clock, {})

@@ -1,4 +1,4 @@
-"""Corruption checks in simulated clusters: who stops, what is reported, and that healthy nodes never stop."""
+"""Tests of corruption checks in simulated clusters: which nodes stop, and what is reported."""
 
 from __future__ import annotations
 
@@ -225,7 +225,7 @@ class PeriodicTests(CheckCase):
 
 
 class FalsePositiveTests(unittest.TestCase):
-    """However a node got its data, its checksum is that of the others."""
+    """A node's checksum matches the others', however it obtained its data."""
 
     def setUp(self) -> None:
         self.patch(row_checksums, "STEP_BYTES", 2000)
@@ -242,6 +242,6 @@ class FalsePositiveTests(unittest.TestCase):
         self.assertEqual(self.successResultOf(done)["result"], "ok", seed)
         self.assertEqual([event for _, _, event in world.events if event["kind"] == "state_differs"], [], seed)
 
-    def test_random_faults(self) -> None:
+    def test_random_faults_cause_no_false_positive(self) -> None:
         for seed in SEEDS:
             self.simulate(seed)

@@ -1,4 +1,4 @@
-"""The request window against the plainest one that could be."""
+"""Compare the deduplication table with a simple model."""
 
 from __future__ import annotations
 
@@ -15,182 +15,183 @@ from txvbcast.node.dedup import DedupTable
 from txvbcast.wire.labels import Request, requests
 from txvbcast.wire.messages import Label
 
-ANSWERS_MAX, SESSIONS_MAX, NUMBER_MAX = 7, 2, 12
+RESULTS_MAX, SESSIONS_MAX, NUMBER_MAX = 7, 2, 12
 
-#: What a client may ask in one message: a first number, how many, and how far behind the first its ``done`` is.
-Asked = tuple[str, int, int, int]
+#: A client message: its session, first request number, count, and how far its acknowledgements lag.
+ClientMessage = tuple[str, int, int, int]
 
 
-class Plain:
-    """Remembers each request by itself."""
+class Model:
+    """A model of the table that remembers each request individually."""
 
     def __init__(self) -> None:
         self.sessions: OrderedDict[str, tuple[int, dict[int, Committed]]] = OrderedDict()
 
     def knows(self, request: Request) -> bool:
-        floor, answers = self.sessions.get(request.session, (0, {}))
-        return 0 < request.number <= floor or request.number in answers
+        floor, kept = self.sessions.get(request.session, (0, {}))
+        return 0 < request.number <= floor or request.number in kept
 
-    def answer(self, request: Request) -> Committed | None:
+    def result(self, request: Request) -> Committed | None:
         return self.sessions.get(request.session, (0, {}))[1].get(request.number)
 
-    def perform(self, asked: Sequence[Asked | None], seq: int, results: Sequence[bytes]) -> frozenset[int]:
-        repeats = set()
-        for place, (request, done) in enumerate(one_by_one(asked)):
+    def apply(self, messages: Sequence[ClientMessage | None], seq: int, results: Sequence[bytes]) -> frozenset[int]:
+        duplicates = set()
+        for offset, (request, done) in enumerate(one_by_one(messages)):
             if request is None:
                 continue
             if self.knows(request):
-                repeats.add(place)
-            floor, answers = self.sessions.pop(request.session, (0, {}))
-            if place not in repeats:
-                answers[request.number] = Committed(seq, place, results[place])
-            self.sessions[request.session] = (max(floor, done), answers)
+                duplicates.add(offset)
+            floor, kept = self.sessions.pop(request.session, (0, {}))
+            if offset not in duplicates:
+                kept[request.number] = Committed(seq, offset, results[offset])
+            self.sessions[request.session] = (max(floor, done), kept)
             self._forget(request.session)
         self._shrink()
-        return frozenset(repeats)
+        return frozenset(duplicates)
 
     def _forget(self, name: str) -> None:
-        floor, answers = self.sessions[name]
-        for number in [number for number in answers if 0 < number <= floor]:
-            del answers[number]
+        floor, kept = self.sessions[name]
+        for number in [number for number in kept if 0 < number <= floor]:
+            del kept[number]
 
     def _shrink(self) -> None:
         while len(self.sessions) > SESSIONS_MAX:
             self.sessions.popitem(last=False)
-        while sum(len(answers) for _, answers in self.sessions.values()) > ANSWERS_MAX:
-            name, (floor, answers) = next(iter(self.sessions.items()))
-            if answers:
-                lowest = min(answers)
-                del answers[lowest]
-                self.sessions[name] = (max(floor, lowest), answers)
+        while sum(len(kept) for _, kept in self.sessions.values()) > RESULTS_MAX:
+            name, (floor, kept) = next(iter(self.sessions.items()))
+            if kept:
+                lowest = min(kept)
+                del kept[lowest]
+                self.sessions[name] = (max(floor, lowest), kept)
                 self.sessions.move_to_end(name, last=False)
-            if not answers:
+            if not kept:
                 del self.sessions[name]
 
 
-def one_by_one(asked: Sequence[Asked | None]) -> list[tuple[Request | None, int]]:
-    """One request for each number, and up to which its client has heard the outcome."""
+def one_by_one(messages: Sequence[ClientMessage | None]) -> list[tuple[Request | None, int]]:
+    """Expand messages into single requests, each with the number that its client has acknowledged."""
     found: list[tuple[Request | None, int]] = []
-    for each in asked:
+    for each in messages:
         if each is None:
             found.append((None, 0))
             continue
-        session, first, count, behind = each
-        done = max(0, first - 1 - behind)
+        session, first, count, lag = each
+        done = max(0, first - 1 - lag)
         found += [(Request(session, number), done) for number in range(first, first + (count if first else 1))]
     return found
 
 
-def labels_for(asked: Sequence[Asked | None]) -> list[Label]:
-    """The same, said once for all numbers of a message."""
+def labels_for(messages: Sequence[ClientMessage | None]) -> list[Label]:
+    """Return one label for each message."""
     found = []
-    for each in asked:
+    for each in messages:
         if each is None:
             found.append(Label(1, "kv"))
         else:
-            session, first, count, behind = each
-            found.append(Label(count if first else 1, "kv", session, first, max(0, first - 1 - behind)))
+            session, first, count, lag = each
+            found.append(Label(count if first else 1, "kv", session, first, max(0, first - 1 - lag)))
     return found
 
 
-ASKED = st.tuples(
+MESSAGES = st.tuples(
     st.sampled_from("abc"), st.integers(0, NUMBER_MAX), st.integers(1, 5), st.integers(0, NUMBER_MAX)
 ) | st.none()  # fmt: skip
 
 
-class WindowTests(unittest.SynchronousTestCase):
-    """Ranges of numbers are a matter of cost alone."""
+class DedupTableTests(unittest.SynchronousTestCase):
+    """Keeping requests in ranges must affect only the cost, and not the behaviour."""
 
     def setUp(self) -> None:
-        self.patch(dedup, "ANSWERS_MAX", ANSWERS_MAX)
+        self.patch(dedup, "RESULTS_MAX", RESULTS_MAX)
         self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
 
     @settings(max_examples=500)
-    @given(entries=st.lists(st.lists(ASKED, min_size=1, max_size=4), max_size=12))
-    def test_as_if_one_by_one(self, entries: list[list[Asked | None]]) -> None:
-        """Repeats, answers and what is over, after every entry."""
-        window, plain = DedupTable(), Plain()
-        for seq, asked in enumerate(entries, 1):
-            labels, plainly = labels_for(asked), [request for request, _ in one_by_one(asked)]
-            self.assertEqual(list(requests(labels)), plainly)
-            results = [b"%d.%d" % (seq, place) for place in range(len(plainly))]
-            known = window.repeats(labels)
-            self.assertEqual(known, {place for place, each in enumerate(plainly) if each and plain.knows(each)})
-            repeats = window.take(labels)
-            window.keep(seq, results, results)
-            self.assertEqual(repeats, plain.perform(asked, seq, results))
+    @given(entries=st.lists(st.lists(MESSAGES, min_size=1, max_size=4), max_size=12))
+    def test_duplicates_and_results_match_the_model_after_every_entry(
+        self, entries: list[list[ClientMessage | None]]
+    ) -> None:
+        table, model = DedupTable(), Model()
+        for seq, messages in enumerate(entries, 1):
+            labels, expected = labels_for(messages), [request for request, _ in one_by_one(messages)]
+            self.assertEqual(list(requests(labels)), expected)
+            results = [b"%d.%d" % (seq, offset) for offset in range(len(expected))]
+            known = table.duplicates(labels)
+            self.assertEqual(known, {offset for offset, each in enumerate(expected) if each and model.knows(each)})
+            duplicates = table.take(labels)
+            table.keep(seq, results, results)
+            self.assertEqual(duplicates, model.apply(messages, seq, results))
             for session in "abc":
                 for number in range(NUMBER_MAX + 6):
                     request = Request(session, number)
-                    self.assertEqual(window.answer(request), plain.answer(request), (seq, request))
+                    self.assertEqual(table.result(request), model.result(request), (seq, request))
                     self.assertEqual(
-                        bool(window.repeats([Label(1, "kv", session, number)])), plain.knows(request), (seq, request)
+                        bool(table.duplicates([Label(1, "kv", session, number)])), model.knows(request), (seq, request)
                     )
 
-    def test_heard_before_it_is_asked(self) -> None:
-        """What a client says it has heard the outcome of is performed once and forgotten."""
-        window = DedupTable()
-        asked = [Label(3, "kv", "a", first=1, done=9)]
-        self.assertEqual(window.take(asked), frozenset())
-        window.keep(1, [b"one", b"two", b"three"], [b"1", b"2", b"3"])
-        self.assertEqual([window.answer(Request("a", number)) for number in (1, 2, 3)], [None] * 3)
-        self.assertEqual(window.take(asked), frozenset({0, 1, 2}))
+    def test_request_acknowledged_in_advance_is_applied_once_and_dropped(self) -> None:
+        table = DedupTable()
+        messages = [Label(3, "kv", "a", first=1, done=9)]
+        self.assertEqual(table.take(messages), frozenset())
+        table.keep(1, [b"one", b"two", b"three"], [b"1", b"2", b"3"])
+        self.assertEqual([table.result(Request("a", number)) for number in (1, 2, 3)], [None] * 3)
+        self.assertEqual(table.take(messages), frozenset({0, 1, 2}))
 
-    def test_cost(self) -> None:
-        """What is asked side by side is kept as one."""
-        self.patch(dedup, "ANSWERS_MAX", 65_536)
-        window = DedupTable()
+    def test_consecutive_requests_are_kept_as_one_range(self) -> None:
+        self.patch(dedup, "RESULTS_MAX", 65_536)
+        table = DedupTable()
         for seq in range(1, 6):
-            window.take([Label(1000, "kv", "a", seq * 1000)])
-            window.keep(seq, [b""] * 1000, [b""] * 1000)
-        self.assertEqual(len(window._sessions["a"].ranges), 5)
+            table.take([Label(1000, "kv", "a", seq * 1000)])
+            table.keep(seq, [b""] * 1000, [b""] * 1000)
+        self.assertEqual(len(table._sessions["a"].ranges), 5)
 
-    def test_payloads(self) -> None:
-        """They are digested only where a client keeps its answers waiting."""
+    def test_payloads_are_digested_only_while_unacknowledged(self) -> None:
         self.patch(dedup, "PAYLOADS_BYTES_MAX", 4 * (1 + dedup._OBJECT_BYTES))
         digested: list[bytes] = []
-        window = DedupTable(lambda payload: digested.append(payload) or 0)
-        for heard in (True, False):
+        table = DedupTable(lambda payload: digested.append(payload) or 0)
+        for acknowledges in (True, False):
             for number in range(1, 10):
-                window.take([Label(1, "kv", f"heard {heard}", number, done=number - 1 if heard else 0)])
-                window.keep(number, [b""], [b"%d" % number])
-            # The last one of the first client is never said to be heard.
-            self.assertEqual(digested, [] if heard else [b"9", b"1", b"2", b"3", b"4", b"5"])
+                table.take(
+                    [Label(1, "kv", f"acknowledges {acknowledges}", number, done=number - 1 if acknowledges else 0)]
+                )
+                table.keep(number, [b""], [b"%d" % number])
+            # The first client never acknowledges its last request.
+            self.assertEqual(digested, [] if acknowledges else [b"9", b"1", b"2", b"3", b"4", b"5"])
 
 
-class OnDisk(unittest.SynchronousTestCase):
-    """The window as it goes to disk."""
-
+class SnapshotTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
-        self.patch(dedup, "ANSWERS_MAX", ANSWERS_MAX)
+        self.patch(dedup, "RESULTS_MAX", RESULTS_MAX)
         self.patch(dedup, "SESSIONS_MAX", SESSIONS_MAX)
-        self.patch(dedup, "ROW_ANSWERS", 3)
+        self.patch(dedup, "ROW_RESULTS", 3)
 
     @settings(max_examples=100)
     @given(
-        entries=st.lists(st.lists(ASKED, min_size=1, max_size=4), max_size=12),
-        more=st.lists(st.lists(ASKED, min_size=1, max_size=4), max_size=6),
+        entries=st.lists(st.lists(MESSAGES, min_size=1, max_size=4), max_size=12),
+        more=st.lists(st.lists(MESSAGES, min_size=1, max_size=4), max_size=6),
     )
-    def test_same_again(self, entries: list[list[Asked | None]], more: list[list[Asked | None]]) -> None:
-        """It is as it was when it was cut, whatever is taken before it is read; and goes on as the first one would."""
-        window, plain, again = DedupTable(), Plain(), DedupTable()
+    def test_restored_table_is_as_of_the_snapshot_and_continues_identically(
+        self, entries: list[list[ClientMessage | None]], more: list[list[ClientMessage | None]]
+    ) -> None:
+        table, model, restored = DedupTable(), Model(), DedupTable()
         seq = 0
 
-        def take(into: DedupTable, asked: list[Asked | None], seq: int) -> frozenset[int]:
-            results = [b"%d.%d" % (seq, place) for place in range(len(one_by_one(asked)))]
-            repeats = into.take(labels_for(asked))
+        def take(into: DedupTable, messages: list[ClientMessage | None], seq: int) -> frozenset[int]:
+            results = [b"%d.%d" % (seq, offset) for offset in range(len(one_by_one(messages)))]
+            duplicates = into.take(labels_for(messages))
             into.keep(seq, results, results)
-            return repeats
+            return duplicates
 
-        for seq, asked in enumerate(entries, 1):
-            take(window, asked, seq)
-            plain.perform(asked, seq, [b"%d.%d" % (seq, place) for place in range(len(one_by_one(asked)))])
-        rows = window.rows()
-        repeats = [take(window, asked, number) for number, asked in enumerate(more, seq + 1)]
-        again.restore_rows(dict(rows))
+        for seq, messages in enumerate(entries, 1):
+            take(table, messages, seq)
+            model.apply(messages, seq, [b"%d.%d" % (seq, offset) for offset in range(len(one_by_one(messages)))])
+        rows = table.rows()
+        duplicates = [take(table, messages, number) for number, messages in enumerate(more, seq + 1)]
+        restored.restore_rows(dict(rows))
         for session in "abc":
             for number in range(NUMBER_MAX + 6):
                 request = Request(session, number)
-                self.assertEqual(again.answer(request), plain.answer(request))
-        self.assertEqual([take(again, asked, number) for number, asked in enumerate(more, seq + 1)], repeats)
-        self.assertEqual(dict(again.rows()), dict(window.rows()))
+                self.assertEqual(restored.result(request), model.result(request))
+        self.assertEqual(
+            [take(restored, messages, number) for number, messages in enumerate(more, seq + 1)], duplicates
+        )
+        self.assertEqual(dict(restored.rows()), dict(table.rows()))

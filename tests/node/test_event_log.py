@@ -1,4 +1,4 @@
-"""Events of a node: numbered, kept for a while, told to whoever subscribed."""
+"""Tests of numbering, retaining and delivering a node's events."""
 
 from __future__ import annotations
 
@@ -19,16 +19,15 @@ class EventLogTests(unittest.TestCase):
         self.log = EventLog()
 
     def add(self, count: int = 1) -> None:
-        """Something happens."""
+        """Add ``count`` events."""
         for _ in range(count):
             self.log.add("node_normal", 2, "it has caught up", 1e9, {})
 
     def ids(self, since: int) -> list[object]:
-        """The events after one."""
+        """Return the IDs of the events after ``since``."""
         return [event["id"] for event in self.log.since(since)]
 
-    def test_event(self) -> None:
-        """What, about whom, why, when, and facts of its kind."""
+    def test_event_has_id_kind_node_reason_time_and_details(self) -> None:
         event = self.log.add("node_failed", 3, "it is silent", 1.5e9, {"standing": "failed"})
         expected = {
             "id": 1,
@@ -40,12 +39,10 @@ class EventLogTests(unittest.TestCase):
         }
         self.assertEqual((event, self.log.since(0)), (expected, [expected]))
 
-    def test_empty(self) -> None:
-        """The oldest one is the next one."""
+    def test_oldest_id_of_an_empty_log_is_the_next_id(self) -> None:
         self.assertEqual((self.log.oldest_id, self.log.newest_id, self.log.since(0)), (1, 0, []))
 
-    def test_since(self) -> None:
-        """What comes after the one named; all that is kept when that is older, nothing when it is newer."""
+    def test_since_returns_the_kept_events_after_an_id(self) -> None:
         self.add(5)
         self.assertEqual((self.log.oldest_id, self.log.newest_id), (3, 5))
         self.assertEqual(
@@ -55,56 +52,51 @@ class EventLogTests(unittest.TestCase):
 
     @examples()
     @given(st.integers(0, 12), st.integers(-2, 14))
-    def test_since_in_general(self, count: int, since: int) -> None:
-        """Against the obvious way."""
+    def test_since_matches_a_simple_filter(self, count: int, since: int) -> None:
         self.setUp()
         self.add(count)
         self.assertEqual(self.ids(since), [k for k in range(1, count + 1) if k > max(since, count - 3)])
 
-    def test_kept_by_default(self) -> None:
-        """Enough for a client that was away for a while, and no more."""
+    def test_log_keeps_the_latest_10000_events(self) -> None:
         self.patch(event_log, "EVENTS_KEPT", 10_000)
         log = EventLog()
         for _ in range(10_001):
             log.add("mastership", 1, "", 0.0, {})
         self.assertEqual((log.oldest_id, log.newest_id), (2, 10_001))
 
-    def test_subscribe(self) -> None:
-        """From now on, until the answer is called; once is enough."""
-        heard: list[Event] = []
+    def test_subscriber_gets_new_events_until_it_unsubscribes(self) -> None:
+        received: list[Event] = []
         self.add()
-        unsubscribe = self.log.subscribe(heard.append)
-        self.assertEqual(heard, [])
+        unsubscribe = self.log.subscribe(received.append)
+        self.assertEqual(received, [])
         self.add(2)
-        self.assertEqual([event["id"] for event in heard], [2, 3])
+        self.assertEqual([event["id"] for event in received], [2, 3])
         unsubscribe()
         unsubscribe()
         self.add()
-        self.assertEqual(len(heard), 2)
+        self.assertEqual(len(received), 2)
 
-    def test_several_subscribers(self) -> None:
-        """Each hears everything, in the order in which they came; one may leave while it hears."""
-        heard: list[str] = []
+    def test_subscribers_are_called_in_order_and_may_unsubscribe_meanwhile(self) -> None:
+        received: list[str] = []
 
         def once(event: Event) -> None:
-            heard.append("first")
+            received.append("first")
             leave()
 
         leave = self.log.subscribe(once)
-        self.log.subscribe(lambda event: heard.append("second"))
+        self.log.subscribe(lambda event: received.append("second"))
         self.add(2)
-        self.assertEqual(heard, ["first", "second", "second"])
+        self.assertEqual(received, ["first", "second", "second"])
 
-    def test_failing_subscriber(self) -> None:
-        """Its error is logged; the others hear the event, and it hears the next one."""
-        heard: list[object] = []
+    def test_subscriber_error_is_logged_and_does_not_stop_delivery(self) -> None:
+        received: list[object] = []
 
         def broken(event: Event) -> None:
-            heard.append("broken")
+            received.append("broken")
             raise ZeroDivisionError
 
         self.log.subscribe(broken)
-        self.log.subscribe(lambda event: heard.append(event["id"]))
+        self.log.subscribe(lambda event: received.append(event["id"]))
         self.add(2)
-        self.assertEqual(heard, ["broken", 1, "broken", 2])
+        self.assertEqual(received, ["broken", 1, "broken", 2])
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 2)

@@ -1,4 +1,4 @@
-"""Hooks with real processes: what commands are told, in which order they run, and that they end."""
+"""Tests of hooks with real processes: their input, their order and their termination."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from txvbcast.node.hooks import Hooks
 
 reactor: Any = default_reactor
 
-LEAST = """\
+MINIMAL_CONFIG = """\
 cluster: {name: rack, id: 6f1e}
 node: {id: 1}
 listen: {peer: "127.0.0.1:8410", client: "127.0.0.1:8411", http: "0.0.0.0:8412"}
@@ -36,7 +36,7 @@ data_dir: node1
 insecure: true
 """
 
-#: Writes down everything that a command gets.
+#: A script that records everything that a command receives.
 REPORT = """\
 import json, os, signal, sys
 report = {
@@ -58,7 +58,7 @@ PR_SET_CHILD_SUBREAPER = 36
 
 
 def is_gone(pid: int) -> bool:
-    """Whether there is no such process, or only what its parent has not looked at yet."""
+    """Return whether a process has exited, counting a zombie as exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
     except (FileNotFoundError, ProcessLookupError):
@@ -77,78 +77,72 @@ class HooksCase(unittest.TestCase):
         self.events = EventLog()
 
     def start(self, *configs: HookConfig) -> Hooks:
-        """Have these hooks hear the events."""
-        config: Config = attrs.evolve(parse(LEAST, "node.yaml"), hooks=configs)
-        made = Hooks(config, self.members, reactor)
-        made.start(self.events)
-        self.addCleanup(made.stop)
-        return made
+        """Start these hooks, subscribed to ``self.events``."""
+        config: Config = attrs.evolve(parse(MINIMAL_CONFIG, "node.yaml"), hooks=configs)
+        started = Hooks(config, self.members, reactor)
+        started.start(self.events)
+        self.addCleanup(started.stop)
+        return started
 
     def sh(self, script: str, *events: str, **options: Any) -> HookConfig:
-        """A hook that runs a script of the shell in this test's folder."""
+        """Return a hook that runs a shell script in this test's folder."""
         return HookConfig(events or ("*",), ("sh", "-c", script), folder=self.folder, **options)
 
-    def tell(self, kind: str = "node_inactive", node_id: int = 2, reason: str = "", **facts: Any) -> None:
-        """Let something happen."""
+    def emit(self, kind: str = "node_inactive", node_id: int = 2, reason: str = "", **facts: Any) -> None:
+        """Emit an event."""
         self.events.add(kind, node_id, reason, 1.5, facts)
 
     async def until(self, condition: Callable[[], object]) -> None:
-        """Wait for a condition; the test's own timeout bounds it."""
+        """Wait for a condition; the test's own timeout limits the wait."""
         while not condition():
             await deferLater(reactor, 0.01)
 
     def lines(self, name: str = "out") -> list[str]:
-        """The lines of a file in this test's folder."""
+        """Return the lines of a file in this test's folder."""
         path = self.folder / name
         return path.read_text().splitlines() if path.exists() else []
 
-    async def counted(self, made: Hooks, **counters: int) -> dict[str, Any]:
-        """Wait until the first hook has counted so; its document."""
+    async def counted(self, started: Hooks, **counters: int) -> dict[str, Any]:
+        """Wait until the first hook's counters have these values, and return its JSON object."""
 
         def first() -> dict[str, Any]:
-            return dict(made.documents()[0])
+            return dict(started.documents()[0])
 
         await self.until(lambda: first()["counters"] == {"done": 0, "dropped": 0, "failed": 0, **counters})
         return first()
 
 
-class ChangedTests(HooksCase):
-    """The configuration has others than before."""
-
-    async def test_changed(self) -> None:
-        """One that stays goes on counting; one that goes does what it has heard of, and is ended with the node."""
+class ReloadTests(HooksCase):
+    async def test_kept_hook_keeps_its_counters_and_removed_hook_finishes_its_events(self) -> None:
         stays = self.sh("echo stays >>out")
-        made = self.start(stays, self.sh("echo goes >>out; sleep 1000"))
-        self.tell()
+        started = self.start(stays, self.sh("echo goes >>out; sleep 1000"))
+        self.emit()
         await self.until(lambda: sorted(self.lines()) == ["goes", "stays"])
-        await self.counted(made, done=1)
-        made.use([stays, self.sh("echo new >>out")])
-        self.tell()
-        await self.counted(made, done=2)
+        await self.counted(started, done=1)
+        started.use([stays, self.sh("echo new >>out")])
+        self.emit()
+        await self.counted(started, done=2)
         await self.until(lambda: sorted(self.lines()) == ["goes", "new", "stays", "stays"])
         self.patch(hooks, "STOP_S", 0.0)
 
 
-class ToldTests(HooksCase):
-    """What a command gets."""
-
+class CommandInputTests(HooksCase):
     async def report(self, **event: Any) -> dict[str, Any]:
-        """What one gets for that event."""
+        """Run a command for this event, and return its record of what it received."""
         command = (sys.executable, "-c", REPORT, "$HOME", "a b; exit 1")
         self.start(HookConfig(("*",), command, folder=self.folder))
-        self.tell(**event)
+        self.emit(**event)
         path = self.folder / "report"
         await self.until(path.exists)
         report: dict[str, Any] = eval(path.read_text(), {})
         return report
 
-    async def test_event(self) -> None:
-        """As variables, and as JSON."""
+    async def test_event_is_passed_as_variables_and_as_json(self) -> None:
         facts = {"change_kind": "freeze", "expected_ms": 3000, "seq": None, "loaded": True}
         report = await self.report(reason="it said: $(rm -rf /) 'ü'\n", **facts)
-        told = {name.decode(): value.decode() for name, value in report["environment"].items() if b"VBCAST_" in name}
+        emitted = {name.decode(): value.decode() for name, value in report["environment"].items() if b"VBCAST_" in name}
         self.assertEqual(
-            {name: value for name, value in told.items() if not name.startswith("TXVBCAST")},
+            {name: value for name, value in emitted.items() if not name.startswith("TXVBCAST")},
             {
                 "VBCAST_CHANGE_KIND": "freeze",
                 "VBCAST_EVENT": "node_inactive",
@@ -168,8 +162,7 @@ class ToldTests(HooksCase):
         self.assertEqual(json.loads(report["input"]), event)
         self.assertEqual(report["input"].count("\n"), 1)
 
-    async def test_surroundings(self) -> None:
-        """The node's environment without what is said to the node alone, and nothing that the node has open."""
+    async def test_command_inherits_the_environment_but_no_node_variables_or_files(self) -> None:
         self.patch(os, "environ", os.environ)
         for name in ("NOTIFY_SOCKET", "VBCAST_SEQ", "VBCAST_HOOKS_TEST"):
             os.environ[name] = "of the node"
@@ -188,267 +181,251 @@ class ToldTests(HooksCase):
         self.assertTrue(report["session"])
         self.assertEqual(report["ignored"], [signal.SIGPIPE], "which this Python itself ignores")
 
-    async def test_odd_texts(self) -> None:
-        """What no variable can hold, and what is too long for one."""
+    async def test_unrepresentable_and_overlong_values_are_sanitized_in_variables(self) -> None:
         report = await self.report(reason="a\0b\udcff", source="x" * 1_000_000)
         self.assertEqual(report["environment"][b"VBCAST_REASON"], "a\N{REPLACEMENT CHARACTER}b?".encode())
         self.assertEqual(len(report["environment"][b"VBCAST_SOURCE"]), hook_process.VARIABLE_CHARS_MAX)
         self.assertEqual(json.loads(report["input"])["source"], "x" * 1_000_000)
 
-    async def test_former_member(self) -> None:
-        """Its name is still known."""
+    async def test_name_of_a_removed_member_is_still_passed(self) -> None:
         self.start(self.sh("echo $VBCAST_NODE_NAME >>out"))
-        self.tell("member_added")
+        self.emit("member_added")
         del self.members["node2"]
-        self.tell("member_removed")
-        self.tell("quorum_lost", 0)
+        self.emit("member_removed")
+        self.emit("quorum_lost", 0)
         await self.until(lambda: len(self.lines()) == 3)
         self.assertEqual(self.lines(), ["node2", "node2", ""])
 
 
-class ChoiceTests(HooksCase):
-    """Which events a command is run for."""
-
-    async def test_kinds_and_members(self) -> None:
+class FilterTests(HooksCase):
+    async def test_hook_runs_only_for_its_event_kinds_and_member(self) -> None:
         note = "echo $VBCAST_EVENT $VBCAST_NODE_ID >>"
         self.start(
             self.sh(f"{note}all"),
             self.sh(f"{note}some", "node_normal", "node_failed"),
             self.sh(f"{note}own", member=1),
         )
-        told = [("node_inactive", 1), ("node_normal", 2), ("quorum_lost", 0), ("node_failed", 2)]
-        for kind, node_id in told:
-            self.tell(kind, node_id)
-        await self.until(lambda: len(self.lines("all")) == len(told))
+        emitted = [("node_inactive", 1), ("node_normal", 2), ("quorum_lost", 0), ("node_failed", 2)]
+        for kind, node_id in emitted:
+            self.emit(kind, node_id)
+        await self.until(lambda: len(self.lines("all")) == len(emitted))
         await self.until(lambda: len(self.lines("some")) == 2 and self.lines("own"))
-        self.assertEqual(self.lines("all"), [f"{kind} {node_id}" for kind, node_id in told])
+        self.assertEqual(self.lines("all"), [f"{kind} {node_id}" for kind, node_id in emitted])
         self.assertEqual(self.lines("some"), ["node_normal 2", "node_failed 2"])
         self.assertEqual(self.lines("own"), ["node_inactive 1"])
 
 
 class OrderTests(HooksCase):
-    """One event after the other, and no hook for another."""
+    """Each hook runs for one event at a time, independently of the other hooks."""
 
-    async def test_order(self) -> None:
-        """A command begins when the one before has ended."""
-        made = self.start(self.sh("echo begin $VBCAST_ID >>out; [ $VBCAST_ID != 1 ] || sleep 0.3; echo end >>out"))
+    async def test_command_starts_after_the_previous_one_exits(self) -> None:
+        started = self.start(self.sh("echo begin $VBCAST_ID >>out; [ $VBCAST_ID != 1 ] || sleep 0.3; echo end >>out"))
         for _ in range(3):
-            self.tell()
-        await self.counted(made, done=3)
+            self.emit()
+        await self.counted(started, done=3)
         self.assertEqual(self.lines(), ["begin 1", "end", "begin 2", "end", "begin 3", "end"])
 
-    async def test_slow_neighbour(self) -> None:
+    async def test_slow_hook_does_not_delay_another(self) -> None:
         self.patch(hooks, "STOP_S", 0.0)
-        made = self.start(self.sh("echo $$ >pid; sleep 100"), self.sh("echo $VBCAST_ID >>out"))
+        started = self.start(self.sh("echo $$ >pid; sleep 100"), self.sh("echo $VBCAST_ID >>out"))
         for _ in range(3):
-            self.tell()
+            self.emit()
         await self.until(lambda: self.lines() == ["1", "2", "3"])
-        slow = made.documents()[0]
+        slow = started.documents()[0]
         self.assertEqual((slow["running"], slow["waiting"], slow["problem"]), (True, 2, ""))
 
-    async def test_too_slow(self) -> None:
-        """What is dropped is the oldest; it is counted, and logged once at the beginning and once at the end."""
+    async def test_full_queue_drops_counts_and_logs_the_oldest_events(self) -> None:
         self.patch(hooks, "WAITING_MAX", 2)
-        made = self.start(self.sh("echo $VBCAST_ID >>out; while [ ! -e go ]; do sleep 0.05; done"))
-        self.tell()
+        started = self.start(self.sh("echo $VBCAST_ID >>out; while [ ! -e go ]; do sleep 0.05; done"))
+        self.emit()
         await self.until(self.lines)
         with capturedLogs() as logged:
             for _ in range(5):
-                self.tell()
-            self.assertEqual(made.documents()[0]["counters"], {"done": 0, "dropped": 3, "failed": 0})
+                self.emit()
+            self.assertEqual(started.documents()[0]["counters"], {"done": 0, "dropped": 3, "failed": 0})
             (self.folder / "go").touch()
-            await self.counted(made, done=3, dropped=3)
+            await self.counted(started, done=3, dropped=3)
             await self.until(lambda: len(logged) == 2)
         self.assertEqual(self.lines(), ["1", "5", "6"])
-        said = [str(formatEvent(each)) for each in logged]
-        self.assertIn("hooks[0] (sh) is too slow: 2 events wait, and the oldest are dropped", said[0])
-        self.assertIn("hooks[0] (sh) was not run for 3 events", said[1])
+        messages = [str(formatEvent(each)) for each in logged]
+        self.assertIn("hooks[0] (sh) is too slow: 2 events are queued; dropping the oldest", messages[0])
+        self.assertIn("hooks[0] (sh) skipped 3 events", messages[1])
 
 
-class EndTests(HooksCase):
-    """Every command ends, with all that it has started."""
+class TerminationTests(HooksCase):
+    """Every command terminates, together with all processes that it started."""
 
     def setUp(self) -> None:
         super().setUp()
         self.patch(hook_process, "GRACE_S", 2.0)
 
     def pids(self) -> list[int]:
-        """The processes that have written their ids down."""
+        """Return the process IDs that the commands have recorded."""
         return [int(line) for line in self.lines("pids")]
 
-    async def test_timeout(self) -> None:
-        """SIGTERM reaches everybody, and each has its time to end."""
+    async def test_timeout_sends_sigterm_to_the_group_and_waits_for_cleanup(self) -> None:
         child = "trap 'sleep 0.3; echo cleared >>out; exit' TERM; echo $$ >>pids; while :; do sleep 0.05; done"
-        made = self.start(self.sh(f'echo $$ >>pids; sh -c "{child.replace("$$", chr(92) + "$$")}"', timeout_s=2.0))
-        self.tell()
-        document = await self.counted(made, failed=1)
-        self.assertIn("it had not ended after 2s", document["problem"])
+        started = self.start(self.sh(f'echo $$ >>pids; sh -c "{child.replace("$$", chr(92) + "$$")}"', timeout_s=2.0))
+        self.emit()
+        document = await self.counted(started, failed=1)
+        self.assertIn("timed out after 2s", document["problem"])
         self.assertEqual(self.lines(), ["cleared"])
         self.assertEqual([is_gone(pid) for pid in self.pids()], [True, True])
 
-    async def test_node_that_stood_still(self) -> None:
-        """As with its host: the command could do no more in that time than the node."""
-        made = self.start(self.sh("echo $$ >>pids; sleep 1.5", timeout_s=1.0))
-        self.tell()
+    async def test_pause_of_the_node_does_not_count_towards_the_timeout(self) -> None:
+        """If the whole host is paused, the command cannot make progress either."""
+        started = self.start(self.sh("echo $$ >>pids; sleep 1.5", timeout_s=1.0))
+        self.emit()
         await self.until(self.pids)
         time.sleep(1.4)
-        await self.counted(made, done=1)
+        await self.counted(started, done=1)
 
-    async def test_deaf(self) -> None:
-        """What does not heed SIGTERM is killed, its children too."""
-        made = self.start(self.sh("trap '' TERM; echo $$ >>pids; sleep 100 & echo $! >>pids; wait", timeout_s=2.0))
-        self.tell()
-        await self.counted(made, failed=1)
+    async def test_command_that_ignores_sigterm_is_killed_with_its_children(self) -> None:
+        started = self.start(self.sh("trap '' TERM; echo $$ >>pids; sleep 100 & echo $! >>pids; wait", timeout_s=2.0))
+        self.emit()
+        await self.counted(started, failed=1)
         self.assertEqual(len(self.pids()), 2)
         await self.until(lambda: all(map(is_gone, self.pids())))
 
-    async def test_background(self) -> None:
-        """What is left running in the background belongs to the command, and is ended with it."""
-        made = self.start(self.sh("sleep 100 >/dev/null 2>&1 & echo $! >>pids", timeout_s=2.0))
-        self.tell()
-        document = await self.counted(made, failed=1)
-        self.assertEqual(document["problem"], "it had not ended after 2s")
+    async def test_background_process_is_terminated_with_the_command(self) -> None:
+        started = self.start(self.sh("sleep 100 >/dev/null 2>&1 & echo $! >>pids", timeout_s=2.0))
+        self.emit()
+        document = await self.counted(started, failed=1)
+        self.assertEqual(document["problem"], "timed out after 2s")
         self.assertEqual([is_gone(pid) for pid in self.pids()], [True])
 
-    async def test_other_session(self) -> None:
-        """What gets a session of its own stays, and nobody waits for its pipes."""
-        made = self.start(self.sh("setsid sh -c 'echo $$ >>pids; exec sleep 100' & while [ ! -e pids ]; do :; done"))
-        self.tell()
-        await self.counted(made, done=1)
+    async def test_process_in_another_session_survives_and_is_not_awaited(self) -> None:
+        started = self.start(self.sh("setsid sh -c 'echo $$ >>pids; exec sleep 100' & while [ ! -e pids ]; do :; done"))
+        self.emit()
+        await self.counted(started, done=1)
         (pid,) = self.pids()
         self.assertFalse(is_gone(pid))
         os.kill(pid, signal.SIGKILL)
 
-    async def test_orphans_of_the_first_process(self) -> None:
-        """In a container the node may be the one that inherits them."""
+    async def test_inherited_orphans_are_reaped(self) -> None:
+        """In a container, the node may be the process that inherits orphans."""
         libc = ctypes.CDLL(None)
         libc.prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         self.addCleanup(libc.prctl, PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
-        made = self.start(self.sh("sleep 0.3 & echo $! >>pids"))
-        self.tell()
-        await self.counted(made, done=1)
+        started = self.start(self.sh("sleep 0.3 & echo $! >>pids"))
+        self.emit()
+        await self.counted(started, done=1)
         self.assertFalse(Path(f"/proc/{self.pids()[0]}").exists())
 
-    async def test_without_sigchld(self) -> None:
-        """As in a program that runs the reactor without signal handlers."""
+    async def test_exit_is_detected_without_a_sigchld_handler(self) -> None:
+        """An embedding application may run the reactor without signal handlers."""
         handler = signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self.addCleanup(signal.signal, signal.SIGCHLD, handler)
-        made = self.start(self.sh("exec <&- >&- 2>&-; sleep 0.2"))
-        self.tell()
-        await self.counted(made, done=1)
+        started = self.start(self.sh("exec <&- >&- 2>&-; sleep 0.2"))
+        self.emit()
+        await self.counted(started, done=1)
 
-    async def test_stop(self) -> None:
-        """Events that wait are still told, and commands end by themselves if they are quick."""
-        made = self.start(self.sh("sleep 0.1; echo $VBCAST_ID >>out"))
+    async def test_stop_processes_queued_events_and_ignores_new_ones(self) -> None:
+        started = self.start(self.sh("sleep 0.1; echo $VBCAST_ID >>out"))
         for _ in range(3):
-            self.tell()
-        await made.stop()
+            self.emit()
+        await started.stop()
         self.assertEqual(self.lines(), ["1", "2", "3"])
-        self.tell()
-        self.assertEqual(made.documents()[0]["waiting"], 0)
+        self.emit()
+        self.assertEqual(started.documents()[0]["waiting"], 0)
 
-    async def test_stop_of_a_long_one(self) -> None:
-        """It is ended, and what waits behind it is dropped and logged."""
+    async def test_stop_terminates_a_long_command_and_logs_dropped_events(self) -> None:
         self.patch(hooks, "STOP_S", 0.5)
-        made = self.start(self.sh("echo $$ >>pids; sleep 100"))
-        self.tell()
-        self.tell()
+        started = self.start(self.sh("echo $$ >>pids; sleep 100"))
+        self.emit()
+        self.emit()
         await self.until(self.pids)
         with capturedLogs() as logged:
-            await made.stop()
+            await started.stop()
         self.assertEqual([is_gone(pid) for pid in self.pids()], [True])
-        said = "; ".join(str(formatEvent(each)) for each in logged)
-        self.assertIn("node 2 (event 1): the node has stopped before it ended", said)
-        self.assertIn("was not run for 1 events", said)
+        messages = "; ".join(str(formatEvent(each)) for each in logged)
+        self.assertIn("node 2 (event 1): terminated because the node stopped", messages)
+        self.assertIn("skipped 1 events", messages)
 
-    async def test_stop_at_once(self) -> None:
-        """A command that has hardly begun has no process group yet."""
+    async def test_stop_terminates_a_command_that_has_no_process_group_yet(self) -> None:
         self.patch(hooks, "STOP_S", 0.0)
-        made = self.start(self.sh("sleep 100"))
-        self.tell()
-        await self.until(lambda: made.documents()[0]["running"])
-        await made.stop()
-        self.assertEqual(made.documents()[0]["counters"]["failed"], 1)
+        started = self.start(self.sh("sleep 100"))
+        self.emit()
+        await self.until(lambda: started.documents()[0]["running"])
+        await started.stop()
+        self.assertEqual(started.documents()[0]["counters"]["failed"], 1)
 
 
 class FailureTests(HooksCase):
-    """What an operator sees of commands that fail."""
+    """Tests of how failed commands are reported to the operator."""
 
     @contextlib.contextmanager
     def logged(self) -> Iterator[list[str]]:
-        """The lines that are logged inside."""
+        """Collect the lines that are logged inside the block."""
         lines: list[str] = []
         with capturedLogs() as events:
             yield lines
         lines += [str(formatEvent(event)) for event in events]
 
-    async def test_failure(self) -> None:
-        """It is logged with what was printed, as text, and shown until the command goes well."""
-        made = self.start(self.sh("printf 'one\\n\\033[31mtwo\\n'; [ -e good ] || { echo three >&2; exit 3; }"))
+    async def test_failure_is_logged_with_its_output_and_shown_until_a_success(self) -> None:
+        started = self.start(self.sh("printf 'one\\n\\033[31mtwo\\n'; [ -e good ] || { echo three >&2; exit 3; }"))
         with self.logged() as lines:
-            self.tell()
-            document = await self.counted(made, failed=1)
-        failed = "hooks[0] (sh) has failed on node_inactive of node 2 (event 1): it ended with exit code 3"
-        self.assertEqual(lines, [f"{failed}; it has printed 'one\\n\\x1b[31mtwo\\nthree'"])
-        self.assertEqual(document["problem"], "it ended with exit code 3: three")
+            self.emit()
+            document = await self.counted(started, failed=1)
+        failed = "hooks[0] (sh) failed on node_inactive of node 2 (event 1): exited with code 3"
+        self.assertEqual(lines, [f"{failed}; output: 'one\\n\\x1b[31mtwo\\nthree'"])
+        self.assertEqual(document["problem"], "exited with code 3: three")
         self.assertIsInstance(document["problem_ms"], int)
         (self.folder / "good").touch()
-        self.tell()
-        document = await self.counted(made, failed=1, done=1)
+        self.emit()
+        document = await self.counted(started, failed=1, done=1)
         self.assertEqual((document["problem"], document["problem_ms"]), ("", None))
 
-    async def test_signal(self) -> None:
-        made = self.start(self.sh("kill -9 $$"))
-        self.tell()
-        self.assertEqual((await self.counted(made, failed=1))["problem"], "it was ended by signal 9")
+    async def test_termination_by_a_signal_is_reported(self) -> None:
+        started = self.start(self.sh("kill -9 $$"))
+        self.emit()
+        self.assertEqual((await self.counted(started, failed=1))["problem"], "terminated by signal 9")
 
-    async def test_endless_output(self) -> None:
-        """It is read slowly, so that the node has time for its own work, and only its end is kept."""
-        made = self.start(self.sh("head -c 1000000 /dev/zero | tr '\\0' x; echo; echo end; exit 1"))
+    async def test_only_the_end_of_a_large_output_is_kept(self) -> None:
+        started = self.start(self.sh("head -c 1000000 /dev/zero | tr '\\0' x; echo; echo end; exit 1"))
         with self.logged() as lines:
-            self.tell()
-            await self.counted(made, failed=1)
+            self.emit()
+            await self.counted(started, failed=1)
         (line,) = lines
         self.assertTrue(line.endswith("xxx\\nend'"), line[-40:])
         self.assertLess(len(line), hook_process.PRINTED_BYTES_MAX + 200)
 
-    async def test_programs_that_are_not_there(self) -> None:
-        """They are named at the start, and run all the same: they may come."""
+    async def test_missing_programs_are_reported_at_startup_and_still_tried(self) -> None:
         (self.folder / "text").write_text("#!/bin/sh\n")
         programs = ("no-such-program", "/no/such", "./text", ".", "./later")
         with self.logged() as lines:
-            made = self.start(*[HookConfig(("*",), (program,), folder=self.folder) for program in programs])
+            started = self.start(*[HookConfig(("*",), (program,), folder=self.folder) for program in programs])
         self.assertEqual(
             lines,
             [
-                f"{flaw}; it is tried all the same when something happens"
+                f"{flaw}; the hook will still be tried on each event"
                 for flaw in (
-                    "hooks[0].command: there is no program 'no-such-program' in PATH",
-                    "hooks[1].command: there is no program '/no/such'",
-                    f"hooks[2].command: '{self.folder}/./text' is not a file that can be executed",
-                    "hooks[3].command: there is no program '.' in PATH",
-                    f"hooks[4].command: there is no program '{self.folder}/./later'",
+                    "hooks[0].command: program 'no-such-program' not found in PATH",
+                    "hooks[1].command: program '/no/such' does not exist",
+                    f"hooks[2].command: '{self.folder}/./text' is not an executable file",
+                    "hooks[3].command: program '.' not found in PATH",
+                    f"hooks[4].command: program '{self.folder}/./later' does not exist",
                 )
             ],
         )
-        self.assertEqual([document["problem"] == "" for document in made.documents()], [False] * 5)
+        self.assertEqual([document["problem"] == "" for document in started.documents()], [False] * 5)
         (self.folder / "later").write_text("#!/bin/sh\n")
         (self.folder / "later").chmod(0o755)
-        self.tell()
-        await self.until(lambda: not any(document["running"] or document["waiting"] for document in made.documents()))
-        missing = (
-            f"it ended with exit code 127: no-such-program cannot be run in {self.folder}: No such file or directory"
+        self.emit()
+        await self.until(
+            lambda: not any(document["running"] or document["waiting"] for document in started.documents())
         )
-        problems = [document["problem"] for document in made.documents()]
+        missing = f"exited with code 127: cannot run no-such-program in {self.folder}: No such file or directory"
+        problems = [document["problem"] for document in started.documents()]
         self.assertEqual((problems[0], problems[4]), (missing, ""))
-        self.assertIn("it ended with exit code 126: ./text cannot be run", str(problems[2]))
+        self.assertIn("exited with code 126: cannot run ./text", str(problems[2]))
 
-    async def test_cannot_be_started(self) -> None:
-        """As when the node was upgraded in place, and its Python has gone."""
+    async def test_failure_to_spawn_is_reported(self) -> None:
+        """This happens when an in-place upgrade has removed the node's Python."""
         self.patch(sys, "executable", "/no/such/python")
-        made = self.start(self.sh("exit 0"))
-        self.tell()
-        self.tell()
-        document = await self.counted(made, failed=2)
-        self.assertIn("it cannot be started: ", document["problem"])
+        started = self.start(self.sh("exit 0"))
+        self.emit()
+        self.emit()
+        document = await self.counted(started, failed=2)
+        self.assertIn("cannot start the command: ", document["problem"])
         self.assertIn("No such file or directory: '/no/such/python'", document["problem"])

@@ -1,4 +1,4 @@
-"""A program with a node inside hands in what it should not: the call fails, and the node goes on."""
+"""Tests that invalid arguments from an embedding application fail the call without stopping the node."""
 
 from __future__ import annotations
 
@@ -11,26 +11,25 @@ from tests.test_service import EmbeddedCase
 from txvbcast.service import Service
 from txvbcast.wire.messages import Label, Mode
 
-#: Nobody's idea of a payload, a name, a time, ...
+#: Values that are invalid for most arguments.
 ODD: list[Any] = [
     5, None, b"x", "\ud800", "x" * 10**6, object(), float("nan"), float("inf"), -1, [], {"a": 1}, 2**70, [b"x"],
 ]  # fmt: skip
 
 
-class Nobody:
-    """Hears answers."""
+class NullSink:
+    """An outcome sink that ignores everything."""
 
-    def committed(self, *told: Any) -> None:
-        """They do not matter here."""
+    def committed(self, *arguments: Any) -> None: ...
 
     failed = committed
 
 
-class LocalCallers(EmbeddedCase):
-    """Every argument of every call, with every odd value; the others are right."""
+class InvalidArgumentTests(EmbeddedCase):
+    """Pass each odd value for each argument of each call, with all other arguments valid."""
 
     def calls(self, service: Service) -> dict[str, Callable[[Any], Any]]:
-        """By what is odd in them."""
+        """Return the calls, by the argument that receives the odd value."""
         driver, label = service.driver, (Label(1, "kv", "s", 1),)
         return {
             "rm": lambda odd: service.submit(odd, b""),
@@ -38,12 +37,14 @@ class LocalCallers(EmbeddedCase):
             "mode": lambda odd: service.submit("kv", b"", odd),
             "timeout": lambda odd: service.submit("kv", b"", timeout=odd),
             "request_id": lambda odd: service.submit("kv", b"", request_id=odd),
-            "payloads": lambda odd: driver.submit_many(odd, label, Mode.BROADCAST, 1.0, Nobody()),
-            "one of them": lambda odd: driver.submit_many((odd,), label, Mode.BROADCAST, 1.0, Nobody()),
-            "labels": lambda odd: driver.submit_many((b"",), odd, Mode.BROADCAST, 1.0, Nobody()),
-            "session": lambda odd: driver.submit_many((b"",), (Label(1, "kv", odd, 1),), Mode.BROADCAST, 1.0, Nobody()),
+            "payloads": lambda odd: driver.submit_many(odd, label, Mode.BROADCAST, 1.0, NullSink()),
+            "one of them": lambda odd: driver.submit_many((odd,), label, Mode.BROADCAST, 1.0, NullSink()),
+            "labels": lambda odd: driver.submit_many((b"",), odd, Mode.BROADCAST, 1.0, NullSink()),
+            "session": lambda odd: driver.submit_many(
+                (b"",), (Label(1, "kv", odd, 1),), Mode.BROADCAST, 1.0, NullSink()
+            ),
             "number": lambda odd: driver.submit_many(
-                (b"",), (Label(1, "kv", "s", odd),), Mode.BROADCAST, 1.0, Nobody()
+                (b"",), (Label(1, "kv", "s", odd),), Mode.BROADCAST, 1.0, NullSink()
             ),
             "barrier": lambda odd: driver.read_barrier(odd),
             "kind": lambda odd: service.begin_change(odd, 1.0),
@@ -55,7 +56,7 @@ class LocalCallers(EmbeddedCase):
             "change": lambda odd: service.end_change(odd),
         }
 
-    async def test_odd_arguments(self) -> None:
+    async def test_node_keeps_running_and_can_restart_after_odd_arguments(self) -> None:
         await self.start()
         service = self.services[1]
         for call in self.calls(service).values():

@@ -1,4 +1,4 @@
-"""The log of a backup in another cluster: the same transactions take effect, whoever the members are."""
+"""Tests that the same transactions take effect in a restored log, whatever the new cluster's members are."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from txvbcast.node.backup_format import BackupHeader
 from txvbcast.node.restored_log import RestoredLog
 from txvbcast.wire.messages import LEVEL, UNSET, Entry, MemberRow, MembersEntry, Standing
 
-#: Of three nodes.  Node 3 is failed and comes back: what it had proposed before is dead, and so is what is there twice.
+#: A log of three nodes. Node 3 fails and returns, which fences its earlier flights. A duplicate flight is fenced too.
 LOG = (
     entry(1, flight(1, 1, (b"a",))),
     entry(2, flight(1, 3, (b"b",))),
@@ -48,48 +48,46 @@ def levels(log: Journal, entries: Sequence[Entry]) -> dict[int, int]:
     return {each.seq: log.applied_table.level for each, _ in log.take_applicable() if each.flight}
 
 
-def performed(log: Journal, entries: Sequence[Entry]) -> dict[int, tuple[bytes, ...]]:
-    """What takes effect, by seq."""
+def applied(log: Journal, entries: Sequence[Entry]) -> dict[int, tuple[bytes, ...]]:
+    """Apply ``entries`` and return the payloads that take effect, by seq."""
     log.restore(entries)
     log.commit(log.tail)
     return {each.seq: each.flight.items for each, dead in log.take_applicable() if each.flight and not dead}
 
 
 class RestoredLogTests(unittest.TestCase):
-    """Into clusters of another size."""
+    """Tests of restoring into clusters of different sizes."""
 
     def setUp(self) -> None:
-        self.title = BackupHeader(8, "old", "id", 2, (1, 2, 3), 0.0, 0)
+        self.header = BackupHeader(8, "old", "id", 2, (1, 2, 3), 0.0, 0)
 
     def restored(
         self, entries: Iterable[Entry], nodes: int, prefix: CompactedPrefix | None = None
     ) -> tuple[Entry, ...]:
-        """All but the last entry."""
-        log = RestoredLog(self.title, range(1, nodes + 1))
+        """Return the converted entries, and keep the final entry in ``self.last``."""
+        log = RestoredLog(self.header, range(1, nodes + 1))
         self.prefix = log.begin_with(prefix) if prefix is not None else None
         found = tuple(map(log.follow, entries))
         self.last = log.end()
         return found
 
-    def test_whole_log(self) -> None:
-        """From its beginning."""
-        self.assertEqual(performed(journal(context()), LOG), LIVE)
+    def test_same_transactions_take_effect_in_a_complete_log(self) -> None:
+        self.assertEqual(applied(journal(context()), LOG), LIVE)
         for nodes in (1, 2, 5):
             found = self.restored(LOG, nodes)
             self.assertEqual([(each.seq, each.epoch) for each in found], [(each.seq, each.epoch) for each in LOG])
-            self.assertEqual(performed(journal(context(nodes, nodes)), found), LIVE)
+            self.assertEqual(applied(journal(context(nodes, nodes)), found), LIVE)
 
-    def test_behind_state(self) -> None:
-        """At any place: the old members and flights are those of the state."""
-        for cut in range(1, len(LOG)):
+    def test_same_transactions_take_effect_after_a_snapshot_at_any_seq(self) -> None:
+        for snapshot_seq in range(1, len(LOG)):
             old = journal(context())
-            before = performed(old, LOG[:cut])
-            found = self.restored(LOG[cut:], 1, old.prefix())
+            before = applied(old, LOG[:snapshot_seq])
+            found = self.restored(LOG[snapshot_seq:], 1, old.prefix())
             assert self.prefix is not None
             self.assertEqual(self.prefix, msgspec.structs.replace(old.prefix(), members=()))
             new = journal(context(nodes=1))
             new.begin_with(self.prefix, 0.0)
-            self.assertEqual({**before, **performed(new, found)}, LIVE, cut)
+            self.assertEqual({**before, **applied(new, found)}, LIVE, snapshot_seq)
             new.restore((self.last,))
             self.assertGreater(new.next_incarnation(1), max(seen.incarnation for seen in new.prefix().seen))
 
@@ -125,13 +123,12 @@ class RestoredLogTests(unittest.TestCase):
 
     def test_ids_removed_from_the_old_cluster_are_free_in_the_new_one(self) -> None:
         old = journal(context())
-        performed(old, LOG)
+        applied(old, LOG)
         self.restored((), 5, msgspec.structs.replace(old.prefix(), removed=(4,)))
         assert self.prefix is not None
         self.assertEqual(self.prefix.removed, ())
 
-    def test_last_entry(self) -> None:
-        """It leaves the disks open, and is of an epoch that a member of the new cluster may have had."""
+    def test_last_entry_admits_any_disk_in_an_epoch_of_a_new_member(self) -> None:
         self.restored(LOG, 5)
         self.assertEqual((self.last.seq, self.last.epoch), (9, epochs.pair(3, 1)))
         assert self.last.members
@@ -139,14 +136,12 @@ class RestoredLogTests(unittest.TestCase):
         expected = [(each, RESTORED, True, LEVEL) for each in range(1, 6)]
         self.assertEqual([(row.node_id, row.disk_id, row.voter, row.level) for row in self.last.members.rows], expected)
 
-    def test_empty_log(self) -> None:
-        """A cluster that has never performed anything."""
-        self.title = msgspec.structs.replace(self.title, seq=0)
+    def test_empty_log_gets_only_the_last_entry(self) -> None:
+        self.header = msgspec.structs.replace(self.header, seq=0)
         self.assertEqual(self.restored((), 2), ())
         self.assertEqual((self.last.seq, self.last.epoch), (1, epochs.pair(1, 1)))
 
-    def test_lives(self) -> None:
-        """No flight has the name of one that the new node may propose by itself."""
+    def test_restored_flights_use_an_incarnation_that_the_new_node_will_not(self) -> None:
         for each in self.restored(LOG, 1):
             if each.flight is not None:
                 self.assertEqual(each.flight.id.incarnation, 1 << INCARNATION_BITS)

@@ -93,14 +93,14 @@ class Managers:
 
     def __init__(self) -> None:
         self.kv, self.users, self.ledger = KeyValueManager(), Users(), Ledger()
-        self.program = ExternalManager("served")
-        self.all: list[Any] = [self.kv, UsersManager(self.users), self.ledger, self.program, self.program.state]
+        self.external = ExternalManager("served")
+        self.all: list[Any] = [self.kv, UsersManager(self.users), self.ledger, self.external, self.external.state]
 
 
 def random_transaction(random: Random, seq: int) -> tuple[str, bytes]:
     """Return a resource manager's name and a payload for it, given that the log has about ``seq`` entries."""
     key, lease, value = f"k{random.randrange(30)}", random.randint(1, 3), random.randbytes(random.randrange(40))
-    piece = Chunk("giver", random.randrange(2), max(1, seq // 10 * 10), value, random.random() < 0.5)
+    chunk = Chunk("giver", random.randrange(2), max(1, seq // 10 * 10), value, random.random() < 0.5)
     return random.choice(
         [
             *[("kv", put_payload(key, value))] * 4,
@@ -113,7 +113,7 @@ def random_transaction(random: Random, seq: int) -> tuple[str, bytes]:
             (USERS_MANAGER, encode_users_command(random.choice([AddUser(key), RemoveUser(key), AddRole(key)]))),
             *[("ledger", key.encode())] * 2,
             ("served", value),
-            ("served (state)", encode_state_message(random.choice([Offer("giver", 0), piece, piece]))),
+            ("served (state)", encode_state_message(random.choice([Offer("giver", 0), chunk, chunk]))),
         ]
     )
 
@@ -126,7 +126,7 @@ def finish(steps: Iterator[SnapshotChecksum | None]) -> SnapshotChecksum:
 
 
 class Node:
-    """Applications with a random log applied."""
+    """Resource managers to which a random log has been applied."""
 
     def __init__(self, seed: int, entries: int = 200) -> None:
         self.managers = Managers()
@@ -163,14 +163,14 @@ CORRUPTIONS: dict[str, Callable[[Managers], object]] = {
     "counter": lambda each: each.kv.store.compact(10**6),
     "user": lambda each: each.users.put("admin", User(("admin",), b"password")),
     "role": lambda each: each.users.roles.update(extra=()),
-    "backlog of an external manager": lambda each: each.program.commit(Tx("served", b"", Mode.BROADCAST, "", 0, 999)),
-    "snapshot of an external manager": lambda each: each.program.state.pieces.append(b"x"),
+    "backlog of an external manager": lambda each: each.external.commit(Tx("served", b"", Mode.BROADCAST, "", 0, 999)),
+    "snapshot of an external manager": lambda each: each.external.state.chunks.append(b"x"),
     "third-party row": lambda each: each.ledger.set("k1", (0.5,)),
     "third-party table": lambda each: each.ledger.tables["audit"].set("k1", (0.5,)),
 }
 
 
-class ApplicationsTests(unittest.TestCase):
+class ResourceManagerChecksumTests(unittest.TestCase):
     def test_every_corruption_changes_the_checksum(self) -> None:
         for name, corrupt in CORRUPTIONS.items():
             node = Node(1)

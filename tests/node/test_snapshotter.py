@@ -1,4 +1,4 @@
-"""The state on disk: made while a node goes on, merged, read again, and sent to another node."""
+"""Tests of taking, merging, loading and transferring snapshots."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ from txvbcast.wire.messages import BRIEF_HISTORY_LEVEL, LEVEL, Entry, Label, Run
 
 
 def prefix(seq: int) -> CompactedPrefix:
-    """A log up to ``seq``."""
+    """Return a compacted prefix that ends at ``seq``."""
     return CompactedPrefix(seq, 10 * seq, (Run(1, E1_1),), (Member(1), Member(2)), (OriginFlights(1, 1, 1, (seq,)),))
 
 
 @implementer(IResourceManager)
 class Sum:
-    """Written for the released interface; ``snapshots``: what it gives."""
+    """A resource manager with only the basic interface. ``snapshots`` turns its value into a snapshot."""
 
     name, applied_seq = "sum", 0
 
@@ -69,166 +69,166 @@ class Sum:
 
 
 class Node:
-    """A node as far as its states go: applications, files that last, and what the core was told."""
+    """The snapshot-related parts of a node: resource managers, durable files, and the inputs sent to the core."""
 
     def __init__(self, clock: task.Clock, files: dict[str, bytes], names: str = "", rm: Sum | None = None) -> None:
         self.clock, self.files, self.names = clock, files, names
         self.kv, self.sum = KeyValueManager(), rm or Sum()
-        self.told: list[Input] = []
+        self.inputs: list[Input] = []
         self.events: list[tuple[str, str]] = []
         self.failures: list[BaseException] = []
         self.resource_managers = ResourceManagers([self.kv, self.sum])
         self.states = Snapshotter(
             1, self.resource_managers, MemoryFiles(files, clock, lambda: 0.0), self.persist, clock, clock.seconds,
-            self.told.append, lambda kind, reason, facts: self.events.append((kind, reason)), self.failures.append,
+            self.inputs.append, lambda kind, reason, facts: self.events.append((kind, reason)), self.failures.append,
         )  # fmt: skip
 
     def persist(self, write: Persist, done: Callable[[int], None]) -> None:
-        """The database takes note."""
+        """Record the names of the snapshot files, as the database would."""
         assert write.state is not None
         self.names = write.state
         self.clock.callLater(0.0, done, write.token)
 
     def apply(self, seq: int, payload: bytes, rm: str = "kv", session: str = "s") -> None:
-        """Perform an entry."""
+        """Apply a log entry with one transaction."""
         label = Label(1, rm, session, seq)
         self.resource_managers.apply(Entry(seq, E1_1, flight=flight(seq, items=(payload,), labels=(label,))), False)
 
     def settle(self) -> None:
-        """Until there is nothing more to do."""
+        """Advance the clock until no background work remains."""
         while self.clock.getDelayedCalls():
             self.clock.advance(0.001)
 
     def settle_or_crash(self) -> None:
-        """The same, and a next life begins with each state that the database names meanwhile."""
+        """Like :meth:`settle`, but check that a restart succeeds with each snapshot that the database names."""
         names = self.names
         while self.clock.getDelayedCalls():
             self.clock.advance(0.001)
             if self.names != names:
-                names = self.again().names
+                names = self.restarted().names
 
-    def again(self, rm: Sum | None = None) -> Node:
-        """The next life, which begins with what is on disk."""
+    def restarted(self, rm: Sum | None = None) -> Node:
+        """Return the node's next incarnation, restored from the snapshot on disk."""
         node = Node(self.clock, self.files, self.names, rm)
         loaded = node.states.load((name, iter([self.files[name]])) for name in self.names.split())
-        node.told.append(node.states.begin_with(loaded))
+        node.inputs.append(node.states.begin_with(loaded))
         return node
 
 
-class StatesCase(unittest.SynchronousTestCase):
+class SnapshotCase(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.clock = task.Clock()
         self.node = Node(self.clock, {})
 
 
-class Making(StatesCase):
+class TakingTests(SnapshotCase):
     @examples(60)
     @given(st.randoms(use_true_random=False), st.integers(1, 12))
-    def test_same_again(self, chance: random.Random, cuts: int) -> None:
-        """Whatever was written, deleted and merged: the next life has the same, and the answers to requests."""
+    def test_restart_restores_data_and_results_after_any_writes_and_merges(
+        self, rng: random.Random, snapshot_count: int
+    ) -> None:
         node = Node(self.clock, {})
         seq = 0
-        for _ in range(cuts):
-            for _ in range(chance.choice([0, 1, 5, 40])):
+        for _ in range(snapshot_count):
+            for _ in range(rng.choice([0, 1, 5, 40])):
                 seq += 1
-                key = str(chance.randrange(30))
-                put = put_payload(key, b"v" * chance.choice([0, 3, 5000]))
-                node.apply(seq, put if chance.random() < 0.7 else delete_payload(key))
+                key = str(rng.randrange(30))
+                put = put_payload(key, b"v" * rng.choice([0, 3, 5000]))
+                node.apply(seq, put if rng.random() < 0.7 else delete_payload(key))
             seq += 1
             node.apply(seq, b"%d" % seq, "sum")
-            node.states.cut(prefix(seq))
+            node.states.take_snapshot(prefix(seq))
             kept = seq, tuple(node.kv.items()), node.sum.value
-            for _ in range(chance.choice([0, 0, 3])):  # what comes meanwhile is in the next state
+            for _ in range(rng.choice([0, 0, 3])):  # these writes belong to the next snapshot
                 seq += 1
-                node.apply(seq, put_payload(str(chance.randrange(30)), b"later"))
+                node.apply(seq, put_payload(str(rng.randrange(30)), b"later"))
             node.settle()
         self.assertEqual(node.failures, [])
         sizes = [len(node.files[name]) for name in node.names.split()]
-        for place, size in enumerate(sizes):  # so there are few, however often a state is made
-            self.assertLess(sum(sizes[place + 1 :]), snapshot_merge.MERGE_TIMES * size)
+        for index, size in enumerate(sizes):  # so there are few deltas, however often snapshots are taken
+            self.assertLess(sum(sizes[index + 1 :]), snapshot_merge.MERGE_TIMES * size)
         self.assertEqual(set(node.files), set(node.names.split()))
-        again = node.again()
-        self.assertEqual((again.kv.applied_seq, tuple(again.kv.items()), again.sum.value), kept)
+        restarted = node.restarted()
+        self.assertEqual((restarted.kv.applied_seq, tuple(restarted.kv.items()), restarted.sum.value), kept)
         self.assertEqual(
-            again.resource_managers.outcome(f"s#{kept[0]}"), node.resource_managers.outcome(f"s#{kept[0]}")
+            restarted.resource_managers.outcome(f"s#{kept[0]}"), node.resource_managers.outcome(f"s#{kept[0]}")
         )
-        self.assertIsInstance(again.resource_managers.outcome(f"s#{kept[0]}"), Committed)
+        self.assertIsInstance(restarted.resource_managers.outcome(f"s#{kept[0]}"), Committed)
 
     @examples(60)
     @given(st.randoms(use_true_random=False), st.integers(0, 6))
-    def test_same_history_again(self, chance: random.Random, rises: int) -> None:
-        """Through runs, merges and starts, with parts from before the level that lets them be brief and from behind."""
+    def test_key_history_survives_merges_restarts_and_the_switch_to_the_brief_format(
+        self, rng: random.Random, rises: int
+    ) -> None:
         self.patch(history, "CHANGES", 30)
         self.patch(history, "PART_CHANGES", 4)
         node, plain, seq = Node(self.clock, {}), Node(self.clock, {}), 1
         for number in range(6):
             for each in (node, plain) if number in (0, rises) else ():
                 each.resource_managers.on_level(BRIEF_HISTORY_LEVEL - (number != rises), seq)
-            for _ in range(chance.choice([1, 5, 40])):
-                seq, key = seq + 1, str(chance.randrange(8))
-                payload = put_payload(key, b"%d" % seq) if chance.random() < 0.7 else delete_payload(key)
+            for _ in range(rng.choice([1, 5, 40])):
+                seq, key = seq + 1, str(rng.randrange(8))
+                payload = put_payload(key, b"%d" % seq) if rng.random() < 0.7 else delete_payload(key)
                 node.apply(seq, payload)
                 plain.apply(seq, payload)
-            node.states.cut(prefix(seq))
+            node.states.take_snapshot(prefix(seq))
             node.settle()
-            again = node.again()
-            self.assertEqual(again.kv.store.history.parts, plain.kv.store.history.parts)
-            self.assertEqual(again.kv.store.history.is_brief, number >= rises)
-            node = chance.choice([node, again])
+            restarted = node.restarted()
+            self.assertEqual(restarted.kv.store.history.parts, plain.kv.store.history.parts)
+            self.assertEqual(restarted.kv.store.history.is_brief, number >= rises)
+            node = rng.choice([node, restarted])
 
-    def test_each_value_once(self) -> None:
-        """Programs of earlier levels want each change with the value before it and the one behind it."""
+    def test_brief_history_stores_each_value_once(self) -> None:
+        """Earlier feature levels need both the old and the new value of each event."""
         for level, expected in ((BRIEF_HISTORY_LEVEL - 1, 20), (BRIEF_HISTORY_LEVEL, 10)):
             node = Node(self.clock, {})
             node.resource_managers.on_level(level, 1)
             for seq in range(2, 12):
                 node.apply(seq, put_payload("k", b"a value"))
-            node.states.cut(prefix(11))
+            node.states.take_snapshot(prefix(11))
             node.settle()
             self.assertEqual(node.files[node.names].count(b"a value"), expected)
 
-    def test_outdated_runs(self) -> None:
-        """Where all keys and the history are new, little stays of earlier runs, and the latest is not written again."""
+    def test_superseded_deltas_shrink_without_rewriting_the_latest(self) -> None:
         self.patch(history, "CHANGES", 4)
         self.patch(history, "PART_CHANGES", 2)
         node = self.node
         node.kv.on_level(LEVEL, 1)
-        node.kv.store.compact(1)  # is in the first run alone
+        node.kv.store.compact(1)  # only the first delta has this
         for seq in range(2, 51):
             node.apply(seq, put_payload(f"key{seq % 5}", b"%d" % seq * 20_000))
             if not seq % 10:
-                node.states.cut(prefix(seq))
+                node.states.take_snapshot(prefix(seq))
                 node.settle()
         earlier, latest = node.names.split()
         self.assertTrue(latest.startswith("40-50-"), latest)
         self.assertLess(len(node.files[earlier]), 1000)
-        store = node.again().kv.store
+        store = node.restarted().kv.store
         self.assertEqual((store.values, store.compacted_at), (node.kv.store.values, 1))
         self.assertEqual(store.history.parts, node.kv.store.history.parts)
 
-    def test_life_that_ends_before_a_merge(self) -> None:
-        """What is outdated goes while the next state is made, so that the disk never has three."""
+    def test_merge_interrupted_by_a_restart_resumes_with_the_next_snapshot(self) -> None:
+        """Otherwise the disk would have to hold three copies of the data."""
         self.patch(history, "CHANGES", 4)
         self.patch(history, "PART_CHANGES", 2)
 
-        def make_state(node: Node, last: int) -> None:
+        def write_snapshot(node: Node, last: int) -> None:
             for seq in range(last - 9, last + 1):
                 node.apply(seq, put_payload(f"key{seq % 5}", b"%d" % seq * 200_000))
-            node.states.cut(prefix(last))
+            node.states.take_snapshot(prefix(last))
             while f"{last - 10}-{last}-" not in node.names:
                 self.assertEqual(node.failures, [])
                 self.clock.advance(0.001)
 
         self.node.kv.on_level(LEVEL, 1)
-        make_state(self.node, 10)
-        make_state(self.node, 20)
+        write_snapshot(self.node, 10)
+        write_snapshot(self.node, 20)
         self.node.states.stop()
         first, _ = self.node.names.split()
-        make_state(self.node.again(), 30)
+        write_snapshot(self.node.restarted(), 30)
         self.assertNotIn(first, list(self.node.files))
 
-    def test_large_rows_behind_small_ones(self) -> None:
-        """No frame has more than one row too many."""
+    def test_frame_exceeds_its_size_by_at_most_one_row(self) -> None:
         rows = {str(number): (b"v" * (0 if number < 400 else 20_000),) for number in range(800)}
         frames = list(pack_rows("kv", [("gone", None), *rows.items()]))
         self.assertLess(max(len(bytes(frame.rows)) for frame in frames), FRAME_BYTES + 20_100)
@@ -236,60 +236,55 @@ class Making(StatesCase):
         self.assertEqual([key for frame in frames for key in frame.gone], ["gone"])
 
     def kept(self) -> list[int]:
-        """The entries whose states the core has heard to be on disk."""
-        return [told.seq for told in self.node.told if isinstance(told, SnapshotRetained)]
+        """Return the seqs of the snapshots that were reported to the core as durable."""
+        return [each.seq for each in self.node.inputs if isinstance(each, SnapshotRetained)]
 
-    def test_one_at_a_time(self) -> None:
-        """A state that is due while one is made is left out, and what it would have had is in the next."""
+    def test_snapshot_due_during_another_is_skipped_and_its_changes_go_into_the_next(self) -> None:
         self.node.apply(1, put_payload("a", b"1"))
         self.node.apply(2, b"1", "sum")
-        self.node.states.cut(prefix(2))
+        self.node.states.take_snapshot(prefix(2))
         self.node.apply(3, put_payload("b", b"2"))
-        self.node.states.cut(prefix(3))
+        self.node.states.take_snapshot(prefix(3))
         self.node.settle()
         self.assertEqual(self.kept(), [2])
-        self.node.states.cut(prefix(4))
+        self.node.states.take_snapshot(prefix(4))
         self.node.settle()
         self.assertEqual(self.kept(), [2, 4])
-        self.assertEqual([key for key, _, _ in self.node.again().kv.items()], ["a", "b"])
+        self.assertEqual([key for key, _, _ in self.node.restarted().kv.items()], ["a", "b"])
 
-    def test_short_steps(self) -> None:
-        """However many rows there are, a piece has few, and others have their turn between two."""
+    def test_frames_are_small_and_written_with_pauses(self) -> None:
         for seq in range(1, 4001):
             self.node.apply(seq, put_payload(f"key{seq}", b"x" * 50))
-        self.node.states.cut(prefix(4000))
+        self.node.states.take_snapshot(prefix(4000))
         self.node.settle()
         unpacker = Unpacker(PACKED_FRAMES)
         rows = [len(frame.rows) for frame in unpacker.feed(self.node.files[self.node.names]) if hasattr(frame, "rows")]
         self.assertLessEqual(max(rows), 500)
         self.assertGreater(self.clock.seconds(), pacer.PAUSE_S * 8)
 
-    def test_short_steps_where_all_is_known(self) -> None:
-        """Rows that a later run has, too, are passed over frame by frame."""
-        looks = [0]  # in each step
+    def test_merge_skips_overridden_rows_one_frame_per_step(self) -> None:
+        lookups = [0]  # per step
         without, wait = ShardedSet.without, pacer.Pacer.wait
 
         def counted(known: ShardedSet, keys: Any) -> tuple[str, ...]:
-            looks[-1] += 1
+            lookups[-1] += 1
             return without(known, keys)
 
         def waited(made: pacer.Pacer, what: Any) -> Any:
-            looks.append(0)
+            lookups.append(0)
             return wait(made, what)
 
         self.patch(ShardedSet, "without", counted)
         self.patch(pacer.Pacer, "wait", waited)
         for cut in range(1, 4):
-            for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):  # one key stays as it is, so runs have to be merged
+            for seq in range(2000 * (cut - 1) + 1, 2000 * cut + 1):  # one key is kept, which forces a merge
                 self.node.apply(seq, put_payload(f"key{seq % 2000 or seq}", b"x" * 50))
-            self.node.states.cut(prefix(2000 * cut))
+            self.node.states.take_snapshot(prefix(2000 * cut))
             self.node.settle()
-        self.assertGreater(sum(looks), 20)
-        self.assertLessEqual(max(looks), 2)  # for rows, and for those that are gone
+        self.assertGreater(sum(lookups), 20)
+        self.assertLessEqual(max(lookups), 2)  # once for the rows, and once for the deleted keys
 
-    def test_manager_without_a_state(self) -> None:
-        """One that raises, or gives nothing, keeps the whole log, and people are told once."""
-
+    def test_manager_that_cannot_snapshot_disables_snapshots_and_is_logged_once(self) -> None:
         def refuse(value: int) -> bytes:
             raise NotImplementedError
 
@@ -297,64 +292,60 @@ class Making(StatesCase):
             node = Node(self.clock, {}, rm=Sum(snapshots))
             node.apply(1, put_payload("a", b"1"))
             with capturedLogs() as events:
-                node.states.cut(prefix(1))
-                node.states.cut(prefix(2))
+                node.states.take_snapshot(prefix(1))
+                node.states.take_snapshot(prefix(2))
                 node.settle()
-            self.assertEqual((node.told, node.files, node.failures, len(events)), ([], {}, [], 1))
+            self.assertEqual((node.inputs, node.files, node.failures, len(events)), ([], {}, [], 1))
             self.assertEqual(events[0]["rm"], "sum")
 
-    def test_slow_snapshots(self) -> None:
-        """People are told, and states are made more rarely."""
-
+    def test_slow_snapshots_are_logged_and_taken_less_often(self) -> None:
         def slow(value: int) -> bytes:
             self.clock.rightNow += 0.2
             return b"1"
 
         node = Node(self.clock, {}, rm=Sum(slow))
         with capturedLogs() as events:
-            node.states.cut(prefix(1))
+            node.states.take_snapshot(prefix(1))
             node.settle()
-            node.states.cut(prefix(2))
+            node.states.take_snapshot(prefix(2))
             node.settle()
-        self.assertEqual((node.told, len(events)), ([SnapshotRetained(1)], 1))
+        self.assertEqual((node.inputs, len(events)), ([SnapshotRetained(1)], 1))
         self.clock.advance(20)
-        node.states.cut(prefix(3))
+        node.states.take_snapshot(prefix(3))
         node.settle()
-        self.assertEqual(node.told, [SnapshotRetained(1), SnapshotRetained(3)])
+        self.assertEqual(node.inputs, [SnapshotRetained(1), SnapshotRetained(3)])
 
 
-class Loading(StatesCase):
+class LoadingTests(SnapshotCase):
     def setUp(self) -> None:
         super().setUp()
         for seq in range(1, 100):
             self.node.apply(seq, put_payload(f"key{seq}", b"value"))
             if not seq % 33:
-                self.node.states.cut(prefix(seq))
+                self.node.states.take_snapshot(prefix(seq))
                 self.node.settle()
 
-    def test_damaged(self) -> None:
-        """A flipped bit, an end that is missing, a run that is missing: each is found."""
+    def test_flipped_bit_truncation_and_missing_files_are_detected(self) -> None:
         whole = {name: self.node.files[name] for name in self.node.names.split()}
-        chance = random.Random(7)
+        rng = random.Random(7)
         for name, data in whole.items():
-            for place in chance.sample(range(len(data)), 20):
-                damaged = bytearray(data)
-                damaged[place] ^= 1 << chance.randrange(8)
-                self.refused({**whole, name: bytes(damaged)})
-            self.refused({**whole, name: data[: chance.randrange(1, len(data))]})
-        self.refused({})
+            for index in rng.sample(range(len(data)), 20):
+                corrupt = bytearray(data)
+                corrupt[index] ^= 1 << rng.randrange(8)
+                self.assert_rejected({**whole, name: bytes(corrupt)})
+            self.assert_rejected({**whole, name: data[: rng.randrange(1, len(data))]})
+        self.assert_rejected({})
 
-    def refused(self, files: dict[str, bytes]) -> None:
-        """That state is not used, and nothing has changed."""
+    def assert_rejected(self, files: dict[str, bytes]) -> None:
+        """Assert that loading these files fails and changes nothing."""
         node = Node(self.clock, files)
-        pieces = ((name, iter([data])) for name, data in files.items())
-        self.assertRaises(StoreError, node.states.load, pieces)
+        chunks = ((name, iter([data])) for name, data in files.items())
+        self.assertRaises(StoreError, node.states.load, chunks)
         self.assertEqual(tuple(node.kv.items()), ())
 
-    def test_manager_that_was_not_there(self) -> None:
-        """Its transactions are not in the state, so this node cannot use it."""
+    def test_snapshot_taken_without_a_current_manager_is_rejected(self) -> None:
         self.node.apply(100, b"1", "other")
-        self.node.states.cut(prefix(100))
+        self.node.states.take_snapshot(prefix(100))
         self.node.settle()
         node = Node(self.clock, self.node.files, self.node.names)
         node.sum.name = "other"
@@ -364,116 +355,111 @@ class Loading(StatesCase):
         error = self.assertRaises(StoreError, node.states.load, files)
         self.assertIn("without resource manager other", str(error))
 
-    def test_manager_that_does_not_take_it(self) -> None:
-        """The node says which, and does not go on."""
+    def test_manager_that_cannot_restore_is_named_in_the_error(self) -> None:
         self.node.apply(100, b"1", "sum")
-        self.node.states.cut(prefix(100))
+        self.node.states.take_snapshot(prefix(100))
         self.node.settle()
         rm = Sum()
         rm.restore = lambda state, seq: 1 / 0  # type: ignore[method-assign]
-        error = self.assertRaises(StoreError, self.node.again, rm)
-        self.assertIn("resource manager sum does not take back its state as of 100", str(error))
+        error = self.assertRaises(StoreError, self.node.restarted, rm)
+        self.assertIn("resource manager sum cannot restore its snapshot at seq 100", str(error))
 
-    def test_manager_with_a_disk_of_its_own(self) -> None:
-        """What it holds already is not taken from it."""
+    def test_manager_with_its_own_recent_data_is_not_restored(self) -> None:
         rm = Sum()
         rm.applied_seq = 99
-        self.assertEqual(self.node.again(rm).sum.restored, [])
+        self.assertEqual(self.node.restarted(rm).sum.restored, [])
 
 
-class Sending(StatesCase):
+class TransferTests(SnapshotCase):
     def setUp(self) -> None:
         super().setUp()
         self.patch(snapshot_transfer, "CHUNK_BYTES", 1000)
         for seq in range(1, 300):
             self.node.apply(seq, put_payload(f"key{seq}", b"value" * 10))
             if not seq % 99:
-                self.node.states.cut(prefix(seq))
+                self.node.states.take_snapshot(prefix(seq))
                 self.node.settle()
         self.other = Node(self.clock, {})
-        self.node.told.clear()
+        self.node.inputs.clear()
 
-    def piece(self, name: str, offset: int) -> SnapshotChunk:
-        """What the first node gives."""
+    def chunk(self, name: str, offset: int) -> SnapshotChunk:
+        """Read a chunk from the sending node."""
         self.node.states.sender.read(ReadSnapshot(1, name, offset))
         self.node.settle()
-        read = self.node.told.pop()
+        read = self.node.inputs.pop()
         assert isinstance(read, SnapshotRead)
         return SnapshotChunk(E2_2, E2_2, read.name, read.seq, read.epoch, read.size, read.offset, read.data)
 
-    def take(self, name: str = "", offset: int = 0, pieces_max: int = 1000) -> SnapshotChunkStored:
-        """Let the other one take pieces, until it has all, or so many."""
-        for _ in range(pieces_max):
-            self.other.states.receiver.take(self.piece(name, offset))
+    def take(self, name: str = "", offset: int = 0, chunks_max: int = 1000) -> SnapshotChunkStored:
+        """Transfer chunks to the other node until the snapshot is complete, or ``chunks_max`` were sent."""
+        for _ in range(chunks_max):
+            self.other.states.receiver.take(self.chunk(name, offset))
             self.other.settle()
-            taken = self.other.told.pop()
-            assert isinstance(taken, SnapshotChunkStored)
-            name, offset = taken.name, taken.offset
-            if taken.state is not None or not offset:
+            stored = self.other.inputs.pop()
+            assert isinstance(stored, SnapshotChunkStored)
+            name, offset = stored.name, stored.offset
+            if stored.state is not None or not offset:
                 break
-        return taken
+        return stored
 
-    def test_taken(self) -> None:
-        """The other node has the same, once it is installed and not before; then it makes states of its own."""
-        taken = self.take()
-        assert taken.state is not None
-        self.assertEqual((taken.state.prefix.seq, tuple(self.other.kv.items())), (297, ()))
+    def test_received_snapshot_takes_effect_on_install_and_deltas_can_follow(self) -> None:
+        stored = self.take()
+        assert stored.state is not None
+        self.assertEqual((stored.state.prefix.seq, tuple(self.other.kv.items())), (297, ()))
         self.assertEqual([kind for kind, _ in self.other.events], ["node_catching_up"] * len(self.other.events))
         self.assertIn("100 %", self.other.events[-1][1])
         self.other.states.install()
-        self.other.names = taken.state.files
+        self.other.names = stored.state.files
         self.other.apply(298, put_payload("key298", b"value" * 10))
         self.other.apply(299, put_payload("key299", b"value" * 10))
         self.assertEqual(tuple(self.other.kv.items()), tuple(self.node.kv.items()))
-        self.other.states.cut(prefix(299))
+        self.other.states.take_snapshot(prefix(299))
         self.other.settle()
-        self.assertEqual(tuple(self.other.again().kv.items()), tuple(self.node.kv.items()))
+        self.assertEqual(tuple(self.other.restarted().kv.items()), tuple(self.node.kv.items()))
 
-    def test_merged_in_part(self) -> None:
-        """The last of the runs that came in one file is merged with later ones, and every next life has all."""
+    def test_restart_works_after_a_received_delta_is_merged_with_later_ones(self) -> None:
         self.node.apply(300, put_payload("large", b"v" * 500_000))
-        self.node.states.cut(prefix(300))
+        self.node.states.take_snapshot(prefix(300))
         self.node.settle()
         self.node.apply(301, put_payload("key297", b"v" * 9000))
-        self.node.states.cut(prefix(301))
+        self.node.states.take_snapshot(prefix(301))
         self.node.settle()
         self.take()
         other = self.other
         other.states.install()
         for seq in range(302, 312):
             other.apply(seq, delete_payload(f"key{600 - seq}") if seq % 2 else put_payload("new", b"%d" % seq * 9000))
-            other.states.cut(prefix(seq))
+            other.states.take_snapshot(prefix(seq))
             other.settle()
-            before, other = other, other.again()
+            before, other = other, other.restarted()
             self.assertEqual(tuple(other.kv.items()), tuple(before.kv.items()))
 
     @examples(150)
     @given(st.randoms(use_true_random=False))
-    def test_sent_before_it_was_merged(self, chance: random.Random) -> None:
-        """Whichever of its runs are merged later: a start can begin with every state that the database has named."""
+    def test_restart_works_at_every_stage_of_merging_a_received_file(self, rng: random.Random) -> None:
         self.node, self.other = Node(self.clock, {}), Node(self.clock, {})
 
-        def make_state(node: Node, seq: int) -> None:
-            keys = chance.choice(["a", "b", "ab", "abc"])
-            for place, key in enumerate(keys):
-                node.apply(seq - 3 + place, put_payload(key, b"v" * chance.choice([1, 2000, 10_000])))
-            node.states.cut(prefix(seq))
+        def write_snapshot(node: Node, seq: int) -> None:
+            keys = rng.choice(["a", "b", "ab", "abc"])
+            for index, key in enumerate(keys):
+                node.apply(seq - 3 + index, put_payload(key, b"v" * rng.choice([1, 2000, 10_000])))
+            node.states.take_snapshot(prefix(seq))
             node.settle_or_crash()
 
         with mock.patch.object(snapshot_merge, "_to_merge", return_value=()):
-            for seq in range(10, 10 * chance.randint(2, 6), 10):
-                make_state(self.node, seq)
-        taken = self.take()
-        assert taken.state is not None
+            for seq in range(10, 10 * rng.randint(2, 6), 10):
+                write_snapshot(self.node, seq)
+        stored = self.take()
+        assert stored.state is not None
         self.other.states.install()
-        self.other.names = taken.state.files
+        self.other.names = stored.state.files
         for seq in (100, 110, 120):
-            make_state(self.other, seq)
+            write_snapshot(self.other, seq)
         self.assertEqual(self.other.failures, [])
-        self.assertEqual(tuple(self.other.again().kv.items()), tuple(self.other.kv.items()))
+        self.assertEqual(tuple(self.other.restarted().kv.items()), tuple(self.other.kv.items()))
 
-    def test_outdated_in_the_middle_of_its_file(self) -> None:
-        """Of three runs that came, the second is all history that the third replaces; that one is merged first."""
+    def test_superseded_delta_in_the_middle_of_a_received_file_is_merged_safely(self) -> None:
+        """The second of three received deltas holds only history that the third replaces."""
         self.patch(history, "CHANGES", 4)
         self.patch(history, "PART_CHANGES", 2)
         self.node, seq = Node(self.clock, {}), 1
@@ -484,54 +470,51 @@ class Sending(StatesCase):
                 for key, size in puts:
                     seq += 1
                     self.node.apply(seq, put_payload(key, b"v" * size))
-                self.node.states.cut(prefix(seq))
+                self.node.states.take_snapshot(prefix(seq))
                 self.node.settle()
         self.take()
         self.other.states.install()
         self.other.apply(seq + 1, put_payload("b", b"v" * 10_000))
-        self.other.states.cut(prefix(seq + 1))
+        self.other.states.take_snapshot(prefix(seq + 1))
         self.other.settle_or_crash()
-        self.assertTrue(self.other.again().kv.store.values == self.other.kv.store.values)
+        self.assertTrue(self.other.restarted().kv.store.values == self.other.kv.store.values)
 
-    def test_goes_on(self) -> None:
-        """Over another link it goes on from where it was."""
-        taken = self.take(pieces_max=3)
-        self.other.states.receiver.take(self.piece("", 0))
-        self.assertEqual(self.other.told.pop(), taken)
+    def test_transfer_resumes_at_its_offset_over_a_new_link(self) -> None:
+        stored = self.take(chunks_max=3)
+        self.other.states.receiver.take(self.chunk("", 0))
+        self.assertEqual(self.other.inputs.pop(), stored)
 
-    def test_piece_that_comes_twice(self) -> None:
-        """Over two links, while it is being taken: it is asked for the next one, once."""
-        piece = self.piece("", 0)
-        self.other.states.receiver.take(piece)
-        self.other.states.receiver.take(piece)
+    def test_chunk_received_twice_is_acknowledged_once(self) -> None:
+        chunk = self.chunk("", 0)
+        self.other.states.receiver.take(chunk)
+        self.other.states.receiver.take(chunk)
         self.other.settle()
         self.assertEqual(
-            [told.offset for told in self.other.told if isinstance(told, SnapshotChunkStored)], [len(piece.data)]
+            [each.offset for each in self.other.inputs if isinstance(each, SnapshotChunkStored)],
+            [len(chunk.data)],
         )
 
-    def test_behind_the_end(self) -> None:
-        """A member that asks for more than there is gets the state from its beginning."""
-        first = self.piece("", 0)
-        self.assertEqual(self.piece(first.name, first.size), first)
+    def test_request_beyond_the_end_restarts_the_transfer(self) -> None:
+        first = self.chunk("", 0)
+        self.assertEqual(self.chunk(first.name, first.size), first)
 
-    def test_state_that_is_gone(self) -> None:
-        """A member that is served keeps its state; one that asks too late gets the latest from its beginning."""
-        taken = self.take(pieces_max=3)
+    def test_snapshot_is_kept_during_a_transfer_and_a_late_request_gets_the_latest(self) -> None:
+        stored = self.take(chunks_max=3)
         for seq in range(300, 500):
             self.node.apply(seq, put_payload(f"key{seq}", b"other" * 10))
             if not seq % 40:
-                self.node.states.cut(prefix(seq))
+                self.node.states.take_snapshot(prefix(seq))
                 self.node.settle()
-        self.assertEqual(self.piece(taken.name, taken.offset).offset, taken.offset)
+        self.assertEqual(self.chunk(stored.name, stored.offset).offset, stored.offset)
         self.clock.advance(snapshot_transfer.SERVED_S + 1)
-        self.node.states.cut(prefix(500))
+        self.node.states.take_snapshot(prefix(500))
         self.node.settle()
-        piece = self.piece(taken.name, taken.offset)
-        self.assertEqual((piece.seq, piece.offset), (500, 0))
+        chunk = self.chunk(stored.name, stored.offset)
+        self.assertEqual((chunk.seq, chunk.offset), (500, 0))
 
     def test_chunk_corrupted_on_its_way_is_rejected(self) -> None:
-        first = self.piece("", 0)
+        first = self.chunk("", 0)
         with capturedLogs() as events:
             self.other.states.receiver.take(replace(first, data=bytes(len(first.data))))
             self.other.settle()
-        self.assertEqual((self.other.told, len(events)), ([SnapshotChunkStored(first.name, 0, is_corrupt=True)], 1))
+        self.assertEqual((self.other.inputs, len(events)), ([SnapshotChunkStored(first.name, 0, is_corrupt=True)], 1))

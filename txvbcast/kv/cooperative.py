@@ -1,4 +1,4 @@
-"""Does in steps what would take long in one go, while the node does its other work."""
+"""Run long operations in steps, so that the node stays responsive."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from txvbcast.kv.manager import KeyValueManager
 
 
 def sort_cooperatively(store: KeyValueManager) -> Deferred[Any]:
-    """Fires when the keys of a store are in order, so that they can be listed."""
+    """Sort a store's keys in steps. The Deferred fires when they can be listed without a long pause."""
     return run_cooperatively(store.sort_keys())
 
 
 def run_cooperatively(steps: Iterator[None]) -> Deferred[Any]:
-    """Fires when all steps are done: at once if there is none behind which others may go on."""
+    """Run ``steps`` cooperatively. The Deferred fires when they are done, immediately if the iterator never yields."""
     for _ in steps:
         return cooperate(steps).whenDone()
     return succeed(None)

@@ -1,4 +1,4 @@
-"""Which keys have changed since the state was last put on disk, and what they held at that moment."""
+"""Track the keys that changed since the last snapshot, and read their rows as of the moment a snapshot is taken."""
 
 from __future__ import annotations
 
@@ -13,21 +13,22 @@ import attrs
 from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS, ShardedSet
 from txvbcast.wire.kv_values import StoredValue
 
-#: So many keys are looked up at a time.
+#: Number of keys looked up per step.
 STEP_KEYS: Final = 300
 
 _Rows = dict[str, StoredValue | None]
-#: Rows, or one None: time for other work.
+#: A batch of rows, or a single None that tells the reader to pause.
 _Step = Iterable[tuple[str, StoredValue | None] | None]
 _PAUSE: Final = (None,)
 
 
 @attrs.define(eq=False)
 class DirtyPeriod:
-    """What has changed behind one entry of the log.
+    """The keys that changed after log entry ``since``.
 
-    :ivar names: of the keys, each once.
-    :ivar hidden: those of them that have no row now, or one with an old version.  Of the others their rows tell it.
+    :ivar names: the names of those keys, without duplicates.
+    :ivar hidden: the changed keys that are deleted or still have an old version. The others can be recognized by the
+        version of their row.
     """
 
     since: int
@@ -35,15 +36,15 @@ class DirtyPeriod:
     hidden: set[str] = attrs.field(factory=set)
 
     def among(self, rows: _Rows) -> _Rows:
-        """Those of these rows that it has led to."""
+        """Return the subset of ``rows`` that was written in this period."""
         since, hidden = self.since, self.hidden
         return {name: row for name, row in rows.items() if row is not None and row.version > since or name in hidden}
 
 
-class _Reading:
-    """The rows that one period has left, while the next one goes on.
+class _PeriodReader:
+    """A copy-on-write reader of the rows as they were at the end of one period, while the next period continues.
 
-    A row is found by whoever comes first: who writes its key, or who looks it up.
+    Each row is captured when its key is overwritten or when the reader looks it up, whichever happens first.
     """
 
     def __init__(self, values: Mapping[str, StoredValue], period: DirtyPeriod, following: DirtyPeriod) -> None:
@@ -55,7 +56,7 @@ class _Reading:
         self._looked_up: ShardedSet | None = None
 
     def on_written(self, rows: _Rows) -> None:
-        """These are replaced, for the first time in the next period."""
+        """Capture rows that are being overwritten for the first time in the next period."""
         if not self._missing:
             return
         rows = self._period.among(rows)
@@ -64,12 +65,12 @@ class _Reading:
         self._add(rows)
 
     def find_all(self) -> None:
-        """At once: the next period ends, too."""
+        """Capture all remaining rows immediately, because the next period is ending too."""
         while self._missing and self._period.names:
             self._look_up()
 
     def steps(self) -> Iterator[_Step]:
-        """All rows; then what was kept for them goes."""
+        """Yield all rows in batches, then free the bookkeeping in steps."""
         while self._found or self._missing and self._period.names:
             if self._found:
                 yield self._found.popleft().items()
@@ -79,7 +80,7 @@ class _Reading:
             yield _PAUSE
 
     def _look_up(self) -> bool:
-        """Some more; whether any of them was still there."""
+        """Look up the next batch of keys. Return whether any of them had not been overwritten yet."""
         names = self._period.names
         some, names[-STEP_KEYS:] = names[-STEP_KEYS:], ()
         rows = dict(zip(some, map(self._values.get, some), strict=True))
@@ -96,7 +97,7 @@ class _Reading:
             self._found.append(rows)
 
     def _forget_some(self) -> bool:
-        """Whether there is more."""
+        """Free part of the bookkeeping. Return whether more remains."""
         names, hidden, looked_up = self._period.names, self._period.hidden, self._looked_up
         del names[-FORGOTTEN_KEYS:]
         for _ in range(min(len(hidden), FORGOTTEN_KEYS)):
@@ -107,38 +108,38 @@ class _Reading:
 
 
 class DirtyKeys:
-    """Those of one store.
+    """The dirty keys of one key-value store.
 
-    Nearly all transactions write keys that have changed already, and of those nothing is noted: whoever writes a key
-    that is not among those of the period calls :meth:`note`.
+    Nearly all transactions write keys that are already dirty, and need no bookkeeping. A writer calls :meth:`note` only
+    for a key that is not yet dirty in the current period.
 
-    :ivar period: since the state was last put on disk.
+    :ivar period: the changes since the last snapshot.
     """
 
     def __init__(self, values: Mapping[str, StoredValue], since: int = 0) -> None:
         self.period = DirtyPeriod(since)
         self._values = values
-        self._reading: ref[_Reading] | None = None
+        self._reading: ref[_PeriodReader] | None = None
 
     def note(self, rows: _Rows) -> None:
-        """These keys have changed for the first time, and nobody has read since; they held these rows."""
+        """Mark keys as dirty, given their previous rows. Call this before the next read of :meth:`take`'s result."""
         self.period.names += rows
         if self._reading is not None and (reading := self._reading()) is not None:
             reading.on_written(rows)
 
     @property
     def are_all(self) -> bool:
-        """Whether it is known that no key is as it was."""
+        """Whether every key is known to be dirty."""
         return not self.period.hidden and len(self.period.names) == len(self._values)
 
     def take(self, seq: int) -> Iterator[tuple[str, StoredValue | None] | None]:
-        """What has changed, as it is now, whatever is written while somebody reads; the row None: the key is gone.
+        """Return the dirty keys with their current rows, unaffected by later writes. A deleted key has the row None.
 
-        From here on only what comes behind ``seq`` counts.
+        This starts a new period, which covers the entries after ``seq``.
         """
         if self._reading is not None and (earlier := self._reading()) is not None:
             earlier.find_all()
         period, self.period = self.period, DirtyPeriod(seq)
-        reading = _Reading(self._values, period, self.period)
+        reading = _PeriodReader(self._values, period, self.period)
         self._reading = ref(reading)
         return chain.from_iterable(reading.steps())

@@ -1,4 +1,4 @@
-"""Performs what concerns several keys of a store at once, and leases; what it answers is the same on every node."""
+"""Execute multi-key and lease commands on a key-value store. The results are the same on every node."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ from txvbcast.wire.kv_operations import (
 )
 from txvbcast.wire.kv_values import StoredValue
 
-_HOLDS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
+_RELATIONS: Final[Mapping[Relation, Callable[[Any, Any], bool]]] = {
     Relation.EQUAL: eq,
     Relation.NOT_EQUAL: ne,
     Relation.LESS: lt,
     Relation.GREATER: gt,
 }
-_FACTS: Final[Mapping[Target, Callable[[StoredValue], Any]]] = {
+_COMPARED_FIELDS: Final[Mapping[Target, Callable[[StoredValue], Any]]] = {
     Target.SEQ: lambda value: value.version,
     Target.VERSION: lambda value: value.count,
     Target.CREATED: lambda value: value.created or value.version,
@@ -48,29 +48,30 @@ _FACTS: Final[Mapping[Target, Callable[[StoredValue], Any]]] = {
 
 
 class CommandRejected(Exception):
-    """Nothing of a command is done, since one of its steps cannot be."""
+    """A command was rejected as a whole, because one of its operations cannot be executed."""
 
     def __init__(self, failure: CommandFailure) -> None:
         super().__init__(failure.value)
         self.failure = failure
 
 
-def perform(store: KvStore, command: Command, seq: int, epoch: int) -> CommandResult:
-    """Do what a command says.
+def execute(store: KvStore, command: Command, seq: int, epoch: int) -> CommandResult:
+    """Execute a command and return its result, which holds the failure if the command was rejected.
 
-    :param seq, epoch: of the entry of the log that it is in.
+    :param seq: the sequence number of the log entry that holds the command.
+    :param epoch: the epoch of that entry.
     """
     try:
-        done = _PERFORM[type(command)](CommandExecutor(store, seq, epoch), command)
-    except CommandRejected as refusal:
-        return CommandResult(store.revision, refusal.failure)
+        done = _HANDLERS[type(command)](CommandExecutor(store, seq, epoch), command)
+    except CommandRejected as rejection:
+        return CommandResult(store.revision, rejection.failure)
     return CommandResult(store.revision, done=done)
 
 
 class CommandExecutor:
-    """One command at work.
+    """The execution of one command.
 
-    :ivar revision: that of what it changes.
+    :ivar revision: the revision that the command's changes get.
     """
 
     __slots__ = ("epoch", "revision", "seq", "store")
@@ -84,82 +85,82 @@ class CommandExecutor:
     # --- keys -----------------------------------------------------------------------------------
 
     def transact(self, transaction: TxnCommand) -> OpResponse:
-        """Choose, look whether all can be done that is chosen, and do it."""
+        """Evaluate the comparisons, validate the selected operations, and then execute them."""
         try:
             transaction.check()
         except ValueError as error:
             raise CommandRejected(CommandFailure.MALFORMED) from error
         steps = transaction.steps
         held = [isinstance(step, Txn) and all(map(self.holds, step.compares)) for step in steps]
-        chosen = _Chosen(steps, held)
-        planned = [steps[place] for place in chosen.places(0, len(steps))]
+        chosen = _Selection(steps, held)
+        planned = [steps[offset] for offset in chosen.offsets(0, len(steps))]
         for step in planned:
-            self.check_kept(step)
+            self.check_key_exists(step)
             self.check_lease(step)
         for step in planned:
             self.check_read(step)
-        place, done = self.store.history.end, self._do(chosen, 0, len(steps))
-        return OpResponse(place, self.store.revision, steps=done)
+        position, done = self.store.history.end, self._do(chosen, 0, len(steps))
+        return OpResponse(position, self.store.revision, steps=done)
 
     def step(self, step: Step) -> OpResponse:
-        """A single one; if both its lease and its key are missing, it is refused for the lease, as in etcd."""
+        """Execute a single operation. If both its lease and its key are missing, the lease is reported, as in etcd."""
         self.check_lease(step)
-        self.check_kept(step)
-        place = self.store.history.end
+        self.check_key_exists(step)
+        position = self.store.history.end
         count = self._change(step)
-        return OpResponse(place, self.store.revision, count)
+        return OpResponse(position, self.store.revision, count)
 
     def holds(self, compare: Compare) -> bool:
-        """Whether it does for every key of its span."""
-        holds, fact = _HOLDS[compare.relation], _FACTS[compare.target]
+        """Return whether a comparison holds for every key in its range."""
+        holds, field = _RELATIONS[compare.relation], _COMPARED_FIELDS[compare.target]
         found = [value for _, value in self.store.between(compare.key, compare.end)]
         if not found:
             return compare.target is not Target.VALUE and holds(0, compare.operand)
-        return all(holds(fact(value), compare.operand) for value in found)
+        return all(holds(field(value), compare.operand) for value in found)
 
-    def check_kept(self, step: Step) -> None:
-        """See that a key is there whose value or lease a step keeps.
+    def check_key_exists(self, step: Step) -> None:
+        """Check that the key exists if a put keeps its current value or lease.
 
-        :raises CommandRejected: it is not.
+        :raises CommandRejected: the key does not exist.
         """
         if isinstance(step, PutOp) and None in (step.value, step.lease) and name_of(step.key) not in self.store.values:
             raise CommandRejected(CommandFailure.NO_SUCH_KEY)
 
     def check_lease(self, step: Step) -> None:
-        """See that the lease of what a step writes is there.
+        """Check that the lease of a put exists.
 
-        :raises CommandRejected: it is not.
+        :raises CommandRejected: the lease does not exist.
         """
         if isinstance(step, PutOp) and step.lease and step.lease not in self.store.held:
             raise CommandRejected(CommandFailure.NO_SUCH_LEASE)
 
     def check_read(self, step: Step) -> None:
-        """See that what a step looks at is known.
+        """Check that the revision of a range read is available.
 
-        :raises CommandRejected: it is not, or not yet.
+        :raises CommandRejected: the revision is compacted or in the future.
         """
         if isinstance(step, RangeOp) and step.revision > self.store.revision:
             raise CommandRejected(CommandFailure.IN_FUTURE)
         if isinstance(step, RangeOp) and step.revision and step.revision < self.store.compacted:
             raise CommandRejected(CommandFailure.COMPACTED)
 
-    def _do(self, chosen: _Chosen, begin: int, end: int) -> tuple[OpResponse, ...]:
-        done, place = [], begin
-        while place < end:
-            step, before = chosen.steps[place], self.store.history.end
-            place += 1
+    def _do(self, chosen: _Selection, begin: int, end: int) -> tuple[OpResponse, ...]:
+        done, offset = [], begin
+        while offset < end:
+            step, before = chosen.steps[offset], self.store.history.end
+            offset += 1
             if isinstance(step, Txn):
-                steps = self._do(chosen, *chosen.branch(place - 1))
+                steps = self._do(chosen, *chosen.branch(offset - 1))
                 count = self.store.history.end - before
-                done.append(OpResponse(before, self.store.revision, count, chosen.held[place - 1], steps))
-                place += step.then + step.otherwise
+                done.append(OpResponse(before, self.store.revision, count, chosen.held[offset - 1], steps))
+                offset += step.then + step.otherwise
             else:
                 count = self._change(step)
                 done.append(OpResponse(before, self.store.revision, count))
         return tuple(done)
 
     def _change(self, step: Step) -> int:
-        """Do a step that is no choice; how many keys it has changed."""
+        """Execute an operation other than a ``Txn``, and return the number of keys that it changed."""
         if isinstance(step, PutOp):
             self._set(step)
             return 1
@@ -176,7 +177,7 @@ class CommandExecutor:
         self.store.revision = self.revision
 
     def remove(self, names: Sequence[str]) -> int:
-        """Delete keys that are there; how many they are."""
+        """Delete existing keys and return their number."""
         for name in names:
             self.store.delete(name, self.seq, self.revision)
         if names:
@@ -184,7 +185,7 @@ class CommandExecutor:
         return len(names)
 
     def compact(self, command: Compact) -> None:
-        """Have nobody read what was before."""
+        """Make the revisions before the command's revision unreadable."""
         if command.revision > self.store.revision:
             raise CommandRejected(CommandFailure.IN_FUTURE)
         if command.revision <= self.store.compacted_at:
@@ -194,20 +195,20 @@ class CommandExecutor:
     # --- leases -----------------------------------------------------------------------------------
 
     def grant(self, command: GrantLease) -> None:
-        """Begin one."""
+        """Create a lease."""
         if command.lease in self.store.held:
             raise CommandRejected(CommandFailure.LEASE_EXISTS)
         self.store.held[command.lease] = set()
         self.store.leases.put(str(command.lease), command.ttl_s)
 
     def revoke(self, command: RevokeLease) -> None:
-        """End one, and delete its keys."""
+        """End a lease and delete its keys."""
         if command.lease not in self.store.held:
             raise CommandRejected(CommandFailure.NO_SUCH_LEASE)
         self._end(command.lease)
 
     def expire(self, command: ExpireLeases) -> None:
-        """End those that are still there, if the master that says so has ordered it."""
+        """End the listed leases that still exist, unless the command comes from the master of another epoch."""
         for lease in command.leases if command.epoch == self.epoch else ():
             if lease in self.store.held:
                 self._end(lease)
@@ -220,32 +221,32 @@ class CommandExecutor:
 
 
 @attrs.frozen
-class _Chosen:
-    """The steps of a transaction, and of which choices all compares hold."""
+class _Selection:
+    """The operations of a transaction, and for each ``Txn`` among them whether all its comparisons hold."""
 
     steps: Sequence[Step]
     held: Sequence[bool]
 
-    def branch(self, place: int) -> tuple[int, int]:
-        """Where the steps begin and end that a choice has led to."""
-        step = self.steps[place]
+    def branch(self, offset: int) -> tuple[int, int]:
+        """Return the start and end offsets of the branch that the ``Txn`` at ``offset`` selected."""
+        step = self.steps[offset]
         assert isinstance(step, Txn)
-        middle = place + 1 + step.then
-        return (place + 1, middle) if self.held[place] else (middle, middle + step.otherwise)
+        middle = offset + 1 + step.then
+        return (offset + 1, middle) if self.held[offset] else (middle, middle + step.otherwise)
 
-    def places(self, begin: int, end: int) -> Iterable[int]:
-        """Those of all steps that are to be done."""
-        place = begin
-        while place < end:
-            step = self.steps[place]
-            yield place
-            place += 1
+    def offsets(self, begin: int, end: int) -> Iterable[int]:
+        """Yield the offsets of all operations to execute."""
+        offset = begin
+        while offset < end:
+            step = self.steps[offset]
+            yield offset
+            offset += 1
             if isinstance(step, Txn):
-                yield from self.places(*self.branch(place - 1))
-                place += step.then + step.otherwise
+                yield from self.offsets(*self.branch(offset - 1))
+                offset += step.then + step.otherwise
 
 
-_PERFORM: Final[Mapping[type, Callable[[CommandExecutor, Any], OpResponse | None]]] = {
+_HANDLERS: Final[Mapping[type, Callable[[CommandExecutor, Any], OpResponse | None]]] = {
     PutOp: CommandExecutor.step,
     DeleteRangeOp: CommandExecutor.step,
     TxnCommand: CommandExecutor.transact,

@@ -1,7 +1,7 @@
-"""The latest changes of a key-value store, each with what was there before.
+"""The key history: the latest key events of a key-value store, each with the key's previous value.
 
-Watches begin in the past with them, and a store is read as it was.  How many are kept follows from the log, so it is
-the same on every node.
+It lets watches start in the past and reads use an earlier revision. Its length depends only on the log, so it is the
+same on every node.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from zope.interface import implementer
 from txvbcast.interfaces import IScannableRows, ITable
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
-#: Changes that are kept, at least; and bytes of keys and values, at most.
+#: The history keeps at least ``CHANGES`` events, unless their keys and values exceed ``BYTES_MAX``.
 CHANGES: Final = 100_000
 BYTES_MAX: Final = 64 << 20
-#: A part is full with so many changes, or bytes. It goes to disk in one go, so it has less than twice as many.
+#: A part is full at this many events or bytes. It is written in one step, so it is kept below twice this size.
 PART_CHANGES: Final = 256
 PART_BYTES: Final = 80 << 10
-#: What a change counts besides its payload.
+#: Bytes counted for each event in addition to its payload.
 CHANGE_BYTES: Final = 64
 
 
@@ -36,8 +36,8 @@ class HistoryPart(msgspec.Struct, array_like=True):
     The columns of a finished part are tuples, because the garbage collector stops tracking a tuple that holds only
     untracked objects. With lists, every full collection would spend about 7 ms on a full history.
 
-    :ivar first: how many changes had ever been before them.
-    :ivar size_bytes: what they count.
+    :ivar first: the history position of the first event.
+    :ivar size_bytes: the size of the events, as counted towards the limits.
     """
 
     first: int
@@ -48,34 +48,34 @@ class HistoryPart(msgspec.Struct, array_like=True):
 
     @property
     def end(self) -> int:
-        """How many there had been with them."""
+        """The history position after this part."""
         return self.first + len(self.names)
 
     @property
     def is_full(self) -> bool:
-        """Whether the next entry's changes begin another part."""
+        """Whether the next entry's events start a new part."""
         return len(self.names) >= PART_CHANGES or bool(self.names) and self.size_bytes >= PART_BYTES
 
     def copy(self) -> HistoryPart:
         """Return a finished copy, which does not grow with this part."""
-        return self._some(0, len(self.names), self.size_bytes)
+        return self._slice(0, len(self.names), self.size_bytes)
 
-    def divided(self) -> list[HistoryPart]:
-        """The same in parts that are all full, but not much more, unless single changes are."""
+    def split(self) -> list[HistoryPart]:
+        """Split this part into finished parts that are full but not much larger, unless single events are."""
         size = len(self.names)
         count = min(size, max(size // PART_CHANGES, self.size_bytes // PART_BYTES))
         if count <= 1:
             return [self.copy()]
-        places = [size * number // count for number in range(count + 1)]
-        return [self._some(begin, end, self.size_bytes // count) for begin, end in pairwise(places)]
+        offsets = [size * number // count for number in range(count + 1)]
+        return [self._slice(begin, end, self.size_bytes // count) for begin, end in pairwise(offsets)]
 
-    def _some(self, begin: int, end: int, size_bytes: int) -> HistoryPart:
+    def _slice(self, begin: int, end: int, size_bytes: int) -> HistoryPart:
         names, after, before = self.names[begin:end], self.after[begin:end], self.before[begin:end]
         return HistoryPart(self.first + begin, tuple(names), tuple(after), tuple(before), size_bytes)
 
-    def since(self, place: int) -> Iterator[KeyEvent]:
-        """Those from ``place`` on."""
-        begin = max(0, place - self.first)
+    def since(self, position: int) -> Iterator[KeyEvent]:
+        """Return this part's events from ``position`` on."""
+        begin = max(0, position - self.first)
         return map(KeyEvent, self.names[begin:], self.after[begin:], self.before[begin:])
 
 
@@ -88,7 +88,10 @@ class OpenPart(HistoryPart):
 
 
 class _OnDisk(msgspec.Struct, array_like=True):
-    """A part in a state.  None in ``after``: what the key held before its next change, or holds now."""
+    """A history part as stored in a snapshot.
+
+    None in ``after`` stands for the value that the key held before its next event, or holds now.
+    """
 
     first: int
     names: Sequence[str]
@@ -97,10 +100,10 @@ class _OnDisk(msgspec.Struct, array_like=True):
     size_bytes: int
 
 
-def _handed_over(
+def _snapshot_rows(
     parts: dict[str, HistoryPart | None], is_brief: bool
 ) -> Iterator[tuple[str, HistoryPart | _OnDisk | None]]:
-    """The oldest first: each is let go of about when the history drops it."""
+    """Yield the parts as snapshot rows, oldest first, so that each is freed about when the history drops it."""
     for name in list(parts):
         part = parts.pop(name)
         if part is None or not is_brief:
@@ -119,15 +122,15 @@ _first = attrgetter("first")
 @implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
 class KeyHistory:
-    """All parts that are kept, the last of which grows.
+    """The retained key events, in parts. New events are appended to the last part.
 
-    Changes are numbered, from 0: a **place** is how many there had been before.
+    Events are numbered from 0: an event's **position** is the number of events before it.
 
-    :ivar is_brief: whether states may leave out values that follow from the rest.
+    :ivar is_brief: whether snapshots may omit values that can be derived from the rest.
     :ivar origin: the position at which the history was last restarted, or 0.
     """
 
-    row_type = msgspec.Raw  # most parts on disk were dropped in a later state, and are not read
+    row_type = msgspec.Raw  # decoded lazily: most parts on disk were dropped by a later delta
     parts: list[HistoryPart] = attrs.field(factory=lambda: [OpenPart(0)])
     is_brief: bool = False
     origin: int = 0
@@ -136,34 +139,34 @@ class KeyHistory:
 
     @property
     def latest(self) -> OpenPart:
-        """The part that grows."""
+        """The part to which new events are appended."""
         part = self.parts[-1]
         assert isinstance(part, OpenPart)
         return part
 
     @property
     def end(self) -> int:
-        """How many changes there have ever been."""
+        """The position after the latest event."""
         return self.latest.end
 
     def begin_part(self) -> None:
-        """The latest part is full, and everything in its last entry of the log was performed."""
+        """Finish the latest part and start a new one. Call this only after an entry has been applied completely."""
         latest = self.latest
-        parts = latest.divided()
+        parts = latest.split()
         self._changed.update({str(part.first): part for part in parts})
         self.parts[-1:] = [*parts, OpenPart(latest.end)]
         self._size_bytes += sum([part.size_bytes for part in parts])
         self._drop()
 
     def _drop(self) -> None:
-        """Let go of whole entries that need not be kept; the latest stays, since it says how far what is gone went."""
+        """Drop the oldest entries that exceed the limits. The latest finished part stays, to mark what was dropped."""
         size_bytes, gone = self._size_bytes, 0
-        for place, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
+        for position, (part, following) in enumerate(pairwise(islice(self.parts, len(self.parts) - 1)), 1):
             if size_bytes <= BYTES_MAX and self.end - following.first < CHANGES:
                 break
             size_bytes -= part.size_bytes
             if following.after[0].version != part.after[-1].version:
-                gone, self._size_bytes = place, size_bytes
+                gone, self._size_bytes = position, size_bytes
         self._changed.update(dict.fromkeys([str(part.first) for part in self.parts[:gone]]))
         del self.parts[:gone]
 
@@ -174,82 +177,82 @@ class KeyHistory:
         self._changed[str(self.origin)] = HistoryPart(self.origin, (), (), ())  # snapshots must keep the position
         self.parts, self._size_bytes = [OpenPart(self.origin)], 0
 
-    # --- looking back ---------------------------------------------------------------------
+    # --- reading --------------------------------------------------------------------------
 
     @property
     def begin(self) -> int:
-        """The first place at which is known what was there."""
+        """The earliest position at which the store's content is still known."""
         return self.parts[0].first
 
     @property
     def dropped(self) -> int:
-        """The revision of the latest change that is not kept; 0: all are."""
+        """The revision of the latest dropped event, or 0 if none was dropped."""
         oldest = self.parts[0]
         return oldest.after[0].modified - 1 if oldest.first > self.origin and oldest.names else 0
 
-    def since(self, place: int) -> Iterator[KeyEvent]:
-        """All changes that are kept, from ``place`` on, in their order; none that come later."""
-        begin = max(0, bisect_right(self.parts, place, key=_first) - 1)
+    def since(self, position: int) -> Iterator[KeyEvent]:
+        """Yield the retained events from ``position`` on, in order. Parts that are started later are not included."""
+        begin = max(0, bisect_right(self.parts, position, key=_first) - 1)
         for part in self.parts[begin:]:
-            yield from part.since(place)
+            yield from part.since(position)
 
     def position_after(self, revision: int) -> int:
-        """How many changes there had been when the store had that revision."""
-        return self._place_behind(revision, _modified)
+        """Return the history position at which the store had ``revision``."""
+        return self._position_after(revision, _modified)
 
     def position_after_entry(self, seq: int) -> int:
-        """How many there had been with those of that entry of the log."""
-        return self._place_behind(seq, _version)
+        """Return the history position after the events of log entry ``seq``."""
+        return self._position_after(seq, _version)
 
     @property
     def last_seq(self) -> int:
-        """The entry of the log with the latest change; 0: there was none."""
+        """The seq of the log entry with the latest event, or 0 if there is none."""
         return next((part.after[-1].version for part in reversed(self.parts) if part.after), 0)
 
     def entries(self, seq: int) -> Iterator[tuple[int, list[KeyEvent]]]:
-        """The changes that are kept of each entry of the log behind ``seq``, with its seq."""
+        """Yield the seq and the retained events of each log entry after ``seq``."""
         changes = self.since(self.position_after_entry(seq))
         for found, group in groupby(changes, key=lambda change: change.after.version):
             yield found, list(group)
 
-    def _place_behind(self, number: int, number_of: Callable[[StoredValue], int]) -> int:
+    def _position_after(self, number: int, number_of: Callable[[StoredValue], int]) -> int:
         for part in reversed(self.parts):
             begin = bisect_right(part.after, number, key=number_of)
             if begin:
                 return part.first + begin
         return self.parts[0].first
 
-    def undone(self, place: int) -> dict[str, StoredValue | None]:
-        """What every key that was changed since ``place`` held there."""
+    def undone(self, position: int) -> dict[str, StoredValue | None]:
+        """Return the value at ``position`` of every key that has changed since then."""
         found: dict[str, StoredValue | None] = {}
         for part in reversed(self.parts):
-            begin = max(0, place - part.first)
+            begin = max(0, position - part.first)
             found.update(zip(reversed(part.names[begin:]), reversed(part.before[begin:]), strict=True))
-            if part.first <= place:
+            if part.first <= position:
                 break
         return found
 
-    # --- on disk ------------------------------------------------------------------------------
+    # --- snapshots ----------------------------------------------------------------------------
 
     @property
     def all_rows_changed(self) -> bool:
-        """Whether :meth:`changed_rows` would give every part."""
+        """Whether :meth:`changed_rows` would return every part."""
         return str(self.begin) in self._changed
 
     def changed_rows(self) -> Iterator[tuple[str, Any]]:
-        """The parts that have grown since the last call."""
+        """Return the parts that have changed since the last call."""
         changed, self._changed = self._changed, {}
         part = self.latest
-        if part.names or part.size_bytes:  # entries count that have changed nothing
+        if part.names or part.size_bytes:  # entries that changed no key also count towards the size
             changed[str(part.first)] = part.copy()
-        return _handed_over(changed, self.is_brief)
+        return _snapshot_rows(changed, self.is_brief)
 
     def all_rows(self) -> Iterator[tuple[str, HistoryPart]]:
         """Return all parts as they are now."""
         return ((str(part.first), part) for part in [*self.parts[:-1], self.latest.copy()])
 
     def restore_rows(self, rows: Mapping[str, msgspec.Raw], seq: int) -> None:
-        """Go on with these parts, once :meth:`complete` was called."""
+        """Replace the history with the parts from a snapshot. :meth:`complete` must be called before it is used."""
         parts = [OpenPart(*astuple(_decode(row))) for row in rows.values()]
         self.parts = sorted(parts, key=_first) or [OpenPart(0)]
         if self.latest.is_full:  # an empty part is not on disk
@@ -257,15 +260,15 @@ class KeyHistory:
         self._changed, self._size_bytes = {}, sum([part.size_bytes for part in self.parts[:-1]])
 
     def complete(self, values: Mapping[str, StoredValue]) -> None:
-        """Fill in what a state has left out.
+        """Fill in the values that the snapshot omitted.
 
-        :param values: what the keys hold behind the last change.
+        :param values: the values of all keys after the last event.
         """
         later: dict[str, StoredValue | None] = {}
         for part in reversed(self.parts):
             assert isinstance(part, OpenPart)  # as restore_rows() left it
             after = part.after
-            for place, name in reversed(list(enumerate(part.names))):
-                after[place] = after[place] or later.get(name) or values[name]
-                later[name] = part.before[place]
+            for position, name in reversed(list(enumerate(part.names))):
+                after[position] = after[position] or later.get(name) or values[name]
+                later[name] = part.before[position]
         self.parts[:-1] = [part.copy() for part in self.parts[:-1]]

@@ -1,17 +1,14 @@
-"""The built-in key-value store: a resource manager that checks at the time of performing.
+"""The built-in key-value store: a resource manager that checks conditions when a transaction is applied.
 
-Every key holds a value and a **version**, the seq of the log entry that last wrote it.
-A key that is not there has version 0.  Transactions of one entry (one flight) share their
-seq, so two writes of one key in the same entry leave the same version: a version names the
-entry that wrote, and the later write of that entry is the one that stays.  ``if_version``
-compares with the version as it is when the transaction is performed, in log order; whether
-it matched is part of the *result* (:class:`KvResult`), never an exception, because a
-transaction in the log takes its place whatever it does.
+Every key has a value and a **version**, which is the seq of the log entry that last wrote it. A missing key has version
+0. The transactions of one entry (one flight) share a seq, so two writes to a key in the same entry produce the same
+version, and the later write wins. ``if_version`` is compared with the key's version when the transaction is applied, in
+log order. A mismatch is reported in the *result* (:class:`KvResult`) and never as an exception, because a committed
+transaction keeps its position in the log whatever its effect.
 
-In the voted modes a node also checks ``if_version`` when it is asked, and reserves the key
-until the decision, so that of two transactions under way on one key the later asked is
-refused.  Mode ``broadcast`` asks nobody and heeds no reservation: where both modes write a
-key, the check at the time of performing decides.
+In the voted modes (``2pc`` and ``3pc``), a node also checks ``if_version`` when it votes, and reserves the key until
+the decision, so that the later of two outstanding transactions on a key is refused. Mode ``broadcast`` has no vote and
+ignores reservations: if both modes write a key, the check at apply time decides.
 """
 
 from __future__ import annotations
@@ -35,7 +32,7 @@ from txvbcast.interfaces import (
     Run,
     Tx,
 )
-from txvbcast.kv.executor import perform
+from txvbcast.kv.executor import execute
 from txvbcast.kv.history import CHANGE_BYTES
 from txvbcast.kv.store import KvStore
 from txvbcast.wire import kv
@@ -52,13 +49,13 @@ _MALFORMED = "the payload is not an operation of the key-value store"
     IBatchResourceManager, IIncrementalResourceManager, ILevelManager, IRevisionedResourceManager, IScannableRows
 )
 class KeyValueManager:
-    """Keys and values in memory, rebuilt from the state on disk and the log when the node starts.
+    """The in-memory key-value store, rebuilt from the snapshot and the log when the node starts.
 
-    :ivar applied_seq: 0, or the seq of the state that it was restored from.
+    :ivar applied_seq: the seq of the snapshot that the store was restored from, or 0.
     """
 
     row_type = StoredValue
-    #: For those that hold only the manager and not this module.
+    #: For callers that have the manager but do not import the wire module.
     put_payload = staticmethod(kv.put_payload)
     delete_payload = staticmethod(kv.delete_payload)
     decode_result = staticmethod(kv.decode_result)
@@ -74,41 +71,41 @@ class KeyValueManager:
     # --- reading ---
 
     def get(self, key: str) -> tuple[bytes, int] | None:
-        """Value and version of ``key``, or None."""
+        """Return the value and version of ``key``, or None if it does not exist."""
         found = self.store.values.get(self.store.name(key))
         return None if found is None else (found.value, found.version)
 
     def items(
         self, prefix: str = "", after: str = "", count_max: int | None = None
     ) -> Iterator[tuple[str, bytes, int]]:
-        """Key, value and version of the keys that start with ``prefix``, in the order of the keys, as they are now.
+        """Return the key, value and version of each key that starts with ``prefix``, in key order.
 
-        Keys that are no text are left out.
+        The result is unaffected by later writes. Keys that are not valid UTF-8 are omitted.
 
-        :param after: leave out the keys up to this one.
-        :param count_max: the first so many, instead of all.
+        :param after: omit the keys up to and including this one.
+        :param count_max: the maximum number of keys to return, or None for all.
         """
         found = self.store.texts(prefix, after)
         return islice(((text, value.value, value.version) for text, value in found), count_max)
 
     def sort_keys(self) -> Iterator[None]:
-        """Put the keys in order, a part at each step: what is left of that :meth:`items` does in one go."""
+        """Sort the keys in steps. Otherwise :meth:`items` does the remaining sorting in a single call."""
         return self.store.order.sort_keys()
 
     def look(self, transaction: TxnCommand) -> CommandResult:
-        """What a transaction that changes nothing would lead to now."""
-        return perform(self.store, transaction, 0, 0)
+        """Evaluate a read-only transaction against the current data."""
+        return execute(self.store, transaction, 0, 0)
 
     def lease_times(self) -> Mapping[int, int]:
-        """The full time of each lease, in seconds, by its id."""
+        """Return the TTL of each lease in seconds, by lease ID."""
         return {int(lease): full_s for lease, full_s in self.store.leases.now.items()}
 
     def lease_count(self) -> int:
-        """How many leases there are."""
+        """Return the number of leases."""
         return len(self.store.held)
 
     def keys_of(self, lease: int) -> Collection[str]:
-        """The names of the keys that go with a lease."""
+        """Return the names of the keys that are attached to a lease."""
         return self.store.held.get(lease, ())
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
@@ -119,11 +116,11 @@ class KeyValueManager:
     # --- IResourceManager ---
 
     def prepare(self, tx: Tx) -> PrepareAnswer:
-        """Refuse what ``if_version`` forbids now and what another prepared transaction reserved; else reserve."""
+        """Reserve the key, or refuse if ``if_version`` does not match or another prepared transaction holds it."""
         return self._vote(tx.payload, (tx.flight, tx.index))
 
     def prepare_many(self, run: Run) -> list[PrepareAnswer]:
-        """The answers are as those of :meth:`prepare`."""
+        """Vote on each transaction of a run, as :meth:`prepare` does."""
         vote, flight = self._vote, run.flight
         return [vote(payload, (flight, index)) for payload, index in zip(run.payloads, run.indices, strict=True)]
 
@@ -132,7 +129,7 @@ class KeyValueManager:
         if operation is None:
             return Refused(_MALFORMED)
         if not isinstance(operation, (Put, Delete)):
-            return True  # it is decided when it is performed
+            return True  # decided when it is applied
         key = operation.key
         if self._reserved.get(key, holder) != holder:
             return Refused(f"key {key!r} is reserved by transaction {self._reserved[key][0]}, which is not decided yet")
@@ -145,12 +142,12 @@ class KeyValueManager:
         return True
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform ``tx``; the result is a :class:`~txvbcast.wire.kv.KvResult`."""
+        """Apply ``tx`` and return an encoded :class:`~txvbcast.wire.kv.KvResult`."""
         self._release(tx.flight, tx.index)
         return self._perform((tx.payload,), tx.seq, 0)[0]
 
     def commit_many(self, run: Run) -> list[bytes]:
-        """Perform a run of transactions; the results are as those of :meth:`commit`."""
+        """Apply a run of transactions and return one result for each, as :meth:`commit` does."""
         if self._reservations:
             for index in run.indices:
                 self._release(run.flight, index)
@@ -161,17 +158,19 @@ class KeyValueManager:
         values, part, revision = store.values, store.history.latest, store.revision
         unchanged_up_to, hidden = store.changes.period.since, store.changes.period.hidden
         names, after, before = part.names, part.after, part.before
-        unchanged: dict[str, StoredValue | None] = {}  # until now
+        unchanged: dict[str, StoredValue | None] = {}  # the previous rows of keys that become dirty
         listings = [listing.before for listing in store.listings] if store.listings else ()
         added = replaced_bytes = 0
         results: list[bytes] = []
-        alike: dict[int, bytes] = {}  # results of puts, by the version found: most are the same, and share one object
+        shared_results: dict[
+            int, bytes
+        ] = {}  # results of puts by previous version, so that equal results share one object
         for operation in decode_operations(payloads):
             if type(operation) is not Put:
                 store.revision = revision
                 store.order.added += added  # the operation may read a key range
                 added = 0
-                results.append(self._perform_other(operation, seq, epoch))
+                results.append(self._apply_other(operation, seq, epoch))
                 revision = store.revision
                 continue
             name = operation.key
@@ -183,11 +182,11 @@ class KeyValueManager:
                 results.append(encode_result(False, found, found, reason))
                 continue
             if listings:
-                for shown in listings:
-                    shown.setdefault(name, row)
+                for previous_rows in listings:
+                    previous_rows.setdefault(name, row)
             if found <= unchanged_up_to and name not in hidden:
                 unchanged[name] = row
-            # As Store.write does it, which would take half as long again: most transactions are of this kind.
+            # KvStore.write, inlined: most transactions are plain puts, and the call would take 50% longer.
             if not revision:
                 added += row is None
                 value = StoredValue(operation.value, seq)
@@ -200,26 +199,26 @@ class KeyValueManager:
                 value = StoredValue(operation.value, seq, row.created or row.version, revision, row.count + 1)
                 replaced_bytes += len(row.value)
                 if row.lease:
-                    store.let_go(name, row)
+                    store.detach_lease(name, row)
             values[name] = value
             if revision:
                 names.append(name)
                 after.append(value)
                 before.append(row)
-            result = alike.get(found)
+            result = shared_results.get(found)
             if result is None:
-                result = alike[found] = encode_result(True, seq, found)
+                result = shared_results[found] = encode_result(True, seq, found)
             results.append(result)
         if unchanged:
             store.changes.note(unchanged)
         store.revision = revision
         store.order.added += added
-        store.on_performed(seq, sum(map(len, payloads)) + replaced_bytes + CHANGE_BYTES * len(payloads))
+        store.on_applied(seq, sum(map(len, payloads)) + replaced_bytes + CHANGE_BYTES * len(payloads))
         self._notify()
         return results
 
-    def _perform_other(self, operation: Operation | Command | None, seq: int, epoch: int) -> bytes:
-        """What is not a put."""
+    def _apply_other(self, operation: Operation | Command | None, seq: int, epoch: int) -> bytes:
+        """Apply any operation other than a plain put."""
         if isinstance(operation, Delete):
             found = self.store.version(operation.key)
             reason = mismatch(operation.key, operation.if_version, found)
@@ -230,18 +229,18 @@ class KeyValueManager:
             return encode_result(True, 0, found)
         if operation is None or isinstance(operation, Put) or not self.store.revision:
             return encode_result(False, 0, 0, _MALFORMED)
-        return encode_outcome(perform(self.store, operation, seq, epoch))
+        return encode_outcome(execute(self.store, operation, seq, epoch))
 
     def abort(self, tx: Tx) -> None:
-        """Let go of the key that ``prepare`` reserved."""
+        """Release the key that ``prepare`` reserved."""
         self._release(tx.flight, tx.index)
 
     def snapshot(self) -> bytes:
-        """All keys, values and versions; equal states give equal bytes.  Reservations are this node's own."""
+        """Encode all keys, values and versions deterministically. Reservations are local and are not included."""
         return kv.encode_snapshot(tuple(self.items()))
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Replace everything by ``state``, taken at ``seq``; reservations stay until they are decided.
+        """Replace all data with the snapshot ``state``, taken at ``seq``. Reservations stay until they are decided.
 
         :raises ValueError: ``state`` is not a snapshot of a key-value store; nothing is changed.
         """
@@ -256,25 +255,25 @@ class KeyValueManager:
 
     @property
     def all_rows_changed(self) -> bool:
-        """Whether :meth:`changed_rows` would give every key."""
+        """Whether :meth:`changed_rows` would return every key."""
         return self.store.changes.are_all
 
     def changed_rows(self) -> Iterator[tuple[str, StoredValue | None] | None]:
-        """The keys that were written since the last call."""
-        return self.store.changes.take(self.store.performed)
+        """Return the keys that were written since the last call, with their rows."""
+        return self.store.changes.take(self.store.last_applied)
 
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return all keys as they are now."""
         return self.store.all_rows()
 
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
-        """Replace everything by ``rows``; reservations stay until they are decided."""
+        """Replace all data with ``rows``. Reservations stay until they are decided."""
         self.store.restore_rows(rows, seq)
         self.applied_seq = seq
         self._notify()
 
     def on_level(self, level: int, seq: int) -> None:
-        """Changes are counted, and kept briefly on disk, once every member does so."""
+        """Enable revisions and the brief history format, each once every member supports it."""
         if level >= MEMBERS_LEVEL:
             self.store.begin_revisions(seq)
         if level >= BRIEF_HISTORY_LEVEL:
@@ -285,7 +284,7 @@ class KeyValueManager:
         self.store.jump_revision(min_revision, seq)
         self._notify()
 
-    # --- inside ---
+    # --- internals ---
 
     def _notify(self) -> None:
         for listener in tuple(self._listeners):  # a listener may unsubscribe
@@ -299,12 +298,12 @@ class KeyValueManager:
 
 @implementer(IResourceManagerFactory)
 class KeyValueFactory:
-    """Makes key-value stores; has no options."""
+    """The factory of the ``kv`` plugin, which has no options."""
 
     plugin = "kv"
 
     def make(self, name: str, options: Mapping[str, object]) -> IResourceManager:
-        """A new, empty store that transactions address as ``name``.
+        """Create an empty store that transactions address as ``name``.
 
         :raises ValueError: an option was given.
         """

@@ -1,4 +1,4 @@
-"""Finds who watches a key, among many: what it takes does not grow with the number of keys and prefixes watched."""
+"""Find the watchers of a key, in a time that does not grow with the number of watched keys and prefixes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 class RangeIndex(Generic[T]):
-    """Members by the span that they watch; those of one span form a group, in the order in which they came."""
+    """Watchers indexed by key range. The watchers of one range form a group, in the order in which they were added."""
 
     def __init__(self) -> None:
         self._single: dict[bytes, dict[T, None]] = {}
@@ -22,40 +22,40 @@ class RangeIndex(Generic[T]):
         return bool(self._single or self._prefixes or self._others)
 
     def __iter__(self) -> Iterator[T]:
-        homes: list[dict[Any, dict[T, None]]] = [self._single, *self._prefixes.values(), self._others]
-        for home in homes:
-            for group in home.values():
+        buckets: list[dict[Any, dict[T, None]]] = [self._single, *self._prefixes.values(), self._others]
+        for bucket in buckets:
+            for group in bucket.values():
                 yield from group
 
-    def _home(self, span: KeyRange) -> tuple[dict[Any, dict[T, None]], object]:
-        if span.is_single:
-            return self._single, span.key
-        if span.is_prefix:
-            return self._prefixes.setdefault(len(span.key), {}), span.key
-        return self._others, span
+    def _bucket(self, key_range: KeyRange) -> tuple[dict[Any, dict[T, None]], object]:
+        if key_range.is_single:
+            return self._single, key_range.key
+        if key_range.is_prefix:
+            return self._prefixes.setdefault(len(key_range.key), {}), key_range.key
+        return self._others, key_range
 
-    def add(self, span: KeyRange, member: T) -> None:
-        """It watches that span."""
-        groups, place = self._home(span)
-        groups.setdefault(place, {})[member] = None
+    def add(self, key_range: KeyRange, watcher: T) -> None:
+        """Add a watcher of a key range."""
+        groups, group_key = self._bucket(key_range)
+        groups.setdefault(group_key, {})[watcher] = None
 
-    def remove(self, span: KeyRange, member: T) -> None:
-        """It does no more."""
-        groups, place = self._home(span)
-        groups[place].pop(member, None)
-        if not groups[place]:
-            del groups[place]
-        if not groups and groups is self._prefixes.get(len(span.key)):
-            del self._prefixes[len(span.key)]
+    def remove(self, key_range: KeyRange, watcher: T) -> None:
+        """Remove a watcher of a key range."""
+        groups, group_key = self._bucket(key_range)
+        groups[group_key].pop(watcher, None)
+        if not groups[group_key]:
+            del groups[group_key]
+        if not groups and groups is self._prefixes.get(len(key_range.key)):
+            del self._prefixes[len(key_range.key)]
 
     def groups(self, key: bytes) -> Iterator[dict[T, None]]:
-        """All groups that watch ``key``."""
+        """Yield every group whose range contains ``key``."""
         if key in self._single:
             yield self._single[key]
         for length, prefixes in self._prefixes.items():
             found = prefixes.get(key[:length])
             if found is not None:
                 yield found
-        for span, group in self._others.items():
-            if span.has(key):
+        for key_range, group in self._others.items():
+            if key_range.has(key):
                 yield group

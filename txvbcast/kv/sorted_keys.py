@@ -1,7 +1,7 @@
-"""The keys of a store in their order, without ever sorting many of them in one go.
+"""Keep a store's keys in order, without ever sorting many of them in one step.
 
-Keys that are new are only counted.  A listing sorts them in runs of some thousands, and merges the runs as far
-as somebody reads.  No run changes once it is made, so a listing that has begun goes on whatever is written.
+New keys are only counted. A listing sorts them into runs of a few thousand, and merges the runs lazily as it is read.
+Runs are immutable, so a listing in progress is unaffected by later writes.
 """
 
 from __future__ import annotations
@@ -11,34 +11,34 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Any, Final
 
-#: Keys that are sorted in one go: some milliseconds.
+#: Number of keys sorted per step, which takes a few milliseconds.
 RUN_KEYS: Final = 8192
-#: So far each run is looked ahead when runs are merged.
+#: Number of keys read ahead in each run during a merge.
 AHEAD_KEYS: Final = 64
 
 
 class SortedKeys:
-    """Of a dictionary.
+    """A lazily sorted view of a dictionary's keys.
 
-    :param keys: the dictionary, which yields its latest key last.
+    :param keys: the dictionary, which must yield its newest key last.
     """
 
     def __init__(self, keys: dict[str, Any]) -> None:
         self._keys = keys
         self._runs: list[list[str]] = []
         self._unsorted: list[str] = []
-        self.added = len(keys)  #: how many keys have come since they were looked at last
+        self.added = len(keys)  #: the number of keys added since the last sort
 
     def sort_keys(self) -> Iterator[None]:
-        """Sort what is new, one run at each step, until no more than a run is left."""
-        if sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS:  # many are gone: listings pass over them
+        """Sort the new keys, one run per step, until at most one run's worth remains unsorted."""
+        if sum(map(len, self._runs)) > 1.25 * len(self._keys) + RUN_KEYS:  # drop the many deleted keys
             self._runs, self._unsorted, self.added = [], [], len(self._keys)
         while self.added + len(self._unsorted) > RUN_KEYS:
             self._sort()
             yield
 
     def _sort(self) -> None:
-        """Make a run of what is new, or add it to the last run if that has room."""
+        """Sort new keys into a new run, or into the last run if they fit."""
         self._unsorted += islice(reversed(self._keys), self.added)
         self.added = 0
         some = self._unsorted[-RUN_KEYS:]
@@ -48,7 +48,9 @@ class SortedKeys:
         self._runs.append(sorted(some))
 
     def between(self, low: str, high: str | None, after: str, ahead: int = 0) -> Iterator[str]:
-        """The keys from ``low`` on, above ``after`` and below ``high``; some may be gone, and some came since.
+        """Return the keys from ``low`` on that are above ``after`` and below ``high``, in order.
+
+        The result may include keys that have been deleted, and omits keys that are added later.
 
         :param ahead: replaces ``AHEAD_KEYS``. A lower number makes the pauses between keys shorter and more frequent.
         """
@@ -60,13 +62,13 @@ class SortedKeys:
 
 
 def _part(run: list[str], low: str, high: str | None, after: str) -> tuple[list[str], int, int]:
-    """A run, and from where to where it is wanted."""
+    """Return a run with the start and end offsets of the requested range in it."""
     begin = max(bisect_left(run, low), bisect_right(run, after))
     return run, begin, len(run) if high is None else bisect_left(run, high)
 
 
 def _merged(parts: Collection[tuple[list[str], int, int]], ahead: int) -> Iterator[str]:
-    """All of these in order, each once."""
+    """Merge ranges of runs in order, without duplicates."""
     while parts := [part for part in parts if part[1] < part[2]]:
         last = min(run[min(begin + ahead, end) - 1] for run, begin, end in parts)
         ends = [bisect_right(run, last, begin, end) for run, begin, end in parts]

@@ -1,6 +1,6 @@
-"""What the built-in key-value store holds: keys in their order, what they held before, and leases.
+"""The data of the built-in key-value store: ordered keys, the key history and leases.
 
-The resource manager in ``kv.py`` performs transactions on it; ``executor.py`` those that concern several keys.
+:mod:`txvbcast.kv.manager` applies transactions to it, and :mod:`txvbcast.kv.executor` executes multi-key commands.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ SCAN_AHEAD_KEYS: Final = 16
 
 @attrs.define(eq=False)
 class OpenListing:
-    """One that somebody still reads.
+    """A listing that is still being read.
 
-    :ivar before: what has been written since the moment that it shows, as it was then; None: it was not there.
+    :ivar before: the values, as of the listing's start, of the keys written since then. None marks a key that did not
+        exist.
     """
 
     before: dict[str, StoredValue | None] = attrs.field(factory=dict)
@@ -40,23 +41,23 @@ class OpenListing:
 @implementer(ITable, IScannableRows)
 @attrs.define(eq=False)
 class Numbers:
-    """Numbers by name, as a table on disk."""
+    """A snapshot table of named integers."""
 
     row_type = int
     now: dict[str, int] = attrs.field(factory=dict)
     _changed: dict[str, int | None] = attrs.field(factory=dict)
 
     def put(self, name: str, number: int) -> None:
-        """Give one another value."""
+        """Set the integer called ``name``."""
         self.now[name] = self._changed[name] = number
 
     def remove(self, name: str) -> None:
-        """Let one go."""
+        """Delete the integer called ``name``."""
         del self.now[name]
         self._changed[name] = None
 
     def changed_rows(self) -> dict[str, Any]:
-        """Those that were set since the last call."""
+        """Return the integers that were set or deleted since the last call."""
         changed, self._changed = self._changed, {}
         return changed
 
@@ -65,23 +66,25 @@ class Numbers:
         return iter(self.now.copy().items())
 
     def restore_rows(self, rows: dict[str, int], seq: int) -> None:
-        """Go on with these."""
+        """Replace all integers with ``rows``."""
         self.now, self._changed = rows, {}
 
 
 class KvStore:
-    """Keys by the names that ``key_names`` gives them.
+    """The keys, history and leases of a key-value store. Keys are indexed by their names from ``wire.key_names``.
 
-    :ivar revision: rises by one with each transaction that changes something; 0: the cluster's level knows of none.
-    :ivar performed: the entry of the log that was performed last.
-    :ivar leases: the full time of each in seconds, by its id as text; held: the names of the keys that go with them.
-    :ivar listings: those that are to hear of every change before it is made.
+    :ivar revision: increases by one with each transaction that changes a key; 0 while the cluster's feature level has
+        no revisions.
+    :ivar last_applied: the seq of the last applied log entry.
+    :ivar leases: the TTL of each lease in seconds, by its ID as a string.
+    :ivar held: the names of the keys attached to each lease.
+    :ivar listings: the open listings, which must receive a key's old value before it changes.
     """
 
     def __init__(self) -> None:
         self.values: dict[str, StoredValue] = {}
         self.changes = DirtyKeys(self.values)
-        self.performed = 0
+        self.last_applied = 0
         self.order = SortedKeys(self.values)
         self.history = KeyHistory()
         self.revision = 0
@@ -92,14 +95,14 @@ class KvStore:
 
     @property
     def tables(self) -> Mapping[str, Any]:
-        """What goes to disk besides the keys."""
+        """The tables that a snapshot holds in addition to the keys."""
         return {"history": self.history, "leases": self.leases, "counters": self._counters}
 
     def restore_rows(self, rows: dict[str, StoredValue], seq: int) -> None:
-        """Replace the keys by those as of ``seq``; the tables are restored by then."""
-        self.values, self.changes, self.performed = rows, DirtyKeys(rows, seq), seq
+        """Replace the keys with those as of ``seq``. The tables must have been restored first."""
+        self.values, self.changes, self.last_applied = rows, DirtyKeys(rows, seq), seq
         self.order = SortedKeys(rows)
-        self.listings.clear()  # they go on with what was
+        self.listings.clear()  # open listings continue with the old data
         self.revision = self._counters.now.get("revision", 0)
         self.history.is_brief = "brief" in self._counters.now
         self.history.origin = self._counters.now.get("history_origin", 0)
@@ -112,7 +115,7 @@ class KvStore:
     # --- writing ------------------------------------------------------------------------------
 
     def begin_revisions(self, revision: int) -> None:
-        """From now on changes are counted, and keys may be any bytes."""
+        """Start counting revisions at ``revision``, and allow arbitrary bytes as keys. Later calls have no effect."""
         if self.revision:
             return
         self.revision = revision
@@ -127,12 +130,12 @@ class KvStore:
             self.order.added += 1
 
     def begin_brief_history(self) -> None:
-        """From now on every member reads states that leave out what follows from the rest."""
+        """Let snapshots omit history values that can be derived, now that every member can read that format."""
         self.history.is_brief = True
         self._counters.put("brief", 1)
 
     def compact(self, revision: int) -> None:
-        """Nobody is to read an earlier one."""
+        """Make the revisions before ``revision`` unreadable."""
         self._counters.put("compacted", revision)
 
     def jump_revision(self, min_revision: int, seq: int) -> None:
@@ -146,35 +149,35 @@ class KvStore:
         self._counters.put("jump_seq", seq)
 
     def write(self, name: str, content: bytes, lease: int, seq: int, revision: int) -> None:
-        """Have a key hold ``content`` as of ``revision``, and go with ``lease``."""
+        """Set a key to ``content`` at ``revision``, and attach it to ``lease`` unless that is 0."""
         row = self.values.get(name)
         if row is None:
             value = StoredValue(content, seq, revision, revision, 1, lease)
             self.order.added += 1
         else:
             value = StoredValue(content, seq, row.created or row.version, revision, row.count + 1, lease)
-            self.let_go(name, row)
+            self.detach_lease(name, row)
         if lease:
             self.held[lease].add(name)
-        self._remember(name, value, row)
+        self._record_event(name, value, row)
         self.values[name] = value
 
     def remove(self, name: str, seq: int) -> None:
-        """Delete a key that is there, as a change of its own."""
+        """Delete an existing key in a new revision."""
         if self.revision:
             self.revision += 1
         self.delete(name, seq, self.revision)
 
     def delete(self, name: str, seq: int, revision: int) -> None:
-        """Delete a key that is there."""
+        """Delete an existing key at the given revision."""
         row = self.values.pop(name)
-        self.let_go(name, row)
-        self._remember(name, StoredValue(b"", seq, 0, revision, 0), row)
+        self.detach_lease(name, row)
+        self._record_event(name, StoredValue(b"", seq, 0, revision, 0), row)
         self.changes.period.hidden.add(name)
 
-    def on_performed(self, seq: int, size_bytes: int) -> None:
-        """Transactions of that entry were performed, in which there were so many bytes."""
-        self.performed = seq
+    def on_applied(self, seq: int, size_bytes: int) -> None:
+        """Record that transactions of ``size_bytes`` from entry ``seq`` were applied."""
+        self.last_applied = seq
         if self.revision:
             self._counters.put("revision", self.revision)
             part = self.history.latest
@@ -182,8 +185,8 @@ class KvStore:
             if part.is_full:
                 self.history.begin_part()
 
-    def let_go(self, name: str, row: StoredValue) -> None:
-        """A key does not go with its lease any more."""
+    def detach_lease(self, name: str, row: StoredValue) -> None:
+        """Detach a key from its lease, if it has one."""
         if row.lease:
             self.held[row.lease].discard(name)
 
@@ -192,9 +195,9 @@ class KvStore:
         if (row is None or row.version <= period.since) and name not in period.hidden:
             self.changes.note({name: row})
 
-    def _remember(self, name: str, after: StoredValue, before: StoredValue | None) -> None:
+    def _record_event(self, name: str, after: StoredValue, before: StoredValue | None) -> None:
         self._note_change(name, before)
-        for listing in self.listings or ():  # to begin to go through a WeakSet takes long
+        for listing in self.listings or ():  # even an empty WeakSet is slow to iterate
             listing.before.setdefault(name, before)
         if not self.revision:
             return
@@ -207,16 +210,16 @@ class KvStore:
     # --- reading ------------------------------------------------------------------------------
 
     def name(self, text: str) -> str:
-        """By which the store keeps the key ``text``."""
+        """Return the name under which the store keeps the key ``text``."""
         return name_of_text(text) if self.revision else text
 
     def version(self, text: str) -> int:
-        """The seq of the entry that has written the key ``text``; 0: it is not there."""
+        """Return the seq of the entry that last wrote the key ``text``, or 0 if the key does not exist."""
         found = self.values.get(self.name(text))
         return 0 if found is None else found.version
 
     def texts(self, prefix: str, after: str) -> Iterator[tuple[str, StoredValue]]:
-        """The keys that are text and begin with ``prefix``, behind ``after``."""
+        """Return the UTF-8 keys that start with ``prefix`` and sort after ``after``, with their values."""
         if not self.revision:
             return self.listed(self.order.between(prefix, behind(prefix), after))
         end = behind(prefix)
@@ -226,39 +229,40 @@ class KvStore:
 
     @property
     def compacted_at(self) -> int:
-        """What somebody has compacted last; -1: nobody has."""
+        """The revision of the last explicit compaction, or -1 if there was none."""
         return self._counters.now.get("compacted", -1)
 
     @property
     def compacted(self) -> int:
-        """The first revision as of which the store can be read; -1: any."""
+        """The earliest revision at which the store can be read, or -1 if every revision can."""
         return max(self.compacted_at, self._counters.now.get("begun") or -1, self.history.dropped or -1)
 
     @property
     def watched_from(self) -> int:
-        """The first revision whose changes are all known."""
+        """The earliest revision from which the key history is complete."""
         begun = self._counters.now.get("begun", 0)
         unknown = max(begun, self.history.dropped)
         return max(self.compacted_at, unknown + 1 if unknown else 0)
 
     @property
     def watched_after(self) -> int:
-        """Of all entries of the log behind this one the changes are known."""
+        """The seq of the log entry after which the key history is complete."""
         history = self.history
-        place = history.position_after(self.watched_from - 1)
-        if place == history.origin:
+        position = history.position_after(self.watched_from - 1)
+        if position == history.origin:
             return self._counters.now.get("jump_seq") or self._counters.now.get("begun", 0)
-        last = next(history.since(place - 1))  # or the first that is kept: what is gone may have been in its entry, too
+        last = next(history.since(position - 1))  # or the oldest event, whose entry may be partly dropped
         return last.after.version
 
-    def between(self, key: bytes, end: bytes | None, place: int | None = None) -> Iterator[tuple[str, StoredValue]]:
-        """The keys from ``key`` to before ``end`` (None: all that follow) with what they hold, in the order of bytes.
+    def between(self, key: bytes, end: bytes | None, position: int | None = None) -> Iterator[tuple[str, StoredValue]]:
+        """Return the keys from ``key`` up to but excluding ``end``, with their values, in byte order.
 
-        They stay as they are now, whatever is written while somebody reads.
+        The result is unaffected by later writes.
 
-        :param place: as they were after so many changes.
+        :param end: None for no upper limit.
+        :param position: the history position as of which to read, or None for the current data.
         """
-        before = {} if place is None else self.history.undone(place)
+        before = {} if position is None else self.history.undone(position)
         names = self._names(key, end)
         if before:
             gone = [name for name, value in before.items() if value is not None and name not in self.values]
@@ -270,10 +274,10 @@ class KvStore:
     def listed(
         self, names: Iterable[str], before: dict[str, StoredValue | None] | None = None
     ) -> Iterator[tuple[str, StoredValue]]:
-        """What these keys hold now, or held where ``before`` says so; those that are not there are left out."""
+        """Return the existing keys among ``names`` with their current values, or with those in ``before``."""
         listing = OpenListing({} if before is None else before)
         self.listings.add(listing)
-        return _shown(self.values, listing, iter(names))
+        return _values_as_listed(self.values, listing, iter(names))
 
     def all_rows(self) -> Iterator[tuple[str, StoredValue] | None]:
         """Return all keys as they are now, in any order, without copying them. None marks a pause."""
@@ -288,12 +292,12 @@ class KvStore:
         late, names = OpenListing(), self.order.between("", None, "", SCAN_AHEAD_KEYS)
         self.listings.add(late)
         while some := [*islice(names, STEP_KEYS)]:
-            yield from _shown(self.values, late, (name for name in some if name not in early.before))
+            yield from _values_as_listed(self.values, late, (name for name in some if name not in early.before))
             yield None
         yield from ((name, value) for name, value in early.before.items() if value is not None)
 
     def _names(self, key: bytes, end: bytes | None) -> Iterator[str]:
-        """The names in a span; some keys may be gone."""
+        """Return the names in a key range, possibly including deleted keys."""
         if end == key + b"\0":
             return iter((name_of(key),))
         last = FIRST_TEXT if end is None else MARK + end.decode("latin-1")
@@ -305,14 +309,14 @@ class KvStore:
 
 
 def _bytes(text: str) -> bytes:
-    """Those of a text that is only compared with."""
+    """Encode a string that is only used for comparison, and may therefore contain surrogates."""
     return text.encode(errors="surrogatepass")
 
 
-def _shown(
+def _values_as_listed(
     values: Mapping[str, StoredValue], listing: OpenListing, names: Iterator[str]
 ) -> Iterator[tuple[str, StoredValue]]:
-    """What ``values`` held for ``names`` at the moment that the listing shows."""
+    """Yield the values that the keys ``names`` had when the listing was opened."""
     for name in names:
         found = listing.before[name] if name in listing.before else values.get(name)
         if found is not None:

@@ -1,4 +1,4 @@
-"""What came of a transaction on several keys: what was read follows from the history of the store."""
+"""The results of a multi-key transaction. Its reads are reconstructed from the key history."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ import attrs
 from txvbcast.wire.kv_operations import OpResponse, RangeOp, Step, TxnCommand
 from txvbcast.wire.kv_values import StoredValue
 
-#: Of one step that reads many keys: more are left out, and it is said that there are more.
+#: Limits for one range read. Further keys are omitted, and the result says that there are more.
 KEYS_MAX: Final = 1000
 VALUES_BYTES_MAX: Final = 4 << 20
 
 
 @attrs.frozen
 class OpResult:
-    """Of a step that was done.
+    """The result of one executed operation.
 
-    :ivar count: how many keys it has changed.
-    :ivar keys: what it has read; None: that is not known any more, because the transaction was performed long ago.
-    :ivar has_more: there were more keys than that.
+    :ivar count: the number of keys that it changed.
+    :ivar keys: the keys that it read, or None if the key history no longer reaches back to the transaction.
+    :ivar has_more: whether the range had more keys than were returned.
     """
 
     step: Step
@@ -31,10 +31,10 @@ class OpResult:
 
 
 def results(store: Any, transaction: TxnCommand, chosen: OpResponse) -> Iterator[OpResult]:
-    """Of each step that was done, in order.
+    """Yield the result of each executed operation, in order.
 
-    :param transaction: a single choice, and its steps.
-    :param chosen: what came of that choice.
+    :param transaction: a single ``Txn`` and its operations.
+    :param chosen: the response of that ``Txn``.
     """
     for step, done in zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True):
         if isinstance(step, RangeOp):
@@ -44,17 +44,20 @@ def results(store: Any, transaction: TxnCommand, chosen: OpResponse) -> Iterator
 
 
 def read(
-    store: Any, key: bytes, end: bytes | None, place: int | None
+    store: Any, key: bytes, end: bytes | None, position: int | None
 ) -> tuple[Sequence[tuple[str, StoredValue]] | None, bool]:
-    """The first keys of a span, as they were after so many changes, and whether there are more; None: forgotten."""
-    if place is not None and place < store.history.begin:
+    """Return the first keys of a range as of a history position, and whether there are more.
+
+    The keys are None if that position has been dropped from the history.
+    """
+    if position is not None and position < store.history.begin:
         return None, False
-    found = store.between(key, end, place)
+    found = store.between(key, end, position)
     return list(_first(found)), next(found, None) is not None
 
 
 def _first(found: Iterable[tuple[str, StoredValue]]) -> Iterator[tuple[str, StoredValue]]:
-    """As many as one step may show; at least one, if there is one."""
+    """Yield as many keys as one range read may return, and at least one if there is any."""
     size_bytes = 0
     for count, (name, value) in enumerate(found, start=1):
         yield name, value

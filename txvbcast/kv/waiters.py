@@ -1,4 +1,4 @@
-"""Finds out who waits for a change of some keys: what an entry of the log costs does not grow with those who do not."""
+"""Wake the clients that wait for a change to a key range. An entry's cost does not grow with unaffected waiters."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from txvbcast.kv.range_index import RangeIndex
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 
-#: After so many changes of other keys a waiter is woken, to tell its client how far it is: far fewer than are kept.
+#: A waiter is woken after this many events on other keys, to report progress well before the history drops them.
 QUIET_CHANGES: Final = 10_000
 
 
 @attrs.define(eq=False)
 class Waiter:
-    """Somebody who waits for a change in ``span``.
+    """A client that waits for a change in the key range ``span``.
 
-    :ivar seen: up to this entry of the log there is nothing for it.
-    :ivar since: how many changes there had ever been when it came.
+    :ivar seen: the seq up to which the log has no event for this waiter.
+    :ivar since: the history position at which the waiter was added.
     """
 
     span: KeyRange
@@ -31,31 +31,31 @@ class Waiter:
 
 
 class KeyWaiters:
-    """Those of one store.
+    """The waiters of one key-value store.
 
-    :param later: calls a function at the end of the present turn, when every entry is performed as a whole.
+    :param later: calls a function at the end of the current reactor turn, when no entry is partly applied.
     """
 
     def __init__(self, kv: KeyValueManager, later: Callable[[Callable[[], None]], None]) -> None:
         self._kv = kv
         self._later = later
-        self._waiters: dict[Waiter, None] = {}  # who came first is first
+        self._waiters: dict[Waiter, None] = {}  # oldest first
         self._index: RangeIndex[Waiter] = RangeIndex()
-        self._place = 0
+        self._position = 0
         self._is_due = False
         self._unsubscribe: Callable[[], None] | None = None
 
     def add(self, waiter: Waiter) -> None:
-        """Wake it once, when there is something for it, or may be."""
+        """Add a waiter, which is woken once when its range may have changed."""
         if self._unsubscribe is None:
-            self._place = self._history.end
-            self._unsubscribe = self._kv.subscribe(self._on_performed)
+            self._position = self._history.end
+            self._unsubscribe = self._kv.subscribe(self._on_applied)
         waiter.since = self._history.end
         self._waiters[waiter] = None
         self._index.add(waiter.span, waiter)
 
     def remove(self, waiter: Waiter) -> None:
-        """It does not wait any more."""
+        """Remove a waiter, if it is still waiting."""
         if waiter not in self._waiters:
             return
         del self._waiters[waiter]
@@ -68,37 +68,37 @@ class KeyWaiters:
     def _history(self) -> Any:
         return self._kv.store.history
 
-    def _on_performed(self) -> None:
+    def _on_applied(self) -> None:
         if not self._is_due:
             self._is_due = True
-            self._later(self._look)
+            self._later(self._wake_affected)
 
-    def _look(self) -> None:
+    def _wake_affected(self) -> None:
         self._is_due = False
-        begin, self._place = self._place, self._history.end
-        was_replaced = begin < self._history.begin  # this node was given the state of another one
-        concerned = dict.fromkeys(self._waiters) if was_replaced else self._concerned(begin)
+        begin, self._position = self._position, self._history.end
+        was_replaced = begin < self._history.begin  # this node has installed a snapshot
+        affected = dict.fromkeys(self._waiters) if was_replaced else self._affected(begin)
         for waiter in self._waiters:
-            if waiter.since + QUIET_CHANGES > self._place:
+            if waiter.since + QUIET_CHANGES > self._position:
                 break
-            if waiter not in concerned:
+            if waiter not in affected:
                 waiter.seen = max(waiter.seen, self._history.last_seq)
-                concerned[waiter] = None
-        for waiter in concerned:
+                affected[waiter] = None
+        for waiter in affected:
             self.remove(waiter)
-        for waiter in concerned:
+        for waiter in affected:
             waiter.wake(waiter)
 
-    def _concerned(self, begin: int) -> dict[Waiter, None]:
-        """Who waits for one of the changes from ``begin`` on."""
-        concerned: dict[Waiter, None] = {}
+    def _affected(self, begin: int) -> dict[Waiter, None]:
+        """Return the waiters that are affected by the events from position ``begin`` on."""
+        affected: dict[Waiter, None] = {}
         seen = None
         for change in self._history.since(begin):
-            if len(concerned) == len(self._waiters):
-                break  # an entry can have very many
+            if len(affected) == len(self._waiters):
+                break  # an entry can have very many events
             seen = change.after.version - 1 if seen is None else seen
             for group in self._index.groups(key_of(change.name)):
-                concerned.update(dict.fromkeys(group))
-        for waiter in concerned:
+                affected.update(dict.fromkeys(group))
+        for waiter in affected:
             waiter.seen = max(waiter.seen, seen or 0)
-        return concerned
+        return affected

@@ -1,4 +1,4 @@
-"""The resource managers that come with txvbcast, by the name that a configuration gives."""
+"""The built-in resource managers, by their plugin name in the configuration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Makes the resource managers that a configuration asks for."""
+"""Create the resource managers that a configuration lists."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from txvbcast.plugins import make
 
 
 def load(wanted: PluginConfig) -> IResourceManager:
-    """The resource manager for one item of ``resource_managers``.
+    """Create the resource manager for one item of ``resource_managers``.
 
-    :raises ConfigError: there is no such plugin, it refuses its options, or what it makes is not a resource manager.
+    :raises ConfigError: the plugin does not exist, rejects its options, or does not create a resource manager.
     """
     manager: IResourceManager = make(
         f"resource_managers: {wanted.name}",

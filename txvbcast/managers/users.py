@@ -1,4 +1,4 @@
-"""The users and roles of the cluster: a resource manager that every node has, whatever its configuration says."""
+"""The cluster's users and roles, kept by a resource manager that every node has regardless of its configuration."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ from txvbcast.wire.users import (
 
 USERS_MAX: Final = 10_000
 ROLES_MAX: Final = 10_000
-#: Of one user.
+#: Maximum number of tokens per user.
 TOKENS_MAX: Final = 100
-#: Of one role.
+#: Maximum number of permissions per role.
 PERMISSIONS_MAX: Final = 1000
 
 _USER: Final = "user "
@@ -45,9 +45,9 @@ _ROLE: Final = "role "
 
 
 class AccountRow(msgspec.Struct, frozen=True, array_like=True):
-    """A user or a role.
+    """The snapshot row of a user or a role.
 
-    :ivar roles, password, tokens: of a user; permissions: of a role.
+    A user's row sets ``roles``, ``password`` and ``tokens``. A role's row sets ``permissions``.
     """
 
     roles: tuple[str, ...] = ()
@@ -56,8 +56,8 @@ class AccountRow(msgspec.Struct, frozen=True, array_like=True):
     permissions: tuple[tuple[str, bytes, bytes | None], ...] = ()
 
 
-class _Refusal(Exception):
-    """A command is not done."""
+class _Rejected(Exception):
+    """A command was rejected."""
 
     def __init__(self, failure: UserFailure, name: str = "") -> None:
         super().__init__(failure.value)
@@ -66,7 +66,7 @@ class _Refusal(Exception):
 
 @implementer(IBoundedResourceManager, IIncrementalResourceManager, ILevelManager, IScannableRows)
 class UsersManager:
-    """Performs what changes ``users``."""
+    """The resource manager that applies user and role commands to ``users``."""
 
     name = USERS_MANAGER
     row_type = AccountRow
@@ -76,7 +76,7 @@ class UsersManager:
         self._users = users
         self._changed: dict[str, AccountRow | None] = {}
         self._has_begun = False
-        self._perform: Mapping[type, Callable[[Any], None]] = {
+        self._handlers: Mapping[type, Callable[[Any], None]] = {
             AddUser: self._add_user,
             ChangeUser: self._change_user,
             RemoveUser: self._remove_user,
@@ -91,47 +91,47 @@ class UsersManager:
 
     @property
     def objection(self) -> str:
-        """Whether a node may be there that would not understand what is asked."""
-        return "" if self._has_begun else "users and roles cannot change yet: a node has run an older version so far"
+        """The reason why commands are not accepted yet, or an empty string once every node supports them."""
+        return "" if self._has_begun else "users and roles cannot change yet: a node may still run an older version"
 
     def on_level(self, level: int, seq: int) -> None:
-        """From here on there are changes, and the first users are on disk."""
+        """Once all members support users, start accepting commands and add the initial users to the snapshot."""
         if level >= USERS_LEVEL and not self._has_begun:
             self._has_begun = True
             for name, user in FIRST_USERS.items():
                 self._put_user(name, user)
 
     def prepare(self, tx: Tx) -> bool:
-        """It is decided when it is performed."""
+        """Vote yes; the command is validated when it is applied."""
         return True
 
     def abort(self, tx: Tx) -> None:
-        """Nothing was kept for it."""
+        """Do nothing, because :meth:`prepare` reserves nothing."""
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform ``tx``; the result is an :class:`~txvbcast.wire.users.UserOutcome`."""
+        """Apply ``tx`` and return an encoded :class:`~txvbcast.wire.users.UserOutcome`."""
         command: Command | None = decode_command(tx.payload) if self._has_begun else None
         try:
             if command is None:
-                raise _Refusal(UserFailure.MALFORMED)
-            self._perform[type(command)](command)
-        except _Refusal as refusal:
-            return encode_outcome(refusal.outcome)
+                raise _Rejected(UserFailure.MALFORMED)
+            self._handlers[type(command)](command)
+        except _Rejected as rejection:
+            return encode_outcome(rejection.outcome)
         self._users.settle()
         return encode_outcome(UserOutcome())
 
     def snapshot(self) -> bytes:
-        """Nodes ask for rows instead."""
-        raise NotImplementedError(f"the state of {self.name} is rows: see changed_rows")
+        """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""
+        raise NotImplementedError(f"{self.name} is snapshotted as rows; use changed_rows()")
 
     def restore(self, state: bytes, seq: int) -> None:
-        """As :meth:`snapshot`."""
-        raise NotImplementedError(f"the state of {self.name} is rows: see restore_rows")
+        """Raise NotImplementedError: nodes call :meth:`restore_rows` instead."""
+        raise NotImplementedError(f"{self.name} is snapshotted as rows; use restore_rows()")
 
     # --- IIncrementalResourceManager ---
 
     def changed_rows(self) -> dict[str, AccountRow | None]:
-        """The users and roles that were changed since the last call."""
+        """Return the users and roles that have changed since the last call."""
         changed, self._changed = self._changed, {}
         return changed
 
@@ -144,7 +144,7 @@ class UsersManager:
         return chain(users, roles)
 
     def restore_rows(self, rows: dict[str, AccountRow], seq: int) -> None:
-        """Replace all by ``rows``; without any, the first users are there."""
+        """Replace all users and roles with ``rows``, or with the initial users if there are no rows."""
         users = self._users
         for name in tuple(users.users):
             users.put(name, None)
@@ -165,16 +165,16 @@ class UsersManager:
         self._changed[_USER + name] = None if user is None else _row(user)
 
     def _user(self, name: str) -> User:
-        """:raises _Refusal: there is none."""
+        """Return the named user, or reject the command if there is none."""
         user = self._users.users.get(name)
         if user is None:
-            raise _Refusal(UserFailure.NO_SUCH_USER, name)
+            raise _Rejected(UserFailure.NO_SUCH_USER, name)
         return user
 
     def _add_user(self, command: AddUser) -> None:
         if command.name in self._users.users:
-            raise _Refusal(UserFailure.USER_EXISTS, command.name)
-        _check_room(len(self._users.users), USERS_MAX, "users")
+            raise _Rejected(UserFailure.USER_EXISTS, command.name)
+        _check_limit(len(self._users.users), USERS_MAX, "users")
         self._check_roles(command.roles)
         self._put_user(command.name, User(_in_order(command.roles), command.password))
 
@@ -184,7 +184,7 @@ class UsersManager:
         had = {*user.roles, *command.grant}
         for role in command.revoke:
             if role not in had:
-                raise _Refusal(UserFailure.NOT_GRANTED, role)
+                raise _Rejected(UserFailure.NOT_GRANTED, role)
         roles = _in_order(had.difference(command.revoke))
         self._check_admin(command.name, roles)
         password = user.password if command.password is None else command.password
@@ -196,24 +196,24 @@ class UsersManager:
         self._put_user(command.name, None)
 
     def _check_roles(self, names: Iterable[str]) -> None:
-        """:raises _Refusal: one of them is not there."""
+        """Reject the command if one of these roles does not exist."""
         for name in names:
             if name not in BUILT_IN and name not in self._users.roles:
-                raise _Refusal(UserFailure.NO_SUCH_ROLE, name)
+                raise _Rejected(UserFailure.NO_SUCH_ROLE, name)
 
     def _check_admin(self, name: str, roles: Iterable[str]) -> None:
-        """:raises _Refusal: nobody could change users any more, if this one had only these roles."""
+        """Reject the command if no administrator would remain once user ``name`` has only ``roles``."""
         if ADMIN in roles:
             return
         if not any(ADMIN in user.roles for other, user in self._users.users.items() if other != name):
-            raise _Refusal(UserFailure.LAST_ADMIN, name)
+            raise _Rejected(UserFailure.LAST_ADMIN, name)
 
     def _add_token(self, command: AddToken) -> None:
         user = self._user(command.name)
-        _check_room(len(user.tokens), TOKENS_MAX, f"tokens of user {command.name}")
+        _check_limit(len(user.tokens), TOKENS_MAX, f"tokens of user {command.name}")
         token = Token(command.digest, command.note)
         if self._users.owner(token.digest) is not None:
-            raise _Refusal(UserFailure.MALFORMED)
+            raise _Rejected(UserFailure.MALFORMED)
         self._put_user(command.name, attrs.evolve(user, tokens=(*user.tokens, token)))
 
     def _remove_token(self, command: RemoveToken) -> None:
@@ -222,7 +222,7 @@ class UsersManager:
             if left != user.tokens:
                 self._put_user(name, attrs.evolve(user, tokens=left))
                 return
-        raise _Refusal(UserFailure.NO_SUCH_TOKEN, command.token_id)
+        raise _Rejected(UserFailure.NO_SUCH_TOKEN, command.token_id)
 
     # --- roles ---
 
@@ -231,26 +231,26 @@ class UsersManager:
         self._changed[_ROLE + name] = _role_row(kept)
 
     def _check_role(self, name: str) -> None:
-        """:raises _Refusal: there is none that can be changed."""
+        """Reject the command if the role is built in or does not exist."""
         if name in BUILT_IN:
-            raise _Refusal(UserFailure.BUILT_IN, name)
+            raise _Rejected(UserFailure.BUILT_IN, name)
         if name not in self._users.roles:
-            raise _Refusal(UserFailure.NO_SUCH_ROLE, name)
+            raise _Rejected(UserFailure.NO_SUCH_ROLE, name)
 
     def _add_role(self, command: AddRole) -> None:
         if command.name in (*BUILT_IN, ROOT) or command.name in self._users.roles:
-            raise _Refusal(UserFailure.ROLE_EXISTS, command.name)
-        _check_room(len(self._users.roles), ROLES_MAX, "roles")
-        self._put_role(command.name, _allowing((), command.allow))
+            raise _Rejected(UserFailure.ROLE_EXISTS, command.name)
+        _check_limit(len(self._users.roles), ROLES_MAX, "roles")
+        self._put_role(command.name, _with_permissions((), command.allow))
 
     def _change_role(self, command: ChangeRole) -> None:
         self._check_role(command.name)
         permissions = self._users.roles[command.name]
-        spans = {(each.key, each.end) for each in permissions}
-        if not spans.issuperset(command.forbid):
-            raise _Refusal(UserFailure.NOT_ALLOWED, command.name)
+        key_ranges = {(each.key, each.end) for each in permissions}
+        if not key_ranges.issuperset(command.forbid):
+            raise _Rejected(UserFailure.NOT_ALLOWED, command.name)
         left = [each for each in permissions if (each.key, each.end) not in command.forbid]
-        self._put_role(command.name, _allowing(left, command.allow))
+        self._put_role(command.name, _with_permissions(left, command.allow))
 
     def _remove_role(self, command: RemoveRole) -> None:
         self._check_role(command.name)
@@ -262,23 +262,23 @@ class UsersManager:
         self._changed[_ROLE + command.name] = None
 
 
-def _check_room(count: int, count_max: int, what: str) -> None:
-    """:raises _Refusal: there are as many as there may be."""
+def _check_limit(count: int, count_max: int, what: str) -> None:
+    """Reject the command if ``count`` has reached its limit."""
     if count >= count_max:
-        raise _Refusal(UserFailure.TOO_MANY, f"there are {count} {what}")
+        raise _Rejected(UserFailure.TOO_MANY, f"there are {count} {what}")
 
 
 def _in_order(names: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(set(names)))
 
 
-def _allowing(permissions: Iterable[Permission], more: Iterable[Permission]) -> list[Permission]:
-    """Those of a role that allows more now; what it has allowed for the same keys is replaced.
+def _with_permissions(permissions: Iterable[Permission], more: Iterable[Permission]) -> list[Permission]:
+    """Add permissions to those of a role, replacing any for the same key range.
 
-    :raises _Refusal: they would be too many.
+    :raises _Rejected: the role would have too many permissions.
     """
     found = {(each.key, each.end): each for each in (*permissions, *more)}
-    _check_room(len(found) - 1, PERMISSIONS_MAX, "spans of keys in the role")
+    _check_limit(len(found) - 1, PERMISSIONS_MAX, "spans of keys in the role")
     return list(found.values())
 
 

@@ -1,1 +1,1 @@
-"""What a node does with the core: it carries out effects, performs transactions, and keeps what people ask for."""
+"""The node around the protocol core: it executes effects, applies transactions, and serves requests."""

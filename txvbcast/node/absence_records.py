@@ -1,4 +1,4 @@
-"""The record of an absence, from its announcement to its end and beyond."""
+"""Records of absences, both in progress and completed."""
 
 from __future__ import annotations
 
@@ -8,15 +8,16 @@ from twisted.internet.defer import Deferred
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.runtime.clock import Timer
 
-#: Records of absences that are kept for people and for the estimator: one when each begins, one when it is over.
+#: Number of absence records kept for operators and the estimator. An absence writes one at its start and one at its
+#: end.
 ABSENCES_KEPT = 2000
 
 
 @attrs.frozen
 class ChangeReceipt:
-    """The answer to :meth:`txvbcast.node.absences.Absences.begin`.
+    """The result of :meth:`txvbcast.node.absences.Absences.begin`.
 
-    :ivar unsafe: why the cluster cannot afford this absence; empty when it can, or did not say.
+    :ivar unsafe: why the cluster cannot afford this absence; empty if it can, or if it did not respond.
     """
 
     change_id: int
@@ -27,12 +28,13 @@ class ChangeReceipt:
 
 @attrs.define(eq=False)
 class ChangeRecord:
-    """A change that this node has announced; times of the monotonic clock but ``began_unix_s``.
+    """A VM change that this node has announced. All times except ``began_unix_s`` use the monotonic clock.
 
-    :ivar member: whom it makes absent: this node, or another of which a third party spoke here.
-    :ivar announced_s: the first estimate; expected_s: the latest, both from the beginning on.
-    :ivar basis: what the latest estimate rests on.
-    :ivar name: by which all nodes know the absence.
+    :ivar member: the absent member: this node, or another one in the case of a proxy announcement.
+    :ivar announced_s: the first estimate of the total duration.
+    :ivar expected_s: the latest estimate of the total duration.
+    :ivar basis: the method that produced the latest estimate.
+    :ivar name: the cluster-wide name of the absence.
     """
 
     change_id: int
@@ -53,7 +55,7 @@ class ChangeRecord:
     timeout: Timer | None = None
 
     def to_json(self, now_s: float) -> dict[str, object]:
-        """The record for people and programs: milliseconds, and unix seconds."""
+        """Return the record as a JSON object. Durations are in milliseconds, and ``began`` is in Unix seconds."""
         elapsed_s = now_s - self.began_s if self.actual_s is None else self.actual_s
         return {
             "change_id": self.change_id,
@@ -72,7 +74,7 @@ class ChangeRecord:
         }
 
     def past(self) -> PastAbsence:
-        """What is kept of it in the store."""
+        """Return the record in the form that the store persists."""
         return PastAbsence(
             member=self.member,
             kind=self.kind,
@@ -89,7 +91,7 @@ class ChangeRecord:
 
 
 def past_document(past: PastAbsence) -> dict[str, object]:
-    """The record of an absence for people and programs: milliseconds, and unix seconds."""
+    """Return a completed absence as a JSON object. Durations are in milliseconds, and ``began`` is in Unix seconds."""
     return {
         "member": past.member,
         "kind": past.kind,

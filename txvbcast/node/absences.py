@@ -1,7 +1,7 @@
-"""This node's absences, as adapters, operators and applications see them.
+"""The interface to a node's absences, for adapters, operators and applications.
 
-Begins, refines and ends changes in the core; keeps the record of each; says whether the cluster can
-spare a member now, and lets changes that can be held wait for their turn.
+It begins, updates and ends VM changes in the core, and keeps a record of each. It also reports whether the cluster can
+afford a member's absence, and queues deferrable changes until an absence slot is free.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ log = Logger()
 
 @attrs.frozen
 class _Opening:
-    """A change that the core has not named yet, and who waits for that."""
+    """A VM change that has no ID from the core yet, and the callbacks that wait for one."""
 
     answer: Deferred[ChangeReceipt]
     wait_s: float
@@ -44,12 +44,12 @@ class _Opening:
 
 
 class Absences:
-    """The changes that this node has announced, its own and those of others.
+    """The VM changes that this node has announced, for itself or on behalf of other members.
 
-    :param step: hands an input to the core.
-    :param remember: keeps the record of a change that has ended, or begun.
-    :param wall_s: seconds of the wall clock, for people.
-    :ivar held: changes whose platforms still wait to be let go.
+    :param step: passes an input to the replica.
+    :param wall_s: returns the wall-clock time in seconds, for display.
+    :param remember: persists the record of a change that has begun or ended.
+    :ivar held: the changes whose platforms are still waiting for clearance.
     """
 
     def __init__(
@@ -75,20 +75,20 @@ class Absences:
 
     @property
     def retry_s(self) -> float:
-        """A change that waits for its turn asks again after this long, unless something happens before."""
+        """The interval at which a queued change checks for a free absence slot, unless an event comes first."""
         return self._replica.context.config.heartbeat.timeout_s
 
     # --- changes ---------------------------------------------------------------------------
 
     def hold(self, notice: Notice) -> DeferrableChange:
-        """Announce a change: in its turn if it can be held, at once if not.
+        """Announce a VM change: when an absence slot is free if the change is deferrable, and otherwise immediately.
 
-        :raises ValueError: an unknown kind or member, or an expected time that is not positive.
+        :raises ValueError: the kind or member is unknown, or the expected time is not positive.
         """
         self._check(notice.kind, notice.expected_s, notice.source)
         hold_s = WAIT_S if notice.hold_s is None else notice.hold_s
-        bound_s = self.clock.seconds() + _at_least_0(hold_s)
-        held = DeferrableChange(self, notice, dict(notice.facts), self._known_member(notice.member), bound_s)
+        deadline_s = self.clock.seconds() + _at_least_0(hold_s)
+        held = DeferrableChange(self, notice, dict(notice.facts), self._known_member(notice.member), deadline_s)
         self.held.append(held)
         held.start()
         return held
@@ -104,36 +104,37 @@ class Absences:
         member: int | None = None,
         opened: Callable[[int], None] = lambda change_id: None,
     ) -> Deferred[ChangeReceipt]:
-        """Announce at once that a change makes a member inactive.
+        """Announce immediately that a VM change makes a member inactive.
 
-        :param expected_s: how long; None leaves it to the estimator.
-        :param holdable: the change waits for the answer, so own flights are decided first.
-        :param wait_s: answer unconfirmed after this long.
-        :param member: this node, unless a third party speaks of another.
-        :param opened: hears the name of the change, before this returns unless the core is busy.
-        :returns: fails with :class:`~txvbcast.errors.NoQuorum` if the node stops first.
-        :raises ValueError: an unknown kind or member, or a time that is not positive.
+        :param expected_s: the expected duration, or None to use the estimator.
+        :param holdable: whether the change waits for the response, so that this node's flights are decided first.
+        :param wait_s: the time after which the result is returned unconfirmed.
+        :param member: the member for a proxy announcement, or None for this node.
+        :param opened: called with the change ID; before this method returns, unless the core is in a step.
+        :returns: a Deferred that fires with the cluster's response, or fails with :class:`~txvbcast.errors.NoQuorum` if
+            the node stops first.
+        :raises ValueError: the kind or member is unknown, or a time is not positive.
         """
         self._check(kind, expected_s, source)
         arguments.seconds("the time to wait", wait_s)
-        who = self._known_member(member)
+        node = self._known_member(member)
         if self._halted:
             return fail(errors.NoQuorum(errors.NODE_STOPPED))
         ticket = next(self._tickets)
         deferred: Deferred[ChangeReceipt] = Deferred()
         self._opening[ticket] = _Opening(deferred, wait_s, opened)
         facts = dict(facts or {})
-        if who == self._replica.context.me:
+        if node == self._replica.context.me:
             self._step(inputs.ChangeBegan(ticket, kind, expected_s, facts, holdable, source))
         else:
-            self._step(inputs.MemberAbsent(ticket, who, kind, expected_s, facts, source))
+            self._step(inputs.MemberAbsent(ticket, node, kind, expected_s, facts, source))
         return deferred
 
     def update(self, change_id: int, expected_s: float | None, facts: Mapping[str, object] | None = None) -> None:
-        """A new estimate for a change under way: ``expected_s`` from now on, or what new facts lead to.
+        """Update the estimate of a change in progress, to ``expected_s`` from now or from new ``facts``.
 
-        :raises KeyError: there is no such change under way.
-        :raises ValueError: an expected time that is not positive.
+        :raises KeyError: no such change is in progress.
+        :raises ValueError: the expected time is not positive.
         """
         self._in_progress(change_id)
         if expected_s is not None:
@@ -141,21 +142,21 @@ class Absences:
         self._step(inputs.ChangeUpdated(change_id, expected_s, dict(facts or {})))
 
     def end(self, change_id: int, outcome: str = "done") -> None:
-        """A change is over: ``done``, ``cancelled`` or ``failed``.
+        """End a change with the outcome ``done``, ``cancelled`` or ``failed``.
 
-        :raises KeyError: there is no such change under way.
-        :raises ValueError: no such outcome.
+        :raises KeyError: no such change is in progress.
+        :raises ValueError: the outcome is unknown.
         """
         check_outcome(outcome)
         self._in_progress(change_id)
         self._step(inputs.ChangeEnded(change_id, outcome))
 
     def is_in_progress(self, change_id: int) -> bool:
-        """Whether that change has begun and not ended."""
+        """Return whether the change has begun and not ended."""
         return any(record.change_id == change_id and record.outcome is None for record in self._records)
 
     def expected_s(self, change_id: int) -> float:
-        """How long a change is expected to take, from its beginning on; 0 when it is not remembered."""
+        """Return the expected total duration of a change in seconds, or 0 if there is no record of it."""
         return next((record.expected_s for record in self._records if record.change_id == change_id), 0.0)
 
     def _in_progress(self, change_id: int) -> ChangeRecord:
@@ -167,7 +168,7 @@ class Absences:
     def _check(self, kind: str, expected_s: float | None, source: str) -> None:
         arguments.text("source", source)
         if kind not in CHANGE_KINDS:
-            raise ValueError(f"{kind!r} is not a kind of change; there are: {', '.join(CHANGE_KINDS)}")
+            raise ValueError(f"unknown kind of change {kind!r}; expected one of: {', '.join(CHANGE_KINDS)}")
         if expected_s is not None:
             arguments.seconds("the expected time", expected_s)
 
@@ -180,68 +181,66 @@ class Absences:
             raise ValueError(f"node {member} is not a member; the members are: {ids}")
         return member
 
-    # --- may it be absent? -------------------------------------------------------------------
+    # --- admission ------- -------------------------------------------------------------------
 
     def refusal(self, member: int | None = None, expected_s: float | None = None) -> str:
-        """Whether the cluster can spare a member now: empty for yes, else the reason why not.
+        """Return why the cluster cannot afford a member's absence now, or an empty string if it can.
 
-        :param member: this node, if None.
-        :param expected_s: for how long, in seconds.
+        :param member: the member, or None for this node.
+        :param expected_s: the expected duration of the absence in seconds.
         """
         replica, config = self._replica, self._replica.context.config
-        who = self._known_member(member)
+        node = self._known_member(member)
         if not replica.master:
-            return "no master is known, so nobody can say"
+            return "no master is known, so the absence cannot be checked"
         if expected_s is not None and expected_s > config.inactivity.max_s:
             longest = format_duration(config.inactivity.max_s)
-            return (
-                f"{format_duration(expected_s)} is longer than inactivity.max ({longest}), and not believed for longer"
-            )
-        unsafe = leave_step(replica.journal.table, who, config.quorum.planned_floor).unsafe
+            return f"{format_duration(expected_s)} is longer than inactivity.max ({longest}), the limit for an absence"
+        unsafe = leave_step(replica.journal.table, node, config.quorum.planned_floor).unsafe
         if unsafe:
             return unsafe
-        away = [
+        absent = [
             f"node {node_id} is {peer.core.standing.value}{_for(peer.core.kind)}"
             for node_id, peer in sorted(replica.peers.items())
-            if node_id != who and peer.core.standing in (Standing.INACTIVE, Standing.CATCHING_UP)
+            if node_id != node and peer.core.standing in (Standing.INACTIVE, Standing.CATCHING_UP)
         ]
-        return self._crowded(away)
+        return self._slots_full(absent)
 
     def came_before(self, member: int) -> str:
-        """Whose absence the log has from before that of ``member``, if that makes too many at once; else empty."""
+        """Describe the absences logged before that of ``member`` if they fill all absence slots, or return ``""``."""
         table = self._replica.journal.table
         own = table[member]
         since = own.since if own.standing is Standing.INACTIVE else self._replica.journal.tail + 1
-        away = [
+        absent = [
             f"node {other.node_id} is inactive{_for(other.kind)}"
             for other in table.members
             if other.node_id != member and other.standing is Standing.INACTIVE and other.since < since
         ]
-        return self._crowded(away)
+        return self._slots_full(absent)
 
-    def _crowded(self, away: list[str]) -> str:
+    def _slots_full(self, absent: list[str]) -> str:
         at_once = self._replica.context.config.inactivity.at_once
-        if len(away) < at_once:
+        if len(absent) < at_once:
             return ""
-        return f"{', '.join(away)}; inactivity.at_once lets {at_once} be away at a time"
+        return f"{', '.join(absent)}; inactivity.at_once allows only {at_once} absent at a time"
 
     # --- records -----------------------------------------------------------------------------
 
     def documents(self) -> list[dict[str, object]]:
-        """The changes announced here since this node has started, the latest last.
+        """Return the changes announced since this node started, oldest first, as JSON objects.
 
-        Times in milliseconds, ``began`` in unix seconds.
+        Durations are in milliseconds, and ``began`` is in Unix seconds.
         """
         return [record.to_json(self.clock.seconds()) for record in self._records]
 
     def in_progress(self) -> list[dict[str, object]]:
-        """Those of them that are not over."""
+        """Return the changes that have not ended, as JSON objects."""
         return [record.to_json(self.clock.seconds()) for record in self._records if record.outcome is None]
 
-    # --- what the core says --------------------------------------------------------------------
+    # --- effects from the core --------------------------------------------------------------------
 
     def on_opened(self, effect: effects.ChangeOpened) -> None:
-        """A change has its name; one with ticket 0 was begun by a third party's word about this node."""
+        """Record a change to which the core has assigned an ID. Ticket 0 means a proxy announcement about this node."""
         opening = self._opening.pop(effect.ticket, None)
         length_s = effect.expected_s
         record = ChangeRecord(
@@ -265,14 +264,14 @@ class Absences:
             opening.opened(effect.change_id)
 
     def on_estimated(self, effect: effects.ChangeEstimated) -> None:
-        """There is a new estimate, from now on."""
+        """Record a new estimate of a change's remaining time."""
         for record in self._records:
             if record.change_id == effect.change_id:
                 record.expected_s = self.clock.seconds() - record.began_s + effect.expected_s
                 record.basis = effect.basis
 
     def on_answered(self, effect: effects.ChangeAnswered) -> None:
-        """The cluster has spoken."""
+        """Record the cluster's response to an announcement, and pass it to the caller."""
         for record in self._records:
             if record.change_id == effect.change_id:
                 record.confirmed, record.unsafe = effect.confirmed, effect.unsafe
@@ -285,24 +284,24 @@ class Absences:
             waiting.callback(ChangeReceipt(record.change_id, record.expected_s, record.confirmed, record.unsafe))
 
     def on_closed(self, effect: effects.ChangeClosed) -> None:
-        """A change is over: it is logged and kept."""
+        """Log and persist a change that has ended."""
         for record in self._records:
             if record.change_id == effect.change_id:
                 record.outcome = effect.outcome
                 record.actual_s = self.clock.seconds() - record.began_s
                 self._log(record)
                 if record.member == self._replica.context.me or record.confirmed:
-                    # A third party's word without effect is not an absence: the member has given its own.
+                    # An unconfirmed proxy announcement is not an absence: the member has announced its own.
                     self._remember(record.past())
 
     def resume(self, records: Sequence[PastAbsence]) -> None:
-        """Conclude the absences in which the last process of this node has ended, once the log is there again.
+        """Complete the records of absences during which this node's last process exited. Call this after replay.
 
-        :param records: what the store has kept, oldest first.
+        :param records: the stored records, oldest first.
         """
         replica = self._replica
         if replica.journal.table[replica.context.me].standing is not Standing.INACTIVE:
-            return  # they were over before, or the cluster has never heard of them
+            return  # the absences had already ended, or never reached the cluster
         unsafe = unsafe_now(replica.journal.table)
         for begun in unfinished(records):
             past = concluded(begun, self._wall_s(), replica.context.config.inactivity.margin, unsafe)
@@ -320,7 +319,7 @@ class Absences:
         )
 
     def halt(self) -> None:
-        """The node does nothing more: whoever waits hears it."""
+        """Release or fail all waiting callers, because the node has halted."""
         self._halted = True
         for held in tuple(self.held):
             held.stop()

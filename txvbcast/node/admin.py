@@ -168,10 +168,10 @@ class Admin:
         older = [peer for peer, identity in sorted(context.links.items()) if identity.level < level]
         missing = [peer for peer in sorted(context.others) if peer not in context.links]
         if older:
-            return f"node {older[0]} runs an older version; start it with the version that this node has"
+            return f"node {older[0]} runs an older version; restart it with this node's version"
         if missing:
-            return f"node {missing[0]} is not there, and may have an older version; start it with the one of this node"
-        return "every node has to be there at once for a moment, with a master; try again"
+            return f"node {missing[0]} is not connected and may run an older version; start it with this node's version"
+        return "all nodes must briefly be connected to a master at the same time; try again"
 
     def history(self) -> dict[str, Any]:
         """Return the JSON object for ``GET /v1/inactive/history``.

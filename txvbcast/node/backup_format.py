@@ -1,8 +1,8 @@
-"""A backup as bytes: what a cluster's log has led to at one seq.
+"""The backup file format: a cluster's data as of one seq.
 
-It begins with a line that tells what it is.  Then come frames as the state on disk has them: a title, the runs of a
-state byte by byte, the log behind that state, and an end with a digest.  ``docs/operations/backup-restore.md`` has
-the format.
+A backup starts with a line that identifies the format. Frames in the snapshot format follow: a header, a byte-for-byte
+copy of the snapshot's deltas, the log entries after the snapshot, and a final frame with a digest. See
+``docs/operations/backup-restore.md``.
 """
 
 from __future__ import annotations
@@ -25,18 +25,19 @@ from txvbcast.wire.messages import INTEGRITY_LEVEL, Entry
 #: data of feature level 7, and version 3 data of level 8.
 VERSION: Final = 3
 _FIRST_LINES: Final = tuple(b"txvbcast backup %d\n" % version for version in range(1, VERSION + 1))
-#: Of a backup below feature level 8, which the previous release can restore.
+#: The first line of a backup below feature level 8, which the previous release can restore.
 FIRST_LINE: Final = _FIRST_LINES[1]
 _FIRST_LINE_OF_ANY = re.compile(rb"txvbcast backup ([0-9]{1,9})\n")
 
 
 class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What a backup is.
+    """The header of a backup.
 
-    :ivar seq: everything up to this entry of the log is in it, and nothing else.
-    :ivar node_id: who has made it; members: the ids of all nodes that the cluster had.
-    :ivar made_unix_s: when.
-    :ivar state_bytes: how long the state is; 0: there is none, and the log is there from its beginning.
+    :ivar seq: the last log entry that the backup includes.
+    :ivar node_id: the node that made the backup.
+    :ivar members: the IDs of all members of the cluster.
+    :ivar made_unix_s: the time of the backup.
+    :ivar state_bytes: the size of the snapshot, or 0 if there is none and the log is complete.
     :ivar without_quorum: no quorum confirmed that the node was up to date, so acknowledged writes may be missing.
     :ivar level: the cluster's feature level; 0 if an earlier release wrote the backup.
     """
@@ -53,13 +54,13 @@ class BackupHeader(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LogChunk(msgspec.Struct, frozen=True, tag="log"):
-    """Entries that follow each other, as a node keeps them."""
+    """Consecutive log entries, in their stored encoding."""
 
     entries: tuple[bytes, ...]
 
 
 class Complete(msgspec.Struct, frozen=True, tag="complete"):
-    """The end; ``sha256`` is that of all bytes before this frame."""
+    """The final frame of a backup. ``sha256`` is the digest of all bytes before it."""
 
     sha256: bytes
 
@@ -68,41 +69,41 @@ Content = Union[BackupHeader, Frame, Entry, Complete]
 _Read = TypeVar("_Read")
 
 
-def pack(title: BackupHeader, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
-    """A backup in pieces, which are as long as those of ``state`` and ``log``."""
+def pack(header: BackupHeader, snapshot: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
+    """Encode a backup, yielding one chunk for each chunk of ``snapshot`` and ``log``."""
     digest = hashlib.sha256()
-    for part in _parts(title, state, log):
+    for part in _parts(header, snapshot, log):
         digest.update(part)
         yield part
     yield pack_frame(Complete(digest.digest()))[0]
 
 
-def _parts(title: BackupHeader, state: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
-    first_line = _FIRST_LINES[-1] if title.level >= INTEGRITY_LEVEL else FIRST_LINE
-    yield first_line + pack_frame(title)[0]
-    yield from state
+def _parts(header: BackupHeader, snapshot: Iterable[bytes], log: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
+    first_line = _FIRST_LINES[-1] if header.level >= INTEGRITY_LEVEL else FIRST_LINE
+    yield first_line + pack_frame(header)[0]
+    yield from snapshot
     for entries in log:
         yield pack_frame(LogChunk(entries))[0]
 
 
-def unpack(pieces: Iterable[bytes]) -> Iterator[Content]:
-    """All that is in a backup, checked, in order: its title, the frames of the state, the entries of the log, the end.
+def unpack(chunks: Iterable[bytes]) -> Iterator[Content]:
+    """Decode and verify a backup. Yield its header, snapshot frames, log entries and final frame, in that order.
 
-    :param pieces: of any size.
-    :raises StoreError: it is no backup, it was damaged or cut off, or another version has written it.
+    :param chunks: the backup's bytes, in chunks of any size.
+    :raises StoreError: the data is not a backup, is corrupt or truncated, or has an unsupported version.
     """
-    return _Unpacking(pieces).read()
+    return _BackupReader(chunks).read()
 
 
-def mark_without_quorum(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Copy a backup, setting ``without_quorum`` in its title.
+def mark_without_quorum(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Copy a backup, setting ``without_quorum`` in its header.
 
     :raises StoreError: as :func:`unpack`; the copy of a corrupt backup never gets a valid end.
     """
     parts: list[bytes] = []
-    contents = _Unpacking(pieces, parts.append).read()
-    title = next(contents)
-    assert isinstance(title, BackupHeader)
+    contents = _BackupReader(chunks, parts.append).read()
+    header = next(contents)
+    assert isinstance(header, BackupHeader)
     parts.clear()
 
     def body() -> Iterator[bytes]:
@@ -110,105 +111,105 @@ def mark_without_quorum(pieces: Iterable[bytes]) -> Iterator[bytes]:
             yield from parts[:-1] if isinstance(content, Complete) else parts
             parts.clear()
 
-    yield from pack(msgspec.structs.replace(title, without_quorum=True), body(), ())
+    yield from pack(msgspec.structs.replace(header, without_quorum=True), body(), ())
 
 
-class _Unpacking:
-    """One backup that is read.
+class _BackupReader:
+    """A reader of one backup.
 
     :param on_read: receives the bytes as they are consumed; the final frame comes in one call.
     """
 
-    def __init__(self, pieces: Iterable[bytes], on_read: Callable[[bytes], None] = lambda data: None) -> None:
+    def __init__(self, chunks: Iterable[bytes], on_read: Callable[[bytes], None] = lambda data: None) -> None:
         self._on_read = on_read
-        self._pieces = iter(pieces)
-        self._piece = memoryview(b"")  # what is left of the last one
+        self._chunks = iter(chunks)
+        self._chunk = memoryview(b"")  # the unread rest of the last chunk
         self._digest = hashlib.sha256()
         self._position = 0
         self._seq = 0
 
     def read(self) -> Iterator[Content]:
-        """Everything."""
+        """Yield the backup's verified contents."""
         self._read_first_line()
-        title = self._frame(msgspec.msgpack.Decoder(BackupHeader))
-        yield title
-        yield from self._state(title.state_bytes)
+        header = self._frame(msgspec.msgpack.Decoder(BackupHeader))
+        yield header
+        yield from self._snapshot(header.state_bytes)
         decoder: Any = msgspec.msgpack.Decoder(Union[LogChunk, Complete])
         while isinstance(found := self._frame(decoder), LogChunk):
             yield from self._entries(found)
-        if self._seq != title.seq:
-            raise self._damaged(f"it ends with entry {self._seq} of the log in place of {title.seq}")
-        if self._some(1):
-            raise self._damaged("something follows its end")
+        if self._seq != header.seq:
+            raise self._corrupt(f"the log ends at entry {self._seq} instead of {header.seq}")
+        if self._read_some(1):
+            raise self._corrupt("unexpected data after the final frame")
         yield found
 
-    def _some(self, count: int) -> memoryview:
-        """The next bytes, up to ``count``; none at the end."""
-        while not self._piece:
-            piece = next(self._pieces, None)
-            if piece is None:
+    def _read_some(self, count: int) -> memoryview:
+        """Return up to ``count`` bytes from the current chunk; the result is empty at the end of the input."""
+        while not self._chunk:
+            chunk = next(self._chunks, None)
+            if chunk is None:
                 break
-            self._piece = memoryview(piece)
-        data, self._piece = self._piece[:count], self._piece[count:]
+            self._chunk = memoryview(chunk)
+        data, self._chunk = self._chunk[:count], self._chunk[count:]
         return data
 
-    def _take(self, count: int) -> bytes:
-        """The next bytes; fewer at the end."""
+    def _read_exactly(self, count: int) -> bytes:
+        """Return the next ``count`` bytes, or fewer at the end of the input."""
         data = bytearray()
-        while len(data) < count and (some := self._some(count - len(data))):
+        while len(data) < count and (some := self._read_some(count - len(data))):
             data += some
         return bytes(data)
 
-    def _pass(self, data: bytes) -> None:
-        """This was read, and is as it should be."""
+    def _consume(self, data: bytes) -> None:
+        """Add bytes that were read to the digest, and advance the position."""
         self._digest.update(data)
         self._position += len(data)
         self._on_read(data)
 
     def _read_first_line(self) -> None:
-        line = self._take(len(FIRST_LINE))
+        line = self._read_exactly(len(FIRST_LINE))
         if line in _FIRST_LINES:
-            self._pass(line)
+            self._consume(line)
             return
         if any(known.startswith(line) for known in _FIRST_LINES):
-            raise self._damaged("it is cut off")
+            raise self._corrupt("the file is truncated")
         other = _FIRST_LINE_OF_ANY.match(line + b"\n")
         if other is not None:
-            reads = f"this program reads up to version {VERSION}; use the newer program"
-            raise StoreError(f"it is a backup of version {int(other[1])}, and {reads}")
-        raise StoreError("it is no backup of txvbcast, or its first line was damaged")
+            reads = f"this txvbcast reads up to version {VERSION}; use a newer release"
+            raise StoreError(f"the backup has format version {int(other[1])}, but {reads}")
+        raise StoreError("not a txvbcast backup, or its first line is corrupt")
 
     def _frame(self, decoder: msgspec.msgpack.Decoder[_Read]) -> _Read:
-        """The next one, if it is what it should be."""
-        header = self._take(HEADER.size)
-        if len(header) < HEADER.size:
-            raise self._damaged("it is cut off")
-        length, checksum = HEADER.unpack(header)
+        """Read, verify and decode the next frame."""
+        prefix = self._read_exactly(HEADER.size)
+        if len(prefix) < HEADER.size:
+            raise self._corrupt("the file is truncated")
+        length, checksum = HEADER.unpack(prefix)
         if length > 2 * FRAME_BYTES_MAX:
-            raise self._damaged(f"a frame of {length} bytes")
-        body = self._take(length)
+            raise self._corrupt(f"invalid frame length of {length} bytes")
+        body = self._read_exactly(length)
         if len(body) < length:
-            raise self._damaged("it is cut off, or the length of a frame was damaged")
+            raise self._corrupt("the file is truncated, or a frame length is corrupt")
         if crc32(body) != checksum:
-            raise self._damaged("the CRC-32 of a frame does not match")
+            raise self._corrupt("the CRC-32 of a frame does not match")
         try:
             found = decoder.decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise self._damaged(str(error)) from error
+            raise self._corrupt(str(error)) from error
         if isinstance(found, Complete) and found.sha256 != self._digest.digest():
-            raise self._damaged("the SHA-256 of all before does not match")
-        self._pass(header + body)
+            raise self._corrupt("the SHA-256 of the preceding data does not match")
+        self._consume(prefix + body)
         return found
 
-    def _state(self, size: int) -> Iterator[Frame]:
+    def _snapshot(self, size: int) -> Iterator[Frame]:
         unpacker = Unpacker(FRAMES)
-        unpacker.position = self._position  # where errors are is counted from the beginning of the backup
+        unpacker.position = self._position  # errors report offsets from the start of the backup
         end = self._position + size
         while self._position < end:
-            data = bytes(self._some(end - self._position))
+            data = bytes(self._read_some(end - self._position))
             if not data:
-                raise self._damaged("it is cut off")
-            self._pass(data)
+                raise self._corrupt("the file is truncated")
+            self._consume(data)
             for frame in unpacker.feed(data):
                 if isinstance(frame, DeltaHeader):
                     check_order(frame, self._seq)
@@ -216,18 +217,16 @@ class _Unpacking:
                 yield frame
         unpacker.finish()
 
-    def _entries(self, piece: LogChunk) -> Iterator[Entry]:
-        for data in piece.entries:
+    def _entries(self, chunk: LogChunk) -> Iterator[Entry]:
+        for data in chunk.entries:
             self._seq += 1
             try:
                 entry = decode_entry(data)
             except CorruptEntry as error:
-                raise StoreError(
-                    f"entry {self._seq} of the log was damaged before it was backed up: {error}"
-                ) from error
+                raise StoreError(f"log entry {self._seq} was corrupt before it was backed up: {error}") from error
             if entry.seq != self._seq:
-                raise StoreError(f"entry {self._seq} of the log is missing: entry {entry.seq} is in its place")
+                raise StoreError(f"log entry {self._seq} is missing: found entry {entry.seq} instead")
             yield entry
 
-    def _damaged(self, why: str) -> StoreError:
-        return StoreError(f"the backup was damaged, at byte {self._position}: {why}")
+    def _corrupt(self, why: str) -> StoreError:
+        return StoreError(f"the backup is corrupt at byte {self._position}: {why}")

@@ -102,7 +102,7 @@ class CorruptionCheck:
 
     def _obstacle(self) -> str:
         if self._host.config.witness:
-            return "this node is a witness and holds no data; ask another node"
+            return "this node is a witness and holds no data; use another node"
         return self._host.behind(INTEGRITY_LEVEL)
 
     def _submit(self, timeout_s: float) -> Deferred[Committed]:

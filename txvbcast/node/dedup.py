@@ -1,19 +1,19 @@
-"""What was asked before: the answers that are kept so that a repeat takes effect once.
+"""Request deduplication. Recent results are kept by request ID, so that a retried transaction is applied only once.
 
-The window is part of the replicated state: it follows from the log alone, so it is the same on every
-node at the same seq.  A numbered session says with each request how far its client has heard
-the answers; those are forgotten.  Both bounds drop what has not been used for longest.
+The table is replicated state: it depends only on the log, so it is the same on every node at the same seq. Each request
+of a numbered session acknowledges the results that its client has received, and those are dropped. When either size
+limit is exceeded, the least recently used session is evicted first.
 
-Clients count without gaps and send many requests at a time, so answers are kept by the range: what is
-asked side by side costs one object, however many they are.
+Clients number their requests without gaps and send many at a time, so results are kept in ranges: consecutive requests
+in one entry cost one object, however many they are.
 
-Beside each answer stands what was asked: for the latest entries the payloads themselves, since most clients say soon
-that they have the answers, then a digest of each.  It tells a repeat from another transaction that was given a used
-name by mistake.  It decides only what that client hears, never what is performed, so nodes that keep no digests, or
-other ones, have the same replicated state.
+Each result is kept with its request's payload, or with a digest of it once the entry is no longer recent (most clients
+acknowledge before then). This distinguishes a duplicate from a different transaction that reuses a request ID by
+mistake. It affects only the response to that client and never what is applied, so nodes that keep different digests, or
+none, still have the same replicated state.
 
-The window goes to disk with the state, in rows of some hundred answers, while entries are performed.  So a session is
-copied before it changes, once after each :meth:`RequestWindow.rows`.
+The table is written to snapshots in rows of a few hundred results, while entries continue to be applied. A session is
+therefore copied before its first change after each :meth:`DedupTable.rows`.
 """
 
 from __future__ import annotations
@@ -35,23 +35,23 @@ from txvbcast.interfaces import Row
 from txvbcast.wire.labels import Request
 from txvbcast.wire.messages import Label
 
-#: How many answers are remembered, those of all sessions together.
-ANSWERS_MAX = 65_536
-#: How many sessions are.
+#: Maximum number of results kept, over all sessions.
+RESULTS_MAX = 65_536
+#: Maximum number of sessions kept.
 SESSIONS_MAX = 10_000
-#: The payloads of the latest entries are kept as they are up to so many bytes, each counted with what its object takes.
+#: The payloads of the latest entries are kept undigested up to this many bytes, including object overhead.
 PAYLOADS_BYTES_MAX = 1 << 20
 _OBJECT_BYTES = 40
-#: A row on disk has about so many answers.
-ROW_ANSWERS = 500
+#: Approximate number of results per snapshot row.
+ROW_RESULTS = 500
 
-_FORGOTTEN = "it was asked before, and so long ago that what came of it is not remembered"
+_FORGOTTEN = "this request is a duplicate, and the original's result is no longer kept"
 
 
 class Payloads(msgspec.Struct, eq=False, weakref=True):
-    """What the transactions of one entry asked for: the payloads, or digests in their stead.
+    """The payloads of one entry's transactions, or their digests.
 
-    :ivar begin: the place in the entry of the first of them.
+    :ivar begin: the offset in the entry of the first of them.
     """
 
     items: Sequence[bytes]
@@ -59,7 +59,7 @@ class Payloads(msgspec.Struct, eq=False, weakref=True):
     begin: int = 0
 
     def shorten(self, digest: Callable[[bytes], int]) -> None:
-        """Keep the digests alone."""
+        """Replace the payloads with their digests."""
         if self.items:
             self.digests, self.items = array("q", map(digest, self.items)), ()
 
@@ -68,12 +68,14 @@ _NO_PAYLOADS = Payloads(())
 
 
 class RequestRange(msgspec.Struct, eq=False):
-    """Requests of one session whose numbers follow each other, side by side in one entry.
+    """Consecutively numbered requests of one session that are adjacent in one log entry.
 
-    :ivar first: the number of the first of ``count``; it stands in the place ``index`` of the entry ``seq``.
-    :ivar rm: whom they were for.
-    :ivar results: those of ``count`` places from ``index`` on; None while the entry is being performed.
-    :ivar asked: what all transactions of the entry asked for.
+    :ivar first: the number of the first request.
+    :ivar count: the number of requests.
+    :ivar index: the offset of the first request in entry ``seq``.
+    :ivar rm: the resource manager that they address.
+    :ivar results: one result per request, or None while the entry is being applied.
+    :ivar payloads: the payloads of all transactions in the entry.
     """
 
     first: int
@@ -82,27 +84,27 @@ class RequestRange(msgspec.Struct, eq=False):
     rm: str
     seq: int = 0
     results: Sequence[bytes] | None = None
-    asked: Payloads = msgspec.field(default_factory=lambda: _NO_PAYLOADS)
+    payloads: Payloads = msgspec.field(default_factory=lambda: _NO_PAYLOADS)
 
     @property
     def end(self) -> int:
-        """The number behind its last one."""
+        """The request number after the last one in this range."""
         return self.first + self.count
 
-    def answer(self, number: int) -> Committed | None:
-        """What the request of that number led to, if it is one of these and performed."""
-        place = number - self.first
-        if self.results is None or place >= self.count:
+    def result(self, number: int) -> Committed | None:
+        """Return the result of request ``number``, or None if it is beyond this range or not applied yet."""
+        offset = number - self.first
+        if self.results is None or offset >= self.count:
             return None
-        return Committed(self.seq, self.index + place, self.results[place])
+        return Committed(self.seq, self.index + offset, self.results[offset])
 
     def holds(self, number: int, rm: str, digest: int) -> bool:
-        """Whether the request of that number, which is one of these, asked for the same."""
-        place = self.index + number - self.first
-        return (self.rm, self.asked.digests[place - self.asked.begin]) == (rm, digest)
+        """Return whether request ``number`` of this range had the same resource manager and payload digest."""
+        offset = self.index + number - self.first
+        return (self.rm, self.payloads.digests[offset - self.payloads.begin]) == (rm, digest)
 
     def drop(self, count: int) -> None:
-        """Forget the first ones."""
+        """Drop the first ``count`` requests."""
         self.first += count
         self.index += count
         self.count -= count
@@ -110,19 +112,19 @@ class RequestRange(msgspec.Struct, eq=False):
             self.results = self.results[count:]
 
     def copy(self) -> RequestRange:
-        """Another one that says the same."""
-        return RequestRange(self.first, self.count, self.index, self.rm, self.seq, self.results, self.asked)
+        """Return a shallow copy."""
+        return RequestRange(self.first, self.count, self.index, self.rm, self.seq, self.results, self.payloads)
 
     def row(self, digest: Callable[[bytes], int]) -> Row:
-        """As it goes to disk."""
-        self.asked.shorten(digest)
-        begin = self.index - self.asked.begin
-        digests = tuple(self.asked.digests[begin : begin + self.count])
+        """Return this range in its snapshot form."""
+        self.payloads.shorten(digest)
+        begin = self.index - self.payloads.begin
+        digests = tuple(self.payloads.digests[begin : begin + self.count])
         return self.first, self.count, self.index, self.rm, self.seq, tuple(self.results or ()), digests
 
     @classmethod
     def of(cls, row: Row) -> RequestRange:
-        """From what :meth:`row` gave."""
+        """Create a range from the result of :meth:`row`."""
         first, count, index, rm, seq, results, digests = row
         return cls(first, count, index, rm, seq, results, Payloads((), digests, index))
 
@@ -132,60 +134,59 @@ _first = attrgetter("first")
 
 @attrs.define(eq=False)
 class ClientRequests:
-    """The requests of one client.
+    """The remembered requests of one client session.
 
-    :ivar floor: numbers from 1 to this are over: they are never performed any more.
-    :ivar ranges: what is kept above it, in the order of their numbers; and first of all the number 0, which stands
-        by itself.
-    :ivar count: how many requests these are.
-    :ivar cut: how often the window had gone to disk when this object was made.
+    :ivar floor: the requests numbered from 1 to this are finished, and are never applied again.
+    :ivar ranges: the requests above the floor, in order. Request 0 is independent of the floor, and comes first.
+    :ivar count: the number of requests in ``ranges``.
+    :ivar generation: the number of snapshots that had been taken of the table when this object was created.
     """
 
     floor: int = 0
     ranges: list[RequestRange] = attrs.field(factory=list)
     count: int = 0
-    cut: int = 0
+    generation: int = 0
 
-    def copy(self, cut: int) -> ClientRequests:
-        """Another one that may change; the ranges are in both."""
-        return ClientRequests(self.floor, list(self.ranges), self.count, cut)
+    def copy(self, generation: int) -> ClientRequests:
+        """Return a copy that can be modified. It shares the range objects with the original."""
+        return ClientRequests(self.floor, list(self.ranges), self.count, generation)
 
     def find(self, number: int) -> RequestRange | None:
-        """The range in which the request of that number is."""
+        """Return the range that contains request ``number``, or None."""
         at = bisect_right(self.ranges, number, key=_first) - 1
         return self.ranges[at] if at >= 0 and number < self.ranges[at].end else None
 
     def knows(self, number: int) -> bool:
-        """Whether the log holds the request of that number, or it is over."""
+        """Return whether request ``number`` is remembered or finished."""
         return 0 < number <= self.floor or self.find(number) is not None
 
-    def knows_none_of(self, piece: RequestRange) -> bool:
-        """Whether all of ``piece`` is new for the simplest reason: it lies above all there was."""
+    def is_all_new(self, request_range: RequestRange) -> bool:
+        """Return whether ``request_range`` lies above all known requests, which is the common case."""
         top = self.ranges[-1].end if self.ranges else 0
-        return piece.first >= max(top, self.floor + 1)
+        return request_range.first >= max(top, self.floor + 1)
 
-    def add(self, piece: RequestRange) -> None:
-        """Keep what is not known."""
-        insort(self.ranges, piece, key=_first)
-        self.count += piece.count
+    def add(self, request_range: RequestRange) -> None:
+        """Add a range of new requests."""
+        insort(self.ranges, request_range, key=_first)
+        self.count += request_range.count
 
     def raise_floor(self, floor: int) -> None:
-        """The numbers up to this are over."""
+        """Mark the requests up to ``floor`` as finished, and drop their results."""
         self.floor = max(self.floor, floor)
         begin = 1 if self.ranges and not self.ranges[0].first else 0
         end = bisect_right(self.ranges, self.floor, lo=begin, key=_first)
         over, self.ranges[begin:end] = self.ranges[begin:end], ()
-        for piece in over:
-            self.count -= piece.count
+        for request_range in over:
+            self.count -= request_range.count
         if over and (last := over[-1]).first + last.count > self.floor + 1:
-            if last.results is not None:  # else it is new, and in no other session object
+            if last.results is not None:  # otherwise it is new, and not shared with a copy of the session
                 last = last.copy()
             last.drop(self.floor + 1 - last.first)
             self.ranges.insert(begin, last)
             self.count += last.count
 
     def drop_lowest(self, count: int) -> None:
-        """Make room; what is forgotten is not performed again."""
+        """Evict the ``count`` lowest requests, raising the floor so that they are not applied again."""
         while count:
             lowest = self.ranges[0]
             number = lowest.first + min(count, lowest.count) - 1
@@ -198,154 +199,164 @@ class ClientRequests:
 
 
 class DedupTable:
-    """The requests that the log has answered lately, and their answers.
+    """The recently applied requests and their results.
 
-    :param digest: tells the payloads of two transactions apart; the same on every node.
+    :param digest: hashes a payload. It must be the same on every node.
     """
 
     def __init__(self, digest: Callable[[bytes], int] = crc32) -> None:
         self._digest = digest
-        self._cuts = 0
-        self._recent: deque[tuple[int, ref[Payloads]]] = deque()  # with their bytes
+        self._generation = 0
+        self._recent: deque[tuple[int, ref[Payloads]]] = deque()  # each with its size in bytes
         self._recent_bytes = 0
         self._sessions: OrderedDict[str, ClientRequests] = OrderedDict()
         self._kept = 0
         self._taken: list[RequestRange] = []
 
     def rows(self) -> Iterator[tuple[str, Row]]:
-        """All sessions as they are now, the one that was used last at the end; read while more is taken."""
-        self._cuts += 1
+        """Return the sessions as snapshot rows, least recently used first. Later changes do not affect the result."""
+        self._generation += 1
         return self._rows(tuple(self._sessions.items()))
 
     def _rows(self, sessions: Iterable[tuple[str, ClientRequests]]) -> Iterator[tuple[str, Row]]:
         number, count, parts = 0, 0, list[Row]()
         for name, session in sessions:
-            for piece in session.ranges or (None,):
-                parts.append((name, session.floor, None if piece is None else piece.row(self._digest)))
-                count += 1 if piece is None else piece.count
-                if count >= ROW_ANSWERS:
+            for request_range in session.ranges or (None,):
+                parts.append((name, session.floor, None if request_range is None else request_range.row(self._digest)))
+                count += 1 if request_range is None else request_range.count
+                if count >= ROW_RESULTS:
                     yield str(number), tuple(parts)
                     number, count, parts = number + 1, 0, []
         if parts:
             yield str(number), tuple(parts)
 
     def restore_rows(self, rows: Mapping[str, Row]) -> None:
-        """Know what :meth:`rows` gave, and nothing else."""
+        """Replace the table with the result of :meth:`rows`."""
         self._sessions = OrderedDict()
-        for name, floor, piece in chain.from_iterable(rows.values()):
-            session = self._sessions.setdefault(name, ClientRequests(floor, cut=self._cuts))
-            if piece is not None:
-                session.ranges.append(RequestRange.of(piece))
+        for name, floor, request_range in chain.from_iterable(rows.values()):
+            session = self._sessions.setdefault(name, ClientRequests(floor, generation=self._generation))
+            if request_range is not None:
+                session.ranges.append(RequestRange.of(request_range))
                 session.count += session.ranges[-1].count
         self._kept = sum(session.count for session in self._sessions.values())
         self._recent.clear()
         self._recent_bytes = 0
 
-    def repeats(self, labels: Iterable[Label]) -> frozenset[int]:
-        """The places of those that the log has answered, though the answers may be forgotten."""
-        places: list[int] = []
-        for name, _, piece in _ranges(labels):
+    def duplicates(self, labels: Iterable[Label]) -> frozenset[int]:
+        """Return the offsets of the transactions that are duplicates, even if their results have been dropped."""
+        offsets: list[int] = []
+        for name, _, request_range in _ranges(labels):
             session = self._sessions.get(name)
-            if session is not None and not session.knows_none_of(piece):
-                numbers = range(piece.first, piece.end)
-                places += [place for place, number in enumerate(numbers, piece.index) if session.knows(number)]
-        return frozenset(places)
+            if session is not None and not session.is_all_new(request_range):
+                numbers = range(request_range.first, request_range.end)
+                offsets += [
+                    offset for offset, number in enumerate(numbers, request_range.index) if session.knows(number)
+                ]
+        return frozenset(offsets)
 
-    def answer(self, request: Request) -> Committed | None:
-        """What ``request`` led to; None if that is not known here, or not any more."""
+    def result(self, request: Request) -> Committed | None:
+        """Return the result of ``request``, or None if it is unknown or has been dropped."""
         session = self._sessions.get(request.session)
         found = session.find(request.number) if session is not None else None
-        return found.answer(request.number) if found is not None else None
+        return found.result(request.number) if found is not None else None
 
-    def answer_again(self, request: Request, rm: str, payload: bytes) -> Committed | Aborted | OutcomeUnknown:
-        """What the client of a repeat hears."""
-        earlier = self.answer(request)
+    def duplicate_response(self, request: Request, rm: str, payload: bytes) -> Committed | Aborted | OutcomeUnknown:
+        """Return the response to a duplicate.
+
+        :returns: the original result, OutcomeUnknown if that has been dropped, or Aborted if the request ID was used
+            for a different transaction.
+        """
+        earlier = self.result(request)
         if earlier is None:
             return OutcomeUnknown(_FORGOTTEN)
         found = self._sessions[request.session].find(request.number)
-        assert found is not None  # it has the answer
-        found.asked.shorten(self._digest)
+        assert found is not None  # the result was found above
+        found.payloads.shorten(self._digest)
         if not found.holds(request.number, rm, self._digest(payload)):
             return Aborted(
-                f"the request id {request.text!r} is that of another transaction, committed at seq {earlier.seq}, "
-                f"index {earlier.index}; use an id of its own for each transaction"
+                f"request ID {request.text!r} was used for another transaction, committed at seq {earlier.seq}, "
+                f"index {earlier.index}; use a unique ID for each transaction"
             )
         return earlier
 
     def take(self, labels: Iterable[Label]) -> frozenset[int]:
-        """Note the requests of an entry that is about to be performed; the places of those that are repeats.
+        """Record the requests of an entry that is about to be applied, and return the offsets of the duplicates.
 
-        :param labels: of all of its transactions.
+        :param labels: the labels of all its transactions.
         """
-        repeats: list[int] = []
-        for name, done, piece in _ranges(labels):
+        duplicates: list[int] = []
+        for name, done, request_range in _ranges(labels):
             session = self._session(name)
             before = session.count
-            if session.knows_none_of(piece):
-                self._add(session, piece)
+            if session.is_all_new(request_range):
+                self._add(session, request_range)
             else:
-                repeats += self._add_unknown(session, piece)
+                duplicates += self._add_unknown(session, request_range)
             if done > session.floor:
                 session.raise_floor(done)
             self._kept += session.count - before
-        return frozenset(repeats)
+        return frozenset(duplicates)
 
     def keep(self, seq: int, results: Sequence[bytes], payloads: Sequence[bytes]) -> None:
-        """The answers to what was taken, in the places where they stand; then the bounds are kept.
+        """Store the results of the requests that :meth:`take` recorded, then enforce the size limits.
 
-        :param payloads: in the same places.
+        :param results: the results of all transactions of the entry, by offset.
+        :param payloads: their payloads, by offset.
         """
-        asked = Payloads(payloads)
-        for piece in self._taken:
-            piece.seq, piece.asked = seq, asked
-            piece.results = results[piece.index : piece.index + piece.count]
+        kept = Payloads(payloads)
+        for request_range in self._taken:
+            request_range.seq, request_range.payloads = seq, kept
+            request_range.results = results[request_range.index : request_range.index + request_range.count]
         self._taken.clear()
         self._shrink()
-        self._keep_payloads(asked)
+        self._keep_payloads(kept)
 
-    def _keep_payloads(self, asked: Payloads) -> None:
-        size = sum(map(len, asked.items)) + _OBJECT_BYTES * len(asked.items)
-        self._recent.append((size, ref(asked)))
+    def _keep_payloads(self, payloads: Payloads) -> None:
+        size = sum(map(len, payloads.items)) + _OBJECT_BYTES * len(payloads.items)
+        self._recent.append((size, ref(payloads)))
         self._recent_bytes += size
         while self._recent_bytes > PAYLOADS_BYTES_MAX:
             size, reference = self._recent.popleft()
             self._recent_bytes -= size
             oldest = reference()
-            if oldest is not None:  # some of its answers are still kept
+            if oldest is not None:  # some of its results are still kept
                 oldest.shorten(self._digest)
 
-    def _add(self, session: ClientRequests, piece: RequestRange) -> None:
-        session.add(piece)
-        self._taken.append(piece)
+    def _add(self, session: ClientRequests, request_range: RequestRange) -> None:
+        session.add(request_range)
+        self._taken.append(request_range)
 
-    def _add_unknown(self, session: ClientRequests, piece: RequestRange) -> Iterator[int]:
-        """Keep what is new of ``piece``, one by one; the places of the rest."""
-        for place in range(piece.count):
-            if session.knows(piece.first + place):
-                yield piece.index + place
+    def _add_unknown(self, session: ClientRequests, request_range: RequestRange) -> Iterator[int]:
+        """Add the new requests of a range individually, and yield the offsets of the duplicates."""
+        for offset in range(request_range.count):
+            if session.knows(request_range.first + offset):
+                yield request_range.index + offset
             else:
-                self._add(session, RequestRange(piece.first + place, 1, piece.index + place, piece.rm))
+                self._add(
+                    session,
+                    RequestRange(request_range.first + offset, 1, request_range.index + offset, request_range.rm),
+                )
 
     def _session(self, name: str) -> ClientRequests:
         session = self._sessions.get(name)
         if session is None:
-            session = self._sessions[name] = ClientRequests(cut=self._cuts)
+            session = self._sessions[name] = ClientRequests(generation=self._generation)
         else:
             session = self._own(name, session)
             self._sessions.move_to_end(name)
         return session
 
     def _own(self, name: str, session: ClientRequests) -> ClientRequests:
-        """The session, or a copy of it: what is on its way to disk does not change."""
-        if session.cut != self._cuts:
-            session = self._sessions[name] = session.copy(self._cuts)
+        """Return the session for modification, copying it first if a snapshot in progress may refer to it."""
+        if session.generation != self._generation:
+            session = self._sessions[name] = session.copy(self._generation)
         return session
 
     def _shrink(self) -> None:
-        # Not while an entry is performed: what was found to be a repeat stays one to its end.
-        while self._kept > ANSWERS_MAX or len(self._sessions) > SESSIONS_MAX:
+        # Never called in the middle of an entry, so a request found to be a duplicate stays one until its end.
+        while self._kept > RESULTS_MAX or len(self._sessions) > SESSIONS_MAX:
             name, session = next(iter(self._sessions.items()))
-            surplus = self._kept - ANSWERS_MAX
+            surplus = self._kept - RESULTS_MAX
             if len(self._sessions) > SESSIONS_MAX or session.count <= surplus:
                 self._kept -= session.count
                 del self._sessions[name]
@@ -355,7 +366,7 @@ class DedupTable:
 
 
 def _ranges(labels: Iterable[Label]) -> Iterator[tuple[str, int, RequestRange]]:
-    """What has a name: the session, how far its client has heard the answers, and the numbers."""
+    """Yield the session, the acknowledged request number and the request range of each label with request IDs."""
     index = 0
     for label in labels:
         if label.session is not None:

@@ -1,4 +1,4 @@
-"""Changes of which somebody has spoken, and which are announced in their turn."""
+"""VM changes that are announced when an absence slot is free, or when they can be deferred no longer."""
 
 from __future__ import annotations
 
@@ -16,18 +16,20 @@ from txvbcast.node.absence_records import ChangeReceipt
 from txvbcast.node.event_log import EventLog
 from txvbcast.runtime.clock import Clock, Timer
 
-#: How long an asker waits for the cluster's word who does not say.
+#: Default time to wait for the cluster's response to an announcement.
 WAIT_S = 5.0
 
 
 @attrs.frozen
 class Notice:
-    """What somebody says of a change that is about to happen, or happens.
+    """A report of a VM change that is imminent or in progress.
 
-    :ivar facts: see :data:`txvbcast.interfaces.FACTS`; source: who says so.
-    :ivar holdable: the change can be held back, for ``hold_s`` at most; what is negative or no number is 0.
-    :ivar member: whom it happens to: this node, if None.
-    :ivar expected_s: how long it takes, by an operator's word; None leaves it to the estimator.
+    :ivar facts: input for the estimator; see :data:`txvbcast.interfaces.FACTS`.
+    :ivar source: the adapter, operator or application that reported the change.
+    :ivar holdable: whether the change can be deferred.
+    :ivar hold_s: the longest deferral. A negative value or NaN counts as 0.
+    :ivar member: the affected member, or None for this node.
+    :ivar expected_s: the duration that an operator gave, or None to use the estimator.
     """
 
     kind: str
@@ -40,9 +42,9 @@ class Notice:
 
 
 class Announcer(Protocol):
-    """Announces changes to the cluster; :class:`txvbcast.node.absences.Absences` does.
+    """The interface for announcing VM changes, implemented by :class:`txvbcast.node.absences.Absences`.
 
-    :ivar held: changes whose platforms still wait to be let go.
+    :ivar held: the changes whose platforms are still waiting for clearance.
     """
 
     clock: Clock
@@ -51,7 +53,7 @@ class Announcer(Protocol):
 
     @property
     def retry_s(self) -> float:
-        """A change that waits for its turn asks again after this long, unless something happens before."""
+        """The interval at which a queued change checks for a free absence slot, unless an event comes first."""
 
     def begin(
         self,
@@ -65,125 +67,130 @@ class Announcer(Protocol):
         opened: Callable[[int], None],
         /,
     ) -> Deferred[ChangeReceipt]:
-        """Announce a change at once."""
+        """Announce a change immediately."""
 
     def update(self, change_id: int, expected_s: float | None, facts: Mapping[str, object], /) -> None:
-        """A new estimate."""
+        """Update the estimate of a change in progress."""
 
     def end(self, change_id: int, outcome: str, /) -> None:
-        """The change is over."""
+        """End a change with the given outcome."""
 
     def is_in_progress(self, change_id: int, /) -> bool:
-        """Whether that change has begun and not ended."""
+        """Return whether the change has begun and not ended."""
 
     def expected_s(self, change_id: int, /) -> float:
-        """How long it is expected to take, from its beginning on."""
+        """Return the expected total duration of a change in seconds."""
 
     def refusal(self, member: int, expected_s: float | None, /) -> str:
-        """Why the cluster cannot spare that member now; empty when it can."""
+        """Return why the cluster cannot afford the member's absence now, or an empty string if it can."""
 
     def came_before(self, member: int, /) -> str:
-        """Whose absence comes before that member's, if that makes too many at once; else empty."""
+        """Describe the absences logged before that of ``member`` if they fill all absence slots, or return ``""``."""
 
 
 @attrs.define(eq=False)
 class DeferrableChange:
-    """A change that an adapter or an operator speaks of.
+    """A VM change that an adapter, operator or application has reported.
 
-    One that can be held is announced in its turn: when nobody else is away whom the cluster waits for, and
-    the quorum stands it.  When two members have asked at once, the log says who came first, and the
-    other takes its announcement back and waits.  The bound always wins: then it is announced and let go,
-    whatever the cluster says.  One that cannot be held is announced at once.
+    A deferrable change is announced when an absence slot is free and the cluster can keep its quorum. If two members
+    announce at the same time, the log order decides: the later one withdraws its announcement and waits. At the
+    deadline, the change is announced and cleared to proceed regardless of the cluster's response. A change that is not
+    deferrable is announced immediately.
+
+    :ivar change_id: the ID for ending the change, or None while it is not announced.
     """
 
     absences: Announcer
     notice: Notice
     facts: dict[str, object]
     member: int
-    bound_s: float
+    deadline_s: float
     change_id: int | None = None
     _retry_s: float = 0.0
-    _answer: Clearance | None = None
+    _clearance: Clearance | None = None
     _announced: bool = False
     _outcome: str = ""
     _waiting: list[Deferred[Clearance]] = attrs.field(factory=list)
-    _bound: Timer | None = None
+    _deadline: Timer | None = None
     _next: Timer | None = None
     _unsubscribe: Callable[[], None] = lambda: None
 
     def start(self) -> None:
-        """Announce it, now or in its turn."""
+        """Announce the change now, or queue it for an absence slot."""
         if not self.notice.holdable:
             self._announce(0.0)
             return
         clock = self.absences.clock
-        self._bound = clock.callLater(max(0.0, self.bound_s - clock.seconds()), self._on_bound)
-        self._unsubscribe = self.absences.events.subscribe(lambda event: self._look_after(0.0))
-        self._look()
+        self._deadline = clock.callLater(max(0.0, self.deadline_s - clock.seconds()), self._on_deadline)
+        self._unsubscribe = self.absences.events.subscribe(lambda event: self._check_slot_in(0.0))
+        self._check_slot()
 
     @property
     def over(self) -> bool:
-        """Whether it has ended: by its source's word, or by its time."""
+        """Whether the change has ended, because its source ended it or its time has expired."""
         if self._outcome:
             return True
         return self.change_id is not None and not self.absences.is_in_progress(self.change_id)
 
     @property
     def announced_s(self) -> float:
-        """How long it is expected to take, in seconds; 0 until it is announced."""
+        """The expected duration in seconds, or 0 until the change is announced."""
         return 0.0 if self.change_id is None else self.absences.expected_s(self.change_id)
 
     @property
     def confirmed(self) -> bool:
-        """Whether the cluster has taken note of it."""
-        return self._answer is not None and self._answer.confirmed
+        """Whether the cluster has confirmed the absence."""
+        return self._clearance is not None and self._clearance.confirmed
 
     @property
     def unsafe(self) -> str:
-        """Why the cluster cannot afford it, else empty."""
-        return "" if self._answer is None else self._answer.unsafe
+        """The reason why the cluster cannot afford the absence, or an empty string."""
+        return "" if self._clearance is None else self._clearance.unsafe
 
     @property
     def go(self) -> Deferred[Clearance]:
-        """A new Deferred that fires when the platform may be let go; see :class:`txvbcast.interfaces.IChangeSink`."""
+        """A new Deferred that fires when the change may proceed; see :class:`txvbcast.interfaces.IChangeSink`."""
         waiting: Deferred[Clearance] = Deferred()
-        if self._answer is not None:
-            waiting.callback(self._answer)
+        if self._clearance is not None:
+            waiting.callback(self._clearance)
         else:
             self._waiting.append(waiting)
         return waiting
 
     def update(self, facts: Mapping[str, object]) -> None:
-        """New facts; they replace those of the same names."""
+        """Update the estimate with new facts, which replace earlier ones of the same name."""
         self.facts.update(facts)
         if self.change_id is not None and not self.over:
             self.absences.update(self.change_id, None, facts)
 
     def end(self, outcome: str) -> None:
-        """It is over: ``done``, ``cancelled`` or ``failed``."""
+        """End the change with the outcome ``done``, ``cancelled`` or ``failed``.
+
+        :raises ValueError: the outcome is unknown.
+        """
         check_outcome(outcome)
         if self.change_id is not None and not self.over:
             self.absences.end(self.change_id, outcome)
         self._outcome = outcome
-        self._let_go(Clearance(confirmed=False, unsafe="the change is over"))
+        self._clear(Clearance(confirmed=False, unsafe="the change has ended"))
 
-    # --- its turn ---------------------------------------------------------------------------
+    # --- waiting for an absence slot--------------------------------------------------------
 
-    def _look_after(self, delay_s: float) -> None:
-        # Events come in the middle of a step of the core, which must be over before the next begins.
+    def _check_slot_in(self, delay_s: float) -> None:
+        # Events are emitted during a step of the core, which must finish before the next step begins.
         cancel(self._next)
-        if self._answer is None:
-            self._next = self.absences.clock.callLater(delay_s, self._look)
+        if self._clearance is None:
+            self._next = self.absences.clock.callLater(delay_s, self._check_slot)
 
-    def _look(self) -> None:
-        """Announce it, if it is its turn."""
-        if self._announced or self._answer is not None:
+    def _check_slot(self) -> None:
+        """Announce the change if an absence slot is free, and otherwise check again later."""
+        if self._announced or self._clearance is not None:
             return
         now_s = self.absences.clock.seconds()
         if now_s < self._retry_s or self.absences.refusal(self.member, self.notice.expected_s):
-            self._look_after(self.absences.retry_s)
+            self._check_slot_in(self.absences.retry_s)
         else:
-            self._announce(self.bound_s - now_s)
+            self._announce(self.deadline_s - now_s)
 
     def _announce(self, wait_s: float) -> None:
         in_time = wait_s > 0
@@ -199,65 +206,65 @@ class DeferrableChange:
             self.member,
             self._on_opened,
         )
-        begun.addCallbacks(self._on_answer, self._on_stopped)
+        begun.addCallbacks(self._on_receipt, self._on_stopped)
 
     def _on_opened(self, change_id: int) -> None:
         self.change_id = change_id
-        if self._outcome:  # it was over sooner than the core, which was busy, could name it
+        if self._outcome:  # the change ended before the busy core assigned its ID
             self.absences.end(change_id, self._outcome)
 
     def _on_stopped(self, failure: Failure) -> None:
         failure.trap(errors.NoQuorum)
         self.stop()
 
-    def _on_answer(self, change: ChangeReceipt) -> None:
-        if self._answer is not None or change.change_id != self.change_id:
+    def _on_receipt(self, change: ChangeReceipt) -> None:
+        if self._clearance is not None or change.change_id != self.change_id:
             return
-        in_time = self.notice.holdable and self.absences.clock.seconds() < self.bound_s
+        in_time = self.notice.holdable and self.absences.clock.seconds() < self.deadline_s
         if in_time and (change.unsafe or self.absences.came_before(self.member)):
-            self._take_back(change.change_id)
+            self._withdraw(change.change_id)
         else:
-            self._let_go(Clearance(change.confirmed, change.unsafe))
+            self._clear(Clearance(change.confirmed, change.unsafe))
 
-    def _take_back(self, change_id: int) -> None:
+    def _withdraw(self, change_id: int) -> None:
         self.change_id, self._announced = None, False
         self._retry_s = self.absences.clock.seconds() + self.absences.retry_s
         if self.absences.is_in_progress(change_id):
             self.absences.end(change_id, "cancelled")
-        self._look_after(self.absences.retry_s)
+        self._check_slot_in(self.absences.retry_s)
 
-    def _on_bound(self) -> None:
+    def _on_deadline(self) -> None:
         refused = ""
         if not self._announced:
             refused = self.absences.refusal(self.member, self.notice.expected_s)
             self._announce(0.0)
-        self._let_go(Clearance(confirmed=False, unsafe=refused))
+        self._clear(Clearance(confirmed=False, unsafe=refused))
 
     def stop(self) -> None:
-        """The node does nothing more: nobody waits any longer."""
-        self._let_go(Clearance(confirmed=False, unsafe=errors.NODE_STOPPED))
+        """Release all waiting callers, because the node has halted."""
+        self._clear(Clearance(confirmed=False, unsafe=errors.NODE_STOPPED))
 
-    def _let_go(self, answer: Clearance) -> None:
-        if self._answer is not None:
+    def _clear(self, clearance: Clearance) -> None:
+        if self._clearance is not None:
             return
-        self._answer = answer
+        self._clearance = clearance
         self.absences.held.remove(self)
         self._unsubscribe()
-        cancel(self._bound)
+        cancel(self._deadline)
         cancel(self._next)
         waiting, self._waiting = self._waiting, []
         for each in waiting:
-            # Not in the middle of a step of the core: whoever hears it may begin the next change at once.
-            self.absences.clock.callLater(0.0, each.callback, answer)
+            # Fire outside the core's step, because the callback may begin the next change immediately.
+            self.absences.clock.callLater(0.0, each.callback, clearance)
 
 
 def check_outcome(outcome: str) -> None:
-    """:raises ValueError: a change cannot end like that."""
+    """Raise ValueError if ``outcome`` is not a valid outcome of a change."""
     if outcome not in CHANGE_OUTCOMES:
-        raise ValueError(f"{outcome!r} is not an outcome of a change; there are: {', '.join(CHANGE_OUTCOMES)}")
+        raise ValueError(f"unknown outcome of a change {outcome!r}; expected one of: {', '.join(CHANGE_OUTCOMES)}")
 
 
 def cancel(timer: Timer | None) -> None:
-    """Call off what has not come yet."""
+    """Cancel a timer if it is still pending."""
     if timer is not None and timer.active():
         timer.cancel()

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol, cast
 
 from twisted.internet.defer import Deferred
-from twisted.logger import Logger, LogLevel
+from twisted.logger import Logger
 
 from txvbcast import errors
 from txvbcast.config import ProtocolConfig
@@ -23,6 +23,7 @@ from txvbcast.core.replica import Replica
 from txvbcast.node.absences import Absences
 from txvbcast.node.admin import AbsenceHistory, Admin
 from txvbcast.node.corruption_check import CorruptionCheck
+from txvbcast.node.event_lines import EventLevels, describe
 from txvbcast.node.event_log import EventLog
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.resource_managers import ResourceManagers
@@ -142,6 +143,7 @@ class Driver:
         self._stepping = False
         self._timers: dict[str, Timer] = {}
         self._stopper: Deferred[None] | None = None
+        self._event_levels = EventLevels(lambda: self.replica.election.master_heard_s)
         self.states = Snapshotter(
             config.node_id,
             resource_managers,
@@ -190,10 +192,10 @@ class Driver:
             effects.ResetLinks: lambda e: self._network.reset_links(e.reason),
             effects.MembersKnown: lambda e: self._network.know(e.members),
             effects.ReadLog: self._read_log,
-            effects.TakeSnapshot: lambda e: self.states.cut(e.prefix),
+            effects.TakeSnapshot: lambda e: self.states.take_snapshot(e.prefix),
             effects.ReadSnapshot: self.states.sender.read,
             effects.ReceiveSnapshotChunk: lambda e: self.states.receiver.take(e.piece),
-            effects.RetainSnapshot: lambda e: self.states.keep_taken(),
+            effects.RetainSnapshot: lambda e: self.states.retain_received(),
             effects.Install: self._install,
             effects.Prepare: self._prepare,
             effects.Release: lambda e: self.resource_managers.release(e.flight),
@@ -234,12 +236,12 @@ class Driver:
         try:
             loaded = self.states.load(files)
             if loaded.prefix.seq < stored.begin:
-                raise errors.CorruptStore(f"the state on disk ends with {loaded.prefix.seq}")
+                raise errors.CorruptStore(f"the snapshot ends at seq {loaded.prefix.seq}")
         except errors.StoreError as error:
             if stored.begin:
-                remedy = "move the data directory away, then the node gets everything anew from the others"
-                raise type(error)(f"the log begins behind {stored.begin}, and {error}; {remedy}") from error
-            log.warn("the whole log is performed again, since the state on disk is of no use: {why}", why=str(error))
+                remedy = "move the data directory aside, and the node will fetch all data from the other members"
+                raise type(error)(f"the log starts after seq {stored.begin}, but {error}; {remedy}") from error
+            log.warn("cannot load the snapshot ({why}); replaying the whole log", why=str(error))
             return None
         return loaded
 
@@ -253,10 +255,10 @@ class Driver:
         self._step(self.states.begin_with(snapshot))
         return snapshot.prefix.seq
 
-    def start(self, pieces: Iterable[tuple[Entry, ...]]) -> None:
+    def start(self, chunks: Iterable[tuple[Entry, ...]]) -> None:
         """Replay the stored entries after the seq that :meth:`load` returned, in chunks, and start the replica."""
-        for piece in pieces:
-            self._step(inputs.Restored(piece, last=False))
+        for chunk in chunks:
+            self._step(inputs.Restored(chunk, last=False))
         self._step(inputs.Restored((), last=True, unix_s=self._wall_s()))
         self.absences.resume(self._stored.absences)
         self._check.reschedule()
@@ -308,17 +310,17 @@ class Driver:
         try:
             while self._inputs:
                 event = self._inputs.popleft()
-                wanted = self.replica.step(self._clock.seconds(), event)
+                produced = self.replica.step(self._clock.seconds(), event)
                 if self.on_step is not None:
-                    self.on_step(event, wanted)
-                if wanted:
-                    self._carry_out(wanted)
+                    self.on_step(event, produced)
+                if produced:
+                    self._carry_out(produced)
         except errors.StateDiffers as error:
             self._stop_with(error)
         except BaseException as error:  # noqa: BLE001
             # This is a bug in the core, or a resource manager has diverged from the other
             # replicas.  Continuing could violate safety, so the node halts.
-            log.failure("the node stops: {reason}", reason=errors.reason_of(error))
+            log.failure("halting the node after an unexpected error: {reason}", reason=errors.reason_of(error))
             self._stop_with(error)
         finally:
             self._stepping = False
@@ -328,8 +330,8 @@ class Driver:
             self.halt()
             self._on_halt(error)
 
-    def _carry_out(self, wanted: Iterable[effects.Effect]) -> None:
-        for effect in wanted:
+    def _carry_out(self, produced: Iterable[effects.Effect]) -> None:
+        for effect in produced:
             if self.halted:
                 return
             self._effects[type(effect)](effect)
@@ -433,15 +435,15 @@ class Driver:
         self.resource_managers.prepare(effect.flight, done)
 
     def _apply(self, effect: effects.Apply) -> None:
-        performed = self.resource_managers.apply(effect.entry, effect.dead)
+        result = self.resource_managers.apply(effect.entry, effect.dead)
         flight = effect.entry.flight
         if flight is None or effect.dead:
             return
         self.figures.performed += len(flight.items)
-        if performed.starts_check:
+        if result.starts_check:
             self._check.begin(self.resource_managers.checksum(effect.entry.seq))
         if self.replica.context.is_own(flight.id):
-            self._submissions.keep_results(flight.id, performed)
+            self._submissions.keep_results(flight.id, result)
 
     # --- absence -------------------------------------------------------------------------
 
@@ -469,14 +471,14 @@ class Driver:
     def _notify(self, effect: effects.Notify) -> None:
         self.figures.note(effect.kind, effect.facts)
         event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
-        facts = ", ".join(f"{key} {value}" for key, value in effect.facts.items() if value not in (None, ""))
+        summary, details = describe(effect)
         log.emit(
-            LogLevel.warn if effect.kind in ("state_differs", "log_diverged") else LogLevel.info,
-            "{kind}{about}: {reason}{facts}",
-            kind=effect.kind,
-            about=f" node {effect.node_id}" if effect.node_id else "",
+            self._event_levels.level_of(effect),
+            "{summary}: {reason}{facts} [{kind}]",
+            summary=summary,
             reason=effect.reason,
-            facts=f" ({facts})" if facts else "",
+            facts=f" ({details})" if details else "",
+            kind=effect.kind,
             event=event,
             **self._correlation_fields(effect),
         )

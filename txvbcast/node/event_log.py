@@ -1,4 +1,4 @@
-"""What happened on this node, numbered, with a bounded past."""
+"""The numbered events of one node, of which the most recent are kept."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from twisted.logger import Logger
 
 log = Logger()
 
-#: How many of the latest events are kept for those who ask later.
+#: Number of recent events that are kept for later queries.
 EVENTS_KEPT = 10_000
 
 Event = dict[str, object]
 
 
 class EventLog:
-    """Events with rising ids; whoever subscribes hears the new ones."""
+    """A log of events with increasing IDs, which notifies subscribers of each new event."""
 
     def __init__(self) -> None:
         self._events: deque[Event] = deque(maxlen=EVENTS_KEPT)
@@ -25,13 +25,13 @@ class EventLog:
 
     @property
     def oldest_id(self) -> int:
-        """The id of the first event that is still kept; one past the newest when none is."""
+        """The ID of the oldest event that is kept, or the next ID if there is none."""
         return self.newest_id - len(self._events) + 1
 
     def add(self, kind: str, node_id: int, reason: str, time_s: float, facts: dict[str, object]) -> Event:
-        """Number an event, keep it and pass it on.
+        """Assign the next ID to an event, store it, notify the subscribers, and return it.
 
-        :param time_s: seconds of the wall clock since 1970.
+        :param time_s: the wall-clock time in Unix seconds.
         """
         self.newest_id += 1
         event: Event = {
@@ -47,17 +47,17 @@ class EventLog:
             try:
                 subscriber(event)
             except Exception:  # noqa: BLE001
-                # Whoever looks on takes no part in the protocol: its defects are no reason to stop the node.
+                # Observers take no part in the protocol, so their bugs must not stop the node.
                 log.failure("an observer failed on event {event_id} ({kind})", event_id=event["id"], kind=kind)
         return event
 
     def since(self, event_id: int) -> list[Event]:
-        """The kept events with an id above ``event_id``."""
+        """Return the kept events whose ID is greater than ``event_id``."""
         skipped = max(0, event_id - self.oldest_id + 1)
         return list(self._events)[skipped:]
 
     def subscribe(self, callback: Callable[[Event], None]) -> Callable[[], None]:
-        """Have ``callback`` hear every event from now on; the answer ends it."""
+        """Call ``callback`` with every future event. Return a function that unsubscribes."""
         self._subscribers.append(callback)
 
         def unsubscribe() -> None:

@@ -1,4 +1,4 @@
-"""A line for each step of a flight on this node: only while somebody follows one, since there are many."""
+"""Log each step of each flight on this node. This is verbose, so it is enabled only on request."""
 
 from __future__ import annotations
 
@@ -11,24 +11,24 @@ from txvbcast.core.inputs import Input
 from txvbcast.node.resource_managers import flight_name
 from txvbcast.wire.messages import Flight
 
-#: The steps are the core's, which itself writes nothing.
+#: The steps belong to the core, which does no logging itself.
 log = Logger("txvbcast.core")
 
 
-def tell(event: Input, wanted: Sequence[Effect]) -> None:
-    """What an input has led to, of that what is about flights."""
-    for effect in wanted:
+def log_effects(event: Input, effects: Sequence[Effect]) -> None:
+    """Log those effects of an input that concern flights."""
+    for effect in effects:
         match effect:
             case Prepare(flight=flight):
-                _tell("this node votes on flight {flight}: {count} transactions", flight)
+                _log_flight("voting on flight {flight}: {count} transactions", flight)
             case Release(flight=name, reason=reason):
-                log.debug("flight {flight} is given up: {reason}", flight=flight_name(name), reason=reason)
+                log.debug("released flight {flight}: {reason}", flight=flight_name(name), reason=reason)
             case Apply(entry=entry, dead=dead) if entry.flight is not None:
-                done = "has no effect" if dead else "is performed"
-                _tell(f"flight {{flight}} {done} at seq {{seq}}: {{count}} transactions", entry.flight, entry.seq)
+                done = "skipped fenced" if dead else "applied"
+                _log_flight(f"{done} flight {{flight}} at seq {{seq}}: {{count}} transactions", entry.flight, entry.seq)
             case ReplyCommitted(flight=name, seq=seq):
-                log.debug("flight {flight} at seq {seq} is answered", flight=flight_name(name), seq=seq)
+                log.debug("replied to the clients of flight {flight} at seq {seq}", flight=flight_name(name), seq=seq)
 
 
-def _tell(text: str, flight: Flight, seq: int | None = None) -> None:
+def _log_flight(text: str, flight: Flight, seq: int | None = None) -> None:
     log.debug(text, flight=flight_name(flight.id), mode=flight.mode.value, count=len(flight.items), seq=seq)

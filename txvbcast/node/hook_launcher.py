@@ -1,7 +1,7 @@
-"""Runs a program in a session of its own: ``python hook_launcher.py FOLDER PROGRAM [ARGUMENT...]``.
+"""Run a program in a new session: ``python hook_launcher.py FOLDER PROGRAM [ARGUMENT...]``.
 
-A script of its own, which this process becomes in turn: what it does could otherwise only be done behind a fork, which
-takes the longer the more memory a node has.
+This is a separate script that replaces itself with the program. Doing the same set-up in the node would require a fork,
+which gets slower as the node's memory grows.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ import os
 import signal
 import sys
 
-#: Files that the program makes can be read by others, and written by their owner alone.
+#: Files that the program creates are readable by everyone, and writable only by their owner.
 UMASK = 0o022
 
 
 def main(folder: str, *command: str) -> None:
-    """Become the program ``command``, in ``folder``; exits with 126 or 127, as ``env`` does, if that cannot be."""
-    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # which Python ignores, and the program would then
+    """Execute ``command`` in ``folder``. If that fails, exit with status 126 or 127, as ``env`` does."""
+    for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these, and the program would inherit that
         signal.signal(number, signal.SIG_DFL)
     os.setsid()
     os.umask(UMASK)
@@ -25,7 +25,7 @@ def main(folder: str, *command: str) -> None:
         os.execvp(command[0], command)
     except OSError as error:
         missing = isinstance(error, FileNotFoundError)
-        sys.stderr.write(f"{command[0]} cannot be run in {folder}: {error.strerror}\n")
+        sys.stderr.write(f"cannot run {command[0]} in {folder}: {error.strerror}\n")
         sys.exit(127 if missing else 126)
 
 

@@ -1,4 +1,4 @@
-"""One run of a hook's command: what it is told, how long it may take, and how it ended."""
+"""Run a hook's command for one event: its input, its timeout and its result."""
 
 from __future__ import annotations
 
@@ -24,31 +24,32 @@ from txvbcast.config.units import format_duration
 
 log = Logger()
 
-#: From SIGTERM to SIGKILL.
+#: Time between SIGTERM and SIGKILL.
 GRACE_S: Final = 5.0
-#: A command that is killed is waited for so long: one that cannot be killed must not hold up the others.
+#: Time to wait after SIGKILL, so that an unkillable command does not block later events.
 KILLED_S: Final = 2.0
-#: How often a command that runs is looked at.
+#: Interval at which a running command is checked.
 TICK_S: Final = 0.1
 
-#: So much of the end of what a command prints is kept.
+#: Number of bytes kept from the end of a command's output.
 PRINTED_BYTES_MAX: Final = 4096
-#: No more is read of it in a tick: a command that prints without end then waits, and not the node.
+#: Maximum output read per tick, so that a command with endless output blocks itself and not the node.
 READ_BYTES_MAX: Final = 64 << 10
 
-#: A longer text is cut in an environment variable, for which the system has a limit.
+#: Longer environment variables are truncated, because the system limits their size.
 VARIABLE_CHARS_MAX: Final = 4096
-#: What systemd says to the node alone.
-_TO_THE_NODE: Final = (b"NOTIFY_SOCKET", b"WATCHDOG_PID", b"WATCHDOG_USEC")
+#: Variables from systemd that are meant only for the node.
+_SYSTEMD_VARIABLES: Final = (b"NOTIFY_SOCKET", b"WATCHDOG_PID", b"WATCHDOG_USEC")
 
 _LAUNCHER: Final = Path(__file__).with_name("hook_launcher.py")
 
 
 @attrs.frozen
 class HookResult:
-    """How a run ended.
+    """The result of running a hook's command.
 
-    :ivar problem: empty if it went well; printed: the end of what it has printed.
+    :ivar problem: why the command failed, or an empty string if it succeeded.
+    :ivar printed: the end of its output.
     """
 
     problem: str
@@ -56,15 +57,15 @@ class HookResult:
 
 
 class HookProcess(ProcessProtocol):
-    """A command at work on one event.
+    """The process of a hook's command for one event.
 
-    It is over when no process of its group is left.  Time in which the node itself stood still does not count, but for
-    a tick.
+    The command is finished when its process group is empty. A pause of the node counts as only one tick towards the
+    timeout.
 
-    :param reactor: processes and timers.
-    :param event: what the command is told.
-    :param variables: environment variables besides those of the event.
-    :param on_end: called once, perhaps before :meth:`start` returns.
+    :param reactor: provides processes and timers.
+    :param event: the event to pass to the command.
+    :param variables: environment variables in addition to those of the event.
+    :param on_end: called once with the result, possibly before :meth:`start` returns.
     """
 
     def __init__(
@@ -84,33 +85,33 @@ class HookProcess(ProcessProtocol):
         self._group = 0
         self._printed = b""
         self._read_bytes = 0
-        self._exit: str | None = None  # of the command's first process; empty if that went well
+        self._exit: str | None = None  # how the first process failed; empty if it succeeded
         self._overdue = ""
         self._left_s = config.timeout_s
-        self._measures = iter((("TERM", GRACE_S), ("KILL", KILLED_S)))
+        self._signals = iter((("TERM", GRACE_S), ("KILL", KILLED_S)))
         self._ticks = LoopingCall(self._tick)
         self._ticks.clock = reactor
 
     def start(self) -> None:
-        """Run it."""
-        # With a folder or a user of its own Twisted would fork, which takes 20 ms in a node of 500 MB.
+        """Start the command."""
+        # Given a working directory or a user, Twisted would fork, which takes 20 ms in a 500 MB node.
         words = [sys.executable, "-I", "-S", str(_LAUNCHER), str(self._config.folder), *self._config.command]
-        environment = _environment({**_told(self._event), **self._variables})
+        environment = _environment({**_event_variables(self._event), **self._variables})
         try:
             self._reactor.spawnProcess(self, words[0], words, environment)
-        except (OSError, ValueError) as error:  # the second: the system's encoding lacks a character
-            self._on_end(HookResult(f"it cannot be started: {error}"))
+        except (OSError, ValueError) as error:  # ValueError: the system encoding lacks a character
+            self._on_end(HookResult(f"cannot start the command: {error}"))
 
     def end(self, why: str) -> None:
-        """Have it end, as if its time were over."""
+        """Terminate the command as if it had timed out, and report ``why`` as the problem."""
         if not self._overdue:
             self._overdue = why
-            self._press()
+            self._escalate()
 
-    # --- what the process does ---------------------------------------------------------------
+    # --- process events ------- ---------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """It runs."""
+        """Send the event to the command's standard input, and start the timeout."""
         self._process = self.transport
         self._group = self._process.pid
         self._process.write(f"{_json(self._event)}\n".encode())
@@ -118,7 +119,7 @@ class HookProcess(ProcessProtocol):
         self._ticks.start(TICK_S, now=False)
 
     def childDataReceived(self, childFD: int, data: bytes) -> None:
-        """It has printed something."""
+        """Keep the end of the output, and pause reading if this tick's limit is reached."""
         self._printed = (self._printed + data)[-PRINTED_BYTES_MAX:]
         self._read_bytes += len(data)
         if self._is_paused:
@@ -129,41 +130,41 @@ class HookProcess(ProcessProtocol):
         return self._read_bytes >= READ_BYTES_MAX
 
     def processExited(self, reason: Failure) -> None:
-        """The first process has ended; others of its group may go on, and what it has printed is perhaps not read."""
-        self._exit = _how(reason.value)
+        """Record how the first process exited. Others in its group may still run, and output may be unread."""
+        self._exit = _describe_exit(reason.value)
         if self._ticks.running:
             self._ticks.reset()
 
     def processEnded(self, reason: Failure) -> None:
-        """And all that was printed is read."""
+        """Finish if the process group is empty, now that all output has been read."""
         if self._ticks.running and self._is_over():
             self._finish()
 
-    # --- its end -------------------------------------------------------------------------------
+    # --- termination ---------------------------------------------------------------------------
 
     def _tick(self) -> None:
         was_paused, self._read_bytes = self._is_paused, 0
         if was_paused:
             self._process.resumeProducing()
-        elif self._is_over():  # though somebody outside of the group has its pipes
+        elif self._is_over():  # even if a process outside the group still holds the pipes
             self._finish()
             return
         self._left_s -= TICK_S
         if self._left_s <= 0:
-            self._overdue = self._overdue or f"it had not ended after {format_duration(self._config.timeout_s)}"
-            self._press()
-        reapAllProcesses()  # a program that contains the node may leave the reactor without SIGCHLD
+            self._overdue = self._overdue or f"timed out after {format_duration(self._config.timeout_s)}"
+            self._escalate()
+        reapAllProcesses()  # an embedding application may run the reactor without a SIGCHLD handler
 
     def _is_over(self) -> bool:
         return self._exit is not None and _is_empty(self._group)
 
-    def _press(self) -> None:
-        """Take the next measure to end it."""
-        name, self._left_s = next(self._measures, ("", 0.0))
+    def _escalate(self) -> None:
+        """Send the next signal (SIGTERM, then SIGKILL), or give up waiting after the last one."""
+        name, self._left_s = next(self._signals, ("", 0.0))
         if name:
             self._signal(name)
         else:
-            self._overdue += ", and is still there after SIGKILL"
+            self._overdue += ", and is still running after SIGKILL"
             self._finish()
 
     def _signal(self, name: str) -> None:
@@ -171,9 +172,9 @@ class HookProcess(ProcessProtocol):
             os.killpg(self._group, getattr(signal, f"SIG{name}"))
         except ProcessLookupError:
             with contextlib.suppress(ProcessExitedAlready):
-                self._process.signalProcess(name)  # it has no group of its own yet
-        except PermissionError as error:  # it runs as somebody else, by sudo for example
-            log.warn("{program} cannot be ended: {error}", program=self._config.command[0], error=error)
+                self._process.signalProcess(name)  # the process has not created its group yet
+        except PermissionError as error:  # it runs as another user, for example through sudo
+            log.warn("cannot terminate {program}: {error}", program=self._config.command[0], error=error)
 
     def _finish(self) -> None:
         self._ticks.stop()
@@ -182,20 +183,20 @@ class HookProcess(ProcessProtocol):
         self._on_end(HookResult(self._overdue or self._exit or "", printed))
 
 
-def _how(error: BaseException | None) -> str:
+def _describe_exit(error: BaseException | None) -> str:
     if not isinstance(error, ProcessTerminated):
         return ""
     if error.signal is not None:
-        return f"it was ended by signal {error.signal}"
-    return f"it ended with exit code {error.exitCode}"
+        return f"terminated by signal {error.signal}"
+    return f"exited with code {error.exitCode}"
 
 
 def _is_empty(group: int) -> bool:
-    """Whether no process is left of a group whose first one was waited for."""
+    """Return whether a process group is empty, given that its first process has been reaped."""
     with contextlib.suppress(ChildProcessError):
-        while os.waitpid(-group, os.WNOHANG)[0]:  # the first process of a container inherits those whose parents end
+        while os.waitpid(-group, os.WNOHANG)[0]:  # as PID 1 of a container, the node inherits orphans
             pass
-    with contextlib.suppress(PermissionError):  # somebody else's are there all the same
+    with contextlib.suppress(PermissionError):  # the group has processes of another user
         try:
             os.killpg(group, 0)
         except ProcessLookupError:
@@ -203,11 +204,11 @@ def _is_empty(group: int) -> bool:
     return False
 
 
-# --- its environment -----------------------------------------------------------------------------
+# --- environment --- -----------------------------------------------------------------------------
 
 
-def _told(event: Mapping[str, object]) -> dict[str, str]:
-    """The event as variables: texts as they are, all else as in JSON."""
+def _event_variables(event: Mapping[str, object]) -> dict[str, str]:
+    """Convert an event to environment variables. Strings are passed unchanged, and other values as JSON."""
     named = {"event" if name == "kind" else name: value for name, value in event.items()}
     return {f"VBCAST_{name.upper()}": _text(value) for name, value in named.items()}
 
@@ -223,14 +224,14 @@ def _json(value: object) -> str:
 
 
 def _environment(variables: Mapping[str, str]) -> dict[bytes, bytes]:
-    """``variables``, and of this process's own those that are not meant for a node."""
+    """Return ``variables`` together with this process's environment, except the variables meant for the node."""
     inherited = {
         name: value
         for name, value in os.environb.items()
-        if name not in _TO_THE_NODE and not name.startswith(b"VBCAST_")
+        if name not in _SYSTEMD_VARIABLES and not name.startswith(b"VBCAST_")
     }
-    told = {
+    added = {
         name.encode(): value[:VARIABLE_CHARS_MAX].replace("\0", "\N{REPLACEMENT CHARACTER}").encode(errors="replace")
         for name, value in variables.items()
     }
-    return {**inherited, **told}
+    return {**inherited, **added}

@@ -21,7 +21,7 @@ from txvbcast.wire.labels import NOBODY
 log = Logger()
 
 _Apply = Callable[[Run], list[bytes]]
-_BYTES_ALONE = {bytes}
+_ONLY_BYTES = {bytes}
 
 
 class Applier:
@@ -37,7 +37,7 @@ class Applier:
         self._managers = managers
         self._held_at_start = held_at_start
         self._apply: dict[str, _Apply] = {name: _apply_function(each) for name, each in self._managers.items()}
-        self._odd: set[str] = set()  # managers whose invalid result has been logged
+        self._invalid_logged: set[str] = set()  # managers whose invalid result has been logged
 
     def on_level(self, level: int, seq: int) -> None:
         """Notify the managers that all members support feature level ``level`` from entry ``seq`` on."""
@@ -57,25 +57,25 @@ class Applier:
         if manager is None:
             if run.rm != NOBODY and run.rm not in self.missing:
                 self.missing.add(run.rm)
-                text = "no resource manager named {rm}: its transactions change nothing here"
+                text = "no resource manager named {rm}: ignoring its transactions on this node"
                 log.warn(text, rm=run.rm, flight=run.flight)
             return [b""] * len(run)
         if run.seq <= self._held_at_start[run.rm]:
             return [b""] * len(run)
         results = self._apply[run.rm](run)
         if len(results) != len(run):
-            raise ValueError(f"resource manager {run.rm} gave {len(results)} results for {len(run)} transactions")
-        return results if set(map(type, results)) <= _BYTES_ALONE else self._as_bytes(run, results)
+            raise ValueError(f"resource manager {run.rm} returned {len(results)} results for {len(run)} transactions")
+        return results if set(map(type, results)) <= _ONLY_BYTES else self._as_bytes(run, results)
 
     def _as_bytes(self, run: Run, results: Sequence[object]) -> list[bytes]:
         """Replace results that are not bytes with empty ones; their transactions have been applied regardless."""
-        odd = [result for result in results if result is not None and not isinstance(result, (bytes, bytearray))]
-        if odd and run.rm not in self._odd:
-            self._odd.add(run.rm)
+        invalid = [result for result in results if result is not None and not isinstance(result, (bytes, bytearray))]
+        if invalid and run.rm not in self._invalid_logged:
+            self._invalid_logged.add(run.rm)
             log.error(
-                "the results of resource manager {rm} must be bytes, and one is of the type {type} (seq {seq}): "
-                "its clients are given empty ones",
-                rm=run.rm, type=type(odd[0]).__name__, seq=run.seq, flight=run.flight,
+                "resource manager {rm} returned a result of type {type} instead of bytes (seq {seq}); "
+                "sending empty results to its clients",
+                rm=run.rm, type=type(invalid[0]).__name__, seq=run.seq, flight=run.flight,
             )  # fmt: skip
         return [bytes(result) if isinstance(result, (bytes, bytearray)) else b"" for result in results]
 
@@ -83,11 +83,11 @@ class Applier:
 def _apply_function(manager: Any) -> _Apply:
     """Return a function that applies a run to ``manager``, and adds the log position to any exception."""
     if IBatchResourceManager.providedBy(manager):
-        return partial(_apply_together, manager)
+        return partial(_apply_batch, manager)
     return lambda run: [_apply_one(manager, tx) for tx in run]
 
 
-def _apply_together(manager: Any, run: Run) -> list[bytes]:
+def _apply_batch(manager: Any, run: Run) -> list[bytes]:
     try:
         return cast(list[bytes], manager.commit_many(run))
     except BaseException as error:
@@ -99,9 +99,10 @@ def _apply_one(manager: Any, tx: Tx) -> bytes:
     try:
         result = manager.commit(tx)
         if isinstance(result, Awaitable):
-            raise TypeError(f"commit gave a {type(result).__name__}: it must have performed when it returns")
+            kind = type(result).__name__
+            raise TypeError(f"commit() returned a {kind}; it must apply the transaction synchronously and return bytes")
     except BaseException as error:
-        named = "" if tx.request_id is None else f" (request id {tx.request_id})"
+        named = "" if tx.request_id is None else f" (request ID {tx.request_id})"
         _add_position(error, tx, f"transaction {tx.index}{named}")
         raise
     return cast(bytes, result)
@@ -109,7 +110,7 @@ def _apply_one(manager: Any, tx: Tx) -> bytes:
 
 def _add_position(error: BaseException, what: Tx | Run, which: str) -> None:
     error.add_note(
-        f"resource manager {what.rm} raised this {type(error).__name__} when it was to perform {which} of flight "
-        f"{what.flight}, entry {what.seq} of the log; no entry is skipped, so the node stays off: correct the resource "
-        "manager, then start the node again, which performs that entry anew"
+        f"resource manager {what.rm} raised this {type(error).__name__} while applying {which} of flight "
+        f"{what.flight}, entry {what.seq} of the log; entries cannot be skipped, so the node stays down: fix the "
+        "resource manager and restart the node, which then applies that entry again"
     )

@@ -19,7 +19,7 @@ from txvbcast.interfaces import (
 )
 from txvbcast.node.dedup import DedupTable
 from txvbcast.node.row_checksums import Item, checksum_steps, drained, row_fields, with_checksum
-from txvbcast.node.snapshot_format import FRAME_ROWS, WINDOW, Loaded, chunks, joined
+from txvbcast.node.snapshot_format import DEDUP_PART, FRAME_ROWS, Loaded, chunks, joined
 from txvbcast.wire.messages import SnapshotChecksum
 
 log = Logger()
@@ -58,8 +58,8 @@ def _restore_errors(name: str, seq: int) -> Iterator[None]:
         yield
     except Exception as error:
         raise StoreError(
-            f"resource manager {name} does not take back its state as of {seq}: {reason_of(error)}; "
-            "correct it, then start the node again"
+            f"resource manager {name} cannot restore its snapshot at seq {seq}: {reason_of(error)}; "
+            "fix the resource manager and restart the node"
         ) from error
 
 
@@ -72,26 +72,26 @@ class ManagerSnapshots:
     """
 
     def __init__(
-        self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int], window: DedupTable
+        self, managers: Mapping[str, IResourceManager], held_at_start: Mapping[str, int], dedup: DedupTable
     ) -> None:
         self._managers = managers
         self._held_at_start = held_at_start
-        self._window = window
+        self._dedup = dedup
         incremental = [name for name, each in self._managers.items() if IIncrementalResourceManager.providedBy(each)]
         self.incremental: dict[str, Any] = {name: with_checksum(self._managers[name]) for name in incremental}
         self._tables: dict[str, Any] = {
-            f"{name}{OF_TABLE}{title}": with_checksum(table)
+            f"{name}{OF_TABLE}{table_name}": with_checksum(table)
             for name in incremental
-            for title, table in getattr(self._managers[name], "tables", {}).items()
+            for table_name, table in getattr(self._managers[name], "tables", {}).items()
         }
-        self._stateless = ""  # why a manager cannot provide a snapshot, once that has been logged
+        self._disabled_reason = ""  # why a manager cannot provide a snapshot, once that has been logged
 
     def empty(self) -> Loaded:
         """Return an empty snapshot that decodes rows into these managers' row types."""
         types = {name: rows.row_type for name, rows in (self.incremental | self._tables).items()}
         return Loaded({name: msgspec.msgpack.Decoder(dict[str, row_type]) for name, row_type in types.items()})  # type: ignore[valid-type]
 
-    def cut(self) -> tuple[SnapshotPart, ...]:
+    def capture_changes(self) -> tuple[SnapshotPart, ...]:
         """Capture the changes since the previous snapshot.  Return no parts if a manager cannot provide its data.
 
         Tables come before the managers' own rows: by then a busy store has many of those at hand without a lookup.
@@ -99,8 +99,8 @@ class ManagerSnapshots:
         names = sorted(self._managers)
         parts = [self._changed(name) if name in self.incremental else self._snapshot(name) for name in names]
         tables = [_changed_rows(name, table, is_compared=False) for name, table in self._tables.items()]
-        window = SnapshotPart(WINDOW, True, self._window.rows(), most=1)
-        return () if self._stateless else (*tables, *filter(None, parts), window)
+        dedup = SnapshotPart(DEDUP_PART, True, self._dedup.rows(), most=1)
+        return () if self._disabled_reason else (*tables, *filter(None, parts), dedup)
 
     @property
     def unscannable(self) -> str:
@@ -109,7 +109,7 @@ class ManagerSnapshots:
         return next((name.partition(OF_TABLE)[0] for name, each in tables if not IScannableRows.providedBy(each)), "")
 
     def with_all_rows(self, parts: Iterable[SnapshotPart]) -> tuple[SnapshotPart, ...]:
-        """Return the result of :meth:`cut` with all rows instead of the changed ones."""
+        """Return the result of :meth:`capture_changes` with all rows instead of the changed ones."""
         tables = self.incremental | self._tables
         return tuple(
             SnapshotPart(part.name, True, tables[part.name].all_rows()) if part.name in tables else part
@@ -120,12 +120,12 @@ class ManagerSnapshots:
         held = self._held_at_start[name]
         if held:
             self._disable_snapshots(
-                name, f"it begins with a state of its own, as of {held}, and without the rows of that"
+                name, f"it started with its own data as of seq {held}, whose rows this node has not seen"
             )
         return _changed_rows(name, self.incremental[name], is_compared=True)
 
     def _snapshot(self, name: str) -> SnapshotPart | None:
-        if self._stateless:
+        if self._disabled_reason:
             return None
         try:
             snapshot = self._managers[name].snapshot()
@@ -133,19 +133,18 @@ class ManagerSnapshots:
             self._disable_snapshots(name, reason_of(error))
             return None
         if not isinstance(snapshot, (bytes, bytearray)) or not snapshot:
-            self._disable_snapshots(name, f"snapshot() gave {shortened(snapshot)}")
+            self._disable_snapshots(name, f"snapshot() returned {shortened(snapshot)}")
             return None
         return SnapshotPart(name, True, chunks(bytes(snapshot)).items(), most=1)
 
     def _disable_snapshots(self, name: str, reason: str) -> None:
-        if not self._stateless:
+        if not self._disabled_reason:
             log.error(
-                "the state of resource manager {rm} cannot be put on disk, so this node keeps its whole log, and "
-                "performs all of it at each start; let snapshot() give the state as bytes, never empty, and restore() "
-                "take it back: {reason}",
+                "cannot take a snapshot of resource manager {rm}, so this node keeps its whole log and replays it at "
+                "every start; snapshot() must return non-empty bytes that restore() accepts: {reason}",
                 rm=name, reason=reason,
             )  # fmt: skip
-        self._stateless = reason
+        self._disabled_reason = reason
 
     def restore(self, loaded: Loaded) -> None:
         """Replace the managers' data and the deduplication table with those of a snapshot.
@@ -165,7 +164,7 @@ class ManagerSnapshots:
                     self.incremental[name].restore_rows(rows, seq)
                 elif rows:
                     manager.restore(joined(rows), seq)
-        self._window.restore_rows(loaded.parts.get(WINDOW, {}))
+        self._dedup.restore_rows(loaded.parts.get(DEDUP_PART, {}))
 
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Capture the rows and tables of all incremental managers after entry ``seq``; see :func:`checksum_steps`.

@@ -30,7 +30,7 @@ log = Logger()
 REASON_CHARS_MAX = 1000
 
 #: The reason given for transactions without valid labels.
-UNLABELLED = "the flight does not say whose they are, or nothing that makes sense"
+UNLABELLED = "the flight has missing or invalid labels for these transactions"
 
 _Prepare = Callable[[Tx], PrepareAnswer]
 
@@ -66,23 +66,23 @@ class VoteCollector:
             name: each for name, each in self._managers.items() if IBatchResourceManager.providedBy(each)
         }
         self.ballots: dict[FlightId, Ballot] = {}
-        self._odd_voters: set[str] = set()  # managers whose invalid vote has been logged
+        self._invalid_logged: set[str] = set()  # managers whose invalid vote has been logged
 
     def prepare(
         self,
         flight: Flight,
         runs: Iterable[tuple[int, Run]],
-        repeats: frozenset[int],
+        duplicates: frozenset[int],
         done: Callable[[tuple[Refusal, ...]], None],
     ) -> None:
         """Ask for votes, and call ``done`` with the refusals once every manager has voted.
 
         :param runs: the flight's transactions without the duplicates, grouped by manager.
-        :param repeats: the offsets of the duplicates, which need no vote.
+        :param duplicates: the offsets of the duplicates, which need no vote.
         """
         ballot = self.ballots[flight.id] = Ballot(done, open=len(flight.items))
-        for place in sorted(repeats):
-            self._on_answer(True, ballot, place, None)
+        for offset in sorted(duplicates):
+            self._on_vote(True, ballot, offset, None)
         for _, run in runs:
             if run.rm in self._batchwise:
                 self._prepare_run(ballot, run)
@@ -94,47 +94,47 @@ class VoteCollector:
         manager = self._managers.get(tx.rm)
         if manager is None:
             reason = f"this node has no resource manager named {tx.rm!r}" if tx.rm != NOBODY else UNLABELLED
-            self._on_answer(Refused(reason), ballot, tx.index, None)
+            self._on_vote(Refused(reason), ballot, tx.index, None)
             return
-        answer: Deferred[PrepareAnswer] = maybeDeferred(cast(_Prepare, manager.prepare), tx)
-        answer.addErrback(self._on_prepare_failed, tx.rm, tx.flight)
-        answer.addCallback(self._on_answer, ballot, tx.index, tx)
+        vote: Deferred[PrepareAnswer] = maybeDeferred(cast(_Prepare, manager.prepare), tx)
+        vote.addErrback(self._on_prepare_failed, tx.rm, tx.flight)
+        vote.addCallback(self._on_vote, ballot, tx.index, tx)
 
     def _prepare_run(self, ballot: Ballot, run: Run) -> None:
         try:
-            answers = list(self._batchwise[run.rm].prepare_many(run))
+            votes = list(self._batchwise[run.rm].prepare_many(run))
         except BaseException:  # noqa: BLE001 - as with a single vote, an exception counts as a refusal
-            answers = [self._on_prepare_failed(Failure(), run.rm, run.flight)] * len(run)
-        if len(answers) != len(run):
-            raise ValueError(f"resource manager {run.rm} gave {len(answers)} votes on {len(run)} transactions")
-        refused = {place: answer for place, answer in zip(run.indices, answers, strict=True) if answer is not True}
+            votes = [self._on_prepare_failed(Failure(), run.rm, run.flight)] * len(run)
+        if len(votes) != len(run):
+            raise ValueError(f"resource manager {run.rm} returned {len(votes)} votes on {len(run)} transactions")
+        refused = {offset: vote for offset, vote in zip(run.indices, votes, strict=True) if vote is not True}
         ballot.runs.append((run, frozenset(refused)))
         ballot.open -= len(run)
-        ballot.refused += [Refusal(place, self._reason(run.rm, answer)) for place, answer in refused.items()]
+        ballot.refused += [Refusal(offset, self._reason(run.rm, vote)) for offset, vote in refused.items()]
         self._check_complete(ballot)
 
     def _on_prepare_failed(self, failure: Failure, rm: str, flight: str) -> Refused:
         log.failure("resource manager {rm} failed to vote on {flight}", failure, rm=rm, flight=flight)
         return Refused(f"resource manager {rm} failed to vote: {reason_of(failure.value)}")
 
-    def _on_answer(self, answer: PrepareAnswer, ballot: Ballot, index: int, tx: Tx | None) -> None:
+    def _on_vote(self, vote: PrepareAnswer, ballot: Ballot, index: int, tx: Tx | None) -> None:
         ballot.open -= 1
-        if answer is True:
+        if vote is True:
             if tx is not None:
                 self._on_yes(ballot, index, tx)
         else:
-            ballot.refused.append(Refusal(index, self._reason("" if tx is None else tx.rm, answer)))
+            ballot.refused.append(Refusal(index, self._reason("" if tx is None else tx.rm, vote)))
         self._check_complete(ballot)
 
-    def _reason(self, rm: str, answer: object) -> str:
+    def _reason(self, rm: str, vote: object) -> str:
         """Return the reason to report for a vote other than True."""
-        if isinstance(answer, Refused):
-            return _readable(answer.reason)
-        if answer is not False and rm not in self._odd_voters:
-            self._odd_voters.add(rm)
+        if isinstance(vote, Refused):
+            return _readable(vote.reason)
+        if vote is not False and rm not in self._invalid_logged:
+            self._invalid_logged.add(rm)
             log.error(
-                "resource manager {rm} voted {vote}, which counts as a No: a vote is True, False or Refused",
-                rm=rm, vote=shortened(answer),
+                "resource manager {rm} voted {vote}, which counts as a refusal; a vote must be True, False or Refused",
+                rm=rm, vote=shortened(vote),
             )  # fmt: skip
         return "refused by the resource manager"
 
@@ -169,7 +169,7 @@ class VoteCollector:
 
     def _on_abort_failed(self, failure: Failure, tx: Tx) -> None:
         log.failure(
-            "resource manager {rm} failed to abort transaction {index} of {flight}, and may still keep things for it",
+            "resource manager {rm} failed to abort transaction {index} of {flight}, and may still hold reservations",
             failure, rm=tx.rm, index=tx.index, flight=tx.flight,
         )  # fmt: skip
 

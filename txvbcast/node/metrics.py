@@ -1,4 +1,4 @@
-"""What a node counts of its work, for metrics and its page: one observation a flight, never one a transaction."""
+"""A node's counters for metrics and the dashboard. Latency is observed once per flight, not per transaction."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ import attrs
 from txvbcast import errors
 from txvbcast.wire.messages import Mode
 
-#: The upper bounds of the latencies that are told apart, in seconds; one more count is for all above.
+#: The upper bounds of the latency buckets in seconds. A final bucket counts everything above them.
 BOUNDS_S: Final = (0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.0, 2.0, 4.0, 8.0)
 
-#: What becomes of transactions that are not committed, as far as a client hears, by the words of the HTTP interface.
+#: The metric label for each kind of failed transaction. The labels match the HTTP API's problem names.
 FAILURES: Final[Mapping[type[errors.SubmissionError], str]] = {
     errors.Aborted: "aborted",
     errors.NoQuorum: "no-quorum",
@@ -26,11 +26,11 @@ FAILURES: Final[Mapping[type[errors.SubmissionError], str]] = {
 
 @attrs.define
 class Latencies:
-    """How long flights of one mode took, from their first transaction's coming to its answer.
+    """A latency histogram of the flights of one mode, from the first transaction's submission to its reply.
 
-    :ivar flights: how many took at most each of :data:`BOUNDS_S` and more than the one before; the last: longer.
-    :ivar sum_s: of all of them.
-    :ivar transactions: that they carried for clients of this node.
+    :ivar flights: the non-cumulative count for each bucket of :data:`BOUNDS_S`, and then for all longer flights.
+    :ivar sum_s: the sum of all latencies.
+    :ivar transactions: the number of this node's client transactions in those flights.
     """
 
     flights: list[int] = attrs.field(factory=lambda: [0] * (len(BOUNDS_S) + 1))
@@ -38,7 +38,7 @@ class Latencies:
     transactions: int = 0
 
     def observe(self, latency_s: float, transactions: int) -> None:
-        """A flight is answered."""
+        """Record a flight whose clients have received their replies."""
         self.flights[bisect_left(BOUNDS_S, latency_s)] += 1
         self.sum_s += latency_s
         self.transactions += transactions
@@ -46,12 +46,14 @@ class Latencies:
 
 @attrs.define
 class NodeMetrics:
-    """All of it, since the process began.
+    """The counters of one node since its process started.
 
-    :ivar performed: transactions that this node has performed, whoever asked for them.
-    :ivar committed: what its own clients waited for, by mode.
-    :ivar failed: transactions that its own clients have not heard committed, by the values of :data:`FAILURES`.
-    :ivar events: by kind; elections: in how many this node wanted to be master.
+    :ivar performed: the number of transactions that this node has applied, wherever they were submitted.
+    :ivar committed: the commit latencies of this node's clients, by mode.
+    :ivar failed: the number of its clients' transactions that were not reported as committed, by the labels in
+        :data:`FAILURES`.
+    :ivar events: the number of events, by kind.
+    :ivar elections: the number of elections in which this node was a candidate.
     """
 
     performed: int = 0
@@ -61,10 +63,10 @@ class NodeMetrics:
     elections: int = 0
 
     def fail(self, error: errors.SubmissionError, transactions: int) -> None:
-        """So many are answered with that."""
+        """Count transactions that failed with ``error``."""
         self.failed[FAILURES[type(error)]] += transactions
 
     def note(self, kind: str, facts: Mapping[str, object]) -> None:
-        """An event."""
+        """Count an event, and an election if the event starts one."""
         self.events[kind] += 1
         self.elections += facts.get("role") == "claiming"

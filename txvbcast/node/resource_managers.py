@@ -66,10 +66,10 @@ class ResourceManagers:
         self._bounded: dict[str, Any] = {
             name: each for name, each in self._managers.items() if IBoundedResourceManager.providedBy(each)
         }
-        self._window = DedupTable(self.digest)
+        self._dedup = DedupTable(self.digest)
         self._votes = VoteCollector(self._managers)
         self._applier = Applier(self._managers, held_at_start)
-        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._window)
+        self._snapshots = ManagerSnapshots(self._managers, held_at_start, self._dedup)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -81,10 +81,10 @@ class ResourceManagers:
         names, labelled = self.names, 0
         for label in labels:
             if label.rm not in names and label.rm != CHECK_MARKER:
-                raise ValueError(f"no resource manager is named {label.rm!r}; there are: {', '.join(names)}")
+                raise ValueError(f"unknown resource manager {label.rm!r}; expected one of: {', '.join(names)}")
             labelled += label.count
         if labelled != count:
-            raise ValueError(f"there are labels of {labelled} transactions for {count} payloads")
+            raise ValueError(f"the labels cover {labelled} transactions, but there are {count} payloads")
 
     def overload(self, labels: Iterable[Label]) -> str:
         """Return why one of the addressed managers accepts no more transactions now, or an empty string."""
@@ -95,7 +95,7 @@ class ResourceManagers:
 
     def outcome(self, request_id: str) -> Committed | None:
         """Return the result of the transaction with this request ID, if the deduplication table has it."""
-        return self._window.answer(Request.parse(request_id))
+        return self._dedup.result(Request.parse(request_id))
 
     # --- snapshots -----------------------------------------------------------------
 
@@ -108,9 +108,9 @@ class ResourceManagers:
         """The managers that the log has transactions for, but that this node does not have."""
         return tuple(sorted(self._applier.missing))
 
-    def cut(self) -> tuple[SnapshotPart, ...]:
-        """Capture the changes since the previous snapshot; see :meth:`ManagerSnapshots.cut`."""
-        return self._snapshots.cut()
+    def capture_changes(self) -> tuple[SnapshotPart, ...]:
+        """Capture the changes since the previous snapshot; see :meth:`ManagerSnapshots.capture_changes`."""
+        return self._snapshots.capture_changes()
 
     @property
     def unscannable(self) -> str:
@@ -118,15 +118,15 @@ class ResourceManagers:
         return self._snapshots.unscannable
 
     def full_snapshot(self) -> tuple[SnapshotPart, ...]:
-        """Like :meth:`cut`, but with all rows instead of the changed ones."""
-        return self._snapshots.with_all_rows(self.cut())
+        """Like :meth:`capture_changes`, but with all rows instead of the changed ones."""
+        return self._snapshots.with_all_rows(self.capture_changes())
 
-    def objection(self, loaded: Loaded) -> str:
+    def why_unusable(self, loaded: Loaded) -> str:
         """Return why this node cannot use a snapshot, or an empty string if it can."""
         if not loaded.runs:
             return "it is empty"
-        lacking = sorted(self._managers.keys() & set(loaded.runs[-1].head.lacking))
-        return f"it was made without resource manager {lacking[0]}, which this node has now" if lacking else ""
+        lacking = sorted(self._managers.keys() & set(loaded.runs[-1].header.lacking))
+        return f"it was taken without resource manager {lacking[0]}, which this node has now" if lacking else ""
 
     def restore(self, loaded: Loaded) -> None:
         """Replace the managers' data and the deduplication table with those of a snapshot.
@@ -134,7 +134,7 @@ class ResourceManagers:
         :raises StoreError: a manager rejects it.
         """
         self._snapshots.restore(loaded)
-        self._applier.missing.update(loaded.runs[-1].head.lacking)
+        self._applier.missing.update(loaded.runs[-1].header.lacking)
 
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Checksum the managers' data after entry ``seq``, in steps; see :meth:`ManagerSnapshots.checksum`."""
@@ -145,8 +145,8 @@ class ResourceManagers:
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
         """Ask for votes, and call ``done`` with the refusals once every manager has voted."""
         labels = labels_of(flight)
-        repeats = self._window.repeats(labels)
-        self._votes.prepare(flight, runs_of(flight, 0, labels, repeats), repeats, done)
+        duplicates = self._dedup.duplicates(labels)
+        self._votes.prepare(flight, runs_of(flight, 0, labels, duplicates), duplicates, done)
 
     def release(self, fid: FlightId) -> None:
         """Abort everything that was prepared for a flight that will never be applied."""
@@ -170,33 +170,33 @@ class ResourceManagers:
             return ApplyResult()
         labels = labels_of(flight)
         if labels is not flight.labels and any(label.rm == NOBODY for label in labels):
-            text = "items of the log change nothing, at seq {seq}: {reason}"
+            text = "ignoring transactions at seq {seq}: {reason}"
             log.warn(text, seq=entry.seq, reason=UNLABELLED, flight=flight_name(flight.id))
-        repeats = self._window.take(labels)
-        runs = tuple(runs_of(flight, entry.seq, labels, repeats, entry.epoch))
+        duplicates = self._dedup.take(labels)
+        grouped = tuple(runs_of(flight, entry.seq, labels, duplicates, entry.epoch))
         if flight.id in self._votes.ballots:
-            self._votes.settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in runs)))
+            self._votes.settle(flight.id, frozenset(chain.from_iterable(run.indices for _, run in grouped)))
         results = [b""] * len(flight.items)
         starts_check = False
-        for begin, run in runs:
+        for begin, run in grouped:
             if run.rm == CHECK_MARKER:
                 starts_check = True
             else:
                 results[begin : begin + len(run)] = self._applier.apply_run(run)
-        self._window.keep(entry.seq, results, flight.items)
+        self._dedup.keep(entry.seq, results, flight.items)
         return ApplyResult(
-            results, self._duplicate_results(labels, repeats, flight.items) if repeats else {}, starts_check
+            results, self._duplicate_results(labels, duplicates, flight.items) if duplicates else {}, starts_check
         )
 
     def _duplicate_results(
-        self, labels: Sequence[Label], repeats: frozenset[int], payloads: Sequence[bytes]
+        self, labels: Sequence[Label], duplicates: frozenset[int], payloads: Sequence[bytes]
     ) -> dict[int, Committed | SubmissionError]:
         """Return the responses to the duplicates, by offset."""
         named = enumerate(zip(requests(labels), _managers_of(labels), payloads, strict=True))
         return {
-            place: self._window.answer_again(cast(Request, request), rm, payload)
-            for place, (request, rm, payload) in named
-            if place in repeats
+            offset: self._dedup.duplicate_response(cast(Request, request), rm, payload)
+            for offset, (request, rm, payload) in named
+            if offset in duplicates
         }
 
 
@@ -206,28 +206,28 @@ def _managers_of(labels: Iterable[Label]) -> Iterator[str]:
 
 
 def runs_of(
-    flight: Flight, seq: int, labels: Sequence[Label], repeats: frozenset[int], epoch: int = 0
+    flight: Flight, seq: int, labels: Sequence[Label], duplicates: frozenset[int], epoch: int = 0
 ) -> Iterator[tuple[int, Run]]:
     """Group consecutive transactions of one manager into runs, without duplicates.  Yield each with its offset."""
-    places = range(len(flight.items)) if flight.indices is None else flight.indices
+    offsets = range(len(flight.items)) if flight.indices is None else flight.indices
     name = flight_name(flight.id)
-    if len(labels) == 1 and not repeats:  # a single client's flight, the usual case at low load
-        yield 0, Run(labels[0].rm, flight.mode, name, seq, places, flight.items, tuple(labels), epoch)
+    if len(labels) == 1 and not duplicates:  # a single client's flight, the usual case at low load
+        yield 0, Run(labels[0].rm, flight.mode, name, seq, offsets, flight.items, tuple(labels), epoch)
         return
-    for begin, found in _without(repeats, labels, len(places)):
+    for begin, found in _without(duplicates, labels, len(offsets)):
         for rm, group in groupby(found, key=attrgetter("rm")):
             its_labels = tuple(group)
             end = begin + sum([label.count for label in its_labels])
-            yield begin, Run(rm, flight.mode, name, seq, places[begin:end], flight.items[begin:end], its_labels, epoch)
+            yield begin, Run(rm, flight.mode, name, seq, offsets[begin:end], flight.items[begin:end], its_labels, epoch)
             begin = end
 
 
-def _without(repeats: frozenset[int], labels: Sequence[Label], count: int) -> Iterable[tuple[int, Sequence[Label]]]:
+def _without(duplicates: frozenset[int], labels: Sequence[Label], count: int) -> Iterable[tuple[int, Sequence[Label]]]:
     """Split ``count`` transactions at the duplicates, and return the offset and labels of each range."""
-    if not repeats:
+    if not duplicates:
         return ((0, labels),)
-    pieces = tuple(neighbours(place for place in range(count) if place not in repeats))
-    return zip([piece.start for piece in pieces], cut(labels, pieces), strict=True)
+    ranges = tuple(neighbours(offset for offset in range(count) if offset not in duplicates))
+    return zip([each.start for each in ranges], cut(labels, ranges), strict=True)
 
 
 def flight_name(fid: FlightId) -> str:

@@ -1,11 +1,11 @@
-"""The log of a backup as that of another cluster.
+"""Convert the log of a backup into the log of a new cluster.
 
-It speaks of members, disks and lives that the new cluster does not have, and whether an entry takes effect may rest on
-them.  So that is found out here, as the old cluster did.  In the new log what took effect does so whoever the members
-are, and everything else changes nothing.
+The old log refers to members, disks and incarnations that the new cluster does not have, and they can determine whether
+an entry takes effect. This module therefore replays the log as the old cluster did. In the new log, entries that took
+effect do so regardless of the membership, and all others become no-ops.
 
-Resource managers interpret an operation according to the cluster's feature level.  The restored log therefore raises
-the level at the same entries as the original log did, and keeps its revision jumps.
+Resource managers interpret an operation according to the cluster's feature level. The restored log therefore raises the
+level at the same entries as the original log did, and keeps its revision jumps.
 """
 
 from __future__ import annotations
@@ -27,29 +27,29 @@ from txvbcast.wire.messages import LEVEL, Entry, FlightId, MemberRow, MembersEnt
 
 
 class RestoredLog:
-    """Makes the entries of the new log, which are the same for whichever of its nodes they are made.
+    """A converter that produces the entries of the new log. They are the same for every node of the new cluster.
 
-    :param members: the ids of the new cluster's nodes.
+    :param members: the IDs of the new cluster's nodes.
     """
 
-    def __init__(self, title: BackupHeader, members: Iterable[int]) -> None:
-        self._title = title
+    def __init__(self, header: BackupHeader, members: Iterable[int]) -> None:
+        self._header = header
         self._members = sorted(members)
-        self._life = 1 << INCARNATION_BITS
-        old = tuple(MemberConfig(each, "", Address("", 0)) for each in title.members)
+        self._incarnation = 1 << INCARNATION_BITS
+        old = tuple(MemberConfig(each, "", Address("", 0)) for each in header.members)
         stored = StoredState(incarnation=1, disk_id="", promised_epoch=0, log_epoch=0, committed=0, last_seq=0)
-        context = ReplicaContext(ProtocolConfig(title.node_id, old), stored)
-        self._old = Journal(context, initial(title.members))
+        context = ReplicaContext(ProtocolConfig(header.node_id, old), stored)
+        self._old = Journal(context, initial(header.members))
 
     def begin_with(self, prefix: CompactedPrefix) -> CompactedPrefix:
-        """Go on from there; what the new log goes on from."""
+        """Start after the backup's snapshot, and return the compacted prefix for the new log."""
         self._old.begin_with(prefix, 0.0)
         highest = max((seen.incarnation for seen in prefix.seen), default=0)
-        self._life = ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
+        self._incarnation = ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
         return msgspec.structs.replace(prefix, members=(), removed=(), given_up=UNSET, chain=UNSET)
 
     def follow(self, entry: Entry) -> Entry:
-        """The next entry as it is in the new log."""
+        """Convert the next entry of the old log."""
         level_before = self._old.applied_table.level
         self._old.restore((entry,))
         self._old.commit(entry.seq)
@@ -62,13 +62,13 @@ class RestoredLog:
                 min_revision=entry.members.min_revision if entry.members else UNSET,
             )
             return Entry(entry.seq, entry.epoch, members=kept)
-        name = FlightId(self._members[0], self._life, entry.seq)
+        name = FlightId(self._members[0], self._incarnation, entry.seq)
         return Entry(entry.seq, entry.epoch, msgspec.structs.replace(entry.flight, id=name, oldest=entry.seq))
 
     def end(self) -> Entry:
-        """The last entry: behind it all members go on together, with whatever disks they have."""
+        """Return the final entry, which admits all members of the new cluster with whatever disks they have."""
         epoch = epochs.pair(epochs.number_of(self._old.epoch_at(self._old.tail)) + 1, self._members[0])
         rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, LEVEL) for each in self._members)
-        title = self._title
-        reason = f"restored from a backup of cluster {title.cluster_name} ({title.cluster_id}) as of seq {title.seq}"
+        header = self._header
+        reason = f"restored from a backup of cluster {header.cluster_name} ({header.cluster_id}) as of seq {header.seq}"
         return Entry(self._old.tail + 1, epoch, members=MembersEntry(rows, reason=reason, level=LEVEL))

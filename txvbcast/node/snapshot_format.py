@@ -1,7 +1,7 @@
-"""The state on disk as bytes: frames, each with its length and a checksum.
+"""The snapshot file format: a sequence of frames, each with its length and a checksum.
 
-A file holds one or several **runs**, each of them what has changed since the one before.  A run is a head, rows and an
-end.  ``docs/operations/disk-space.md`` has the format.
+A file holds one or more **deltas**, each with the changes since the previous one. A delta consists of a header, rows
+and an end frame. See ``docs/operations/disk-space.md``.
 """
 
 from __future__ import annotations
@@ -20,28 +20,28 @@ from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.interfaces import Row
 
 VERSION: Final = 1
-#: The part of a state that belongs to no resource manager: the request window.
-WINDOW: Final = ""
-#: Rows are packed in frames of about so many bytes, and no more than so many rows.
+#: The name of the snapshot part that holds the deduplication table, which belongs to no resource manager.
+DEDUP_PART: Final = ""
+#: A frame holds about this many bytes of rows, and at most this many rows.
 FRAME_BYTES: Final = 64 << 10
 FRAME_ROWS: Final = 200
-#: A longer frame is damaged: a row holds a value, and a snapshot is cut in pieces.
+#: A longer frame is corrupt: a row holds a single value, and a manager's snapshot is split into chunks.
 FRAME_BYTES_MAX: Final = 1 << 30
 
 _encoder = msgspec.msgpack.Encoder()
-#: Of a frame: length and CRC-32 of the body.
+#: The frame header: the length and CRC-32 of the body.
 HEADER = struct.Struct("!II")
-#: How "map 16" of MessagePack begins: 0xDE, and the number of its keys.
+#: The header of a MessagePack "map 16": 0xDE and the number of keys.
 _MAP = struct.Struct("!BH")
 
 
 class DeltaHeader(msgspec.Struct, frozen=True, tag="head"):
-    """How a run begins.
+    """The first frame of a delta.
 
-    :ivar since: the run has what has changed behind this seq; 0: everything.
-    :ivar whole: parts that are here as a whole: nothing of an earlier run counts for them.
-    :ivar lacking: resource managers that were not there when transactions for them were performed.
-    :ivar made_unix_s: when it was made.
+    :ivar since: the delta holds the changes after this seq; 0 for a full snapshot.
+    :ivar whole: the parts that this delta holds in full, replacing their rows in earlier deltas.
+    :ivar lacking: the resource managers that were missing when transactions for them were applied.
+    :ivar made_unix_s: the time at which the snapshot was taken.
     """
 
     version: int
@@ -53,9 +53,11 @@ class DeltaHeader(msgspec.Struct, frozen=True, tag="head"):
 
 
 class Rows(msgspec.Struct, frozen=True, tag="rows"):
-    """Rows of one part, which is named after its resource manager; ``gone``: keys that are there no longer.
+    """A frame with rows of one snapshot part.
 
-    :ivar rows: packed, a map from keys: whose rows they are tells what they are.
+    :ivar part: the name of the resource manager or table.
+    :ivar rows: an encoded map from keys to rows. The row type depends on the part.
+    :ivar gone: the keys that were deleted.
     """
 
     part: str
@@ -64,7 +66,7 @@ class Rows(msgspec.Struct, frozen=True, tag="rows"):
 
 
 class PackedRows(msgspec.Struct, frozen=True, tag="rows"):
-    """The same, for who looks at the keys."""
+    """A :class:`Rows` frame with decoded keys and still encoded rows."""
 
     part: str
     rows: dict[str, msgspec.Raw]
@@ -72,9 +74,10 @@ class PackedRows(msgspec.Struct, frozen=True, tag="rows"):
 
 
 class End(msgspec.Struct, frozen=True, tag="end"):
-    """The run is complete.
+    """The last frame of a delta.
 
-    :ivar frames: how many came before, with the head; checksum: of their checksums.
+    :ivar frames: the number of preceding frames, including the header.
+    :ivar checksum: a checksum over their checksums.
     """
 
     frames: int
@@ -86,13 +89,13 @@ PackedFrame = Union[DeltaHeader, PackedRows, End]
 F = TypeVar("F", Frame, PackedFrame)
 
 FRAMES: msgspec.msgpack.Decoder[Frame] = msgspec.msgpack.Decoder(Frame)
-#: For rows whose type nobody has said.
+#: The decoder for rows of an unknown type.
 PLAIN_ROWS: msgspec.msgpack.Decoder[dict[str, Row]] = msgspec.msgpack.Decoder(dict[str, tuple[Any, ...]])
 PACKED_FRAMES: msgspec.msgpack.Decoder[PackedFrame] = msgspec.msgpack.Decoder(PackedFrame)
 
 
 def pack_frame(content: object) -> tuple[bytes, int]:
-    """A frame as bytes, and its checksum."""
+    """Encode a frame, and return its bytes and its checksum."""
     body = _encoder.encode(content)
     checksum = crc32(body)
     return HEADER.pack(len(body), checksum) + body, checksum
@@ -100,20 +103,20 @@ def pack_frame(content: object) -> tuple[bytes, int]:
 
 @attrs.define(eq=False)
 class Packer:
-    """Makes the frames of one run."""
+    """An encoder for the frames of one delta."""
 
     frames: int = 0
     checksum: int = 0
 
     def pack(self, frame: Frame | PackedFrame) -> bytes:
-        """A frame as bytes."""
+        """Encode a frame and include it in the delta's checksum."""
         data, checksum = pack_frame(frame)
         self.frames += 1
         self.checksum = crc32(checksum.to_bytes(4, "big"), self.checksum)
         return data
 
     def end(self) -> bytes:
-        """The last frame."""
+        """Encode the delta's end frame."""
         return self.pack(End(self.frames, self.checksum))
 
 
@@ -123,11 +126,11 @@ def pack_rows(
     most: int = FRAME_ROWS,
     count: Callable[[list[bytes]], None] = lambda pairs: None,
 ) -> Iterator[Rows]:
-    """The rows of a part in frames, none of which takes long to pack, whatever sizes follow each other.
+    """Pack the rows of a part into frames, each of which is quick to encode whatever the row sizes.
 
-    :param items: None among them ends a frame, which may be empty.
-    :param most: so many rows at a time.
-    :param count: is shown all of them, some at a time, each packed together with its key.
+    :param items: keys with their rows. None ends the current frame, which may be empty.
+    :param most: the maximum number of rows per frame.
+    :param count: called for each frame with its encoded key-row pairs.
     """
     items, encode = iter(items), _encoder.encode
     for first in items:
@@ -139,29 +142,29 @@ def pack_rows(
             if item[1] is None:
                 gone.append(item[0])
                 continue
-            body += pair[1:]  # a map has key and row as a pair has them, behind its first byte
-            if len(body) + len(pair) > FRAME_BYTES:  # another like it would not fit
+            body += pair[1:]  # a map entry is encoded like a pair without its first byte
+            if len(body) + len(pair) > FRAME_BYTES:  # another row of this size would not fit
                 break
         count(pairs)
         yield Rows(part, msgspec.Raw(_MAP.pack(0xDE, len(pairs) - len(gone)) + body), tuple(gone))
 
 
 class Unpacker(Generic[F]):
-    """Finds the frames in what is read, in pieces of any size, and checks that the runs are whole.
+    """An incremental frame decoder that accepts chunks of any size and verifies that each delta is complete.
 
-    :param decoder: what to make of them: FRAMES or PACKED_FRAMES.
+    :param decoder: ``FRAMES`` or ``PACKED_FRAMES``.
     """
 
     def __init__(self, decoder: msgspec.msgpack.Decoder[F]) -> None:
         self._decode: Callable[[bytes], F] = decoder.decode
         self._buffer = bytearray()
-        self._packer: Packer | None = None  # counts as the one did that has made the present run
-        self.position = 0  #: behind the last frame, in bytes
+        self._packer: Packer | None = None  # recomputes the frame count and checksum of the current delta
+        self.position = 0  #: the byte offset after the last frame
 
     def feed(self, data: bytes) -> Iterator[F]:
-        """The frames that are complete now.
+        """Add data, and yield the frames that are now complete.
 
-        :raises StoreError: the bytes were damaged.
+        :raises StoreError: the data is corrupt.
         """
         self._buffer += data
         at = 0
@@ -169,7 +172,7 @@ class Unpacker(Generic[F]):
             length, checksum = HEADER.unpack_from(self._buffer, at)
             end = at + HEADER.size + length
             if length > FRAME_BYTES_MAX:
-                raise self._damaged(f"a frame of {length} bytes")
+                raise self._corrupt(f"invalid frame length of {length} bytes")
             if len(self._buffer) < end:
                 break
             body = bytes(memoryview(self._buffer)[at + HEADER.size : end])
@@ -181,119 +184,121 @@ class Unpacker(Generic[F]):
 
     def _check(self, body: bytes, checksum: int) -> F:
         if crc32(body) != checksum:
-            raise self._damaged("the CRC-32 of a frame does not match")
+            raise self._corrupt("the CRC-32 of a frame does not match")
         try:
             frame = self._decode(body)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise self._damaged(str(error)) from error
+            raise self._corrupt(str(error)) from error
         if isinstance(frame, DeltaHeader) != (self._packer is None):
-            raise self._damaged("a run does not end, or does not begin")
+            raise self._corrupt("a delta lacks its header or its end frame")
         packer = self._packer = self._packer or Packer()
         if isinstance(frame, End):
             if (frame.frames, frame.checksum) != (packer.frames, packer.checksum):
-                raise self._damaged("some frames are missing")
+                raise self._corrupt("some frames are missing")
             self._packer = None
             return frame
         packer.frames += 1
         packer.checksum = crc32(checksum.to_bytes(4, "big"), packer.checksum)
         if isinstance(frame, DeltaHeader) and frame.version != VERSION:
-            raise StoreError(f"a state of version {frame.version}, and this program reads version {VERSION}")
+            raise StoreError(f"the snapshot has format version {frame.version}, but this txvbcast reads {VERSION}")
         return frame
 
     def finish(self) -> None:
-        """Nothing more comes.
+        """Check that the input ended with a complete delta.
 
-        :raises StoreError: something is missing.
+        :raises StoreError: the input is truncated.
         """
         if self._buffer or self._packer is not None:
             self.refuse_end()
 
     def refuse_end(self) -> NoReturn:
-        """:raises StoreError: more should have come."""
-        raise self._damaged("it ends too early")
+        """Raise StoreError because the input ended too early."""
+        raise self._corrupt("the data is truncated")
 
-    def _damaged(self, what: str) -> CorruptStore:
-        return CorruptStore(f"the state was damaged, at byte {self.position}: {what}")
+    def _corrupt(self, what: str) -> CorruptStore:
+        return CorruptStore(f"the snapshot is corrupt at byte {self.position}: {what}")
 
 
 @attrs.define
 class FrameRange:
-    """Frames of one part that follow each other, in bytes from the beginning of their run."""
+    """The byte range of consecutive frames of one part, relative to the start of their delta."""
 
     part: str
     begin: int
     end: int
 
 
-def add_span(spans: list[FrameRange], part: str, begin: int, end: int) -> None:
-    """The next frame of rows is there."""
-    if spans and spans[-1].part == part:
-        spans[-1].end = end
+def add_frame_range(frame_ranges: list[FrameRange], part: str, begin: int, end: int) -> None:
+    """Record the byte range of the next rows frame, extending the last range if it belongs to the same part."""
+    if frame_ranges and frame_ranges[-1].part == part:
+        frame_ranges[-1].end = end
     else:
-        spans.append(FrameRange(part, begin, end))
+        frame_ranges.append(FrameRange(part, begin, end))
 
 
 @attrs.frozen
 class Delta:
-    """What has changed from one state to the next, on disk.
+    """The location on disk of one delta, which holds the changes from one snapshot to the next.
 
-    :ivar begin, size: where it is in its file, in bytes; spans: where its rows are.
+    :ivar begin: its byte offset in the file.
+    :ivar size: its size in bytes.
+    :ivar frame_ranges: the byte ranges of its rows.
     """
 
-    head: DeltaHeader
+    header: DeltaHeader
     file: str
     begin: int
     size: int
-    spans: Sequence[FrameRange]
+    frame_ranges: Sequence[FrameRange]
 
     def without(self, parts: Collection[str]) -> list[range]:
-        """Where its head is, and the rows of all other parts."""
-        head = range(self.spans[0].begin if self.spans else self.size)
-        return [head, *(range(span.begin, span.end) for span in self.spans if span.part not in parts)]
+        """Return the byte ranges of the header and of the rows of all parts except ``parts``."""
+        header = range(self.frame_ranges[0].begin if self.frame_ranges else self.size)
+        return [header, *(range(each.begin, each.end) for each in self.frame_ranges if each.part not in parts)]
 
 
 @attrs.define(eq=False)
 class Loaded:
-    """A state in memory, as far as it is read.
+    """A snapshot in memory, as far as it has been read.
 
-    :ivar decoders: of rows, by the part that they belong to; PLAIN_ROWS for others.
-    :ivar parts: the rows by part.
-    :ivar wanted: the parts whose rows somebody wants; None: all.
+    :ivar decoders: the row decoder of each part. Other parts use ``PLAIN_ROWS``.
+    :ivar parts: the rows, by part.
+    :ivar wanted: the parts to decode, or None for all.
     """
 
     decoders: Mapping[str, msgspec.msgpack.Decoder[dict[str, Row]]] = attrs.field(factory=dict)
     runs: list[Delta] = attrs.field(factory=list)
     parts: dict[str, dict[str, Row]] = attrs.field(factory=dict)
     wanted: Collection[str] | None = None
-    _head: DeltaHeader | None = None
-    _spans: list[FrameRange] = attrs.field(factory=list)
-    _begin: int = 0  # of the present run in its file
-    _end: int = 0  # of the last frame
+    _header: DeltaHeader | None = None
+    _frame_ranges: list[FrameRange] = attrs.field(factory=list)
+    _begin: int = 0  # the offset of the current delta in its file
+    _end: int = 0  # the offset after the last frame
 
     @property
     def prefix(self) -> CompactedPrefix:
-        """The part of the log that it stands for."""
-        return self.runs[-1].head.prefix
+        """The prefix of the log that the snapshot covers."""
+        return self.runs[-1].header.prefix
 
     def add(self, frame: Frame, file: str, end: int) -> None:
-        """The next frame; it ends there in its file.
+        """Add the next frame, which ends at offset ``end`` of ``file``.
 
-        :raises StoreError: its run does not follow the one before.
+        :raises StoreError: the frame starts a delta that does not follow the previous one.
         """
         if isinstance(frame, DeltaHeader):
             check_order(frame, self.prefix.seq if self.runs else 0)
             self._begin = self._end if self.runs and self.runs[-1].file == file else 0
-            self.runs = [run for run in self.runs if run.head.prefix.seq <= frame.since]
-            self._head, self._spans = frame, []
+            self.runs = [delta for delta in self.runs if delta.header.prefix.seq <= frame.since]
+            self._header, self._frame_ranges = frame, []
             for part in frame.whole:
                 self.parts[part] = {}
         elif isinstance(frame, Rows):
-            add_span(self._spans, frame.part, self._end - self._begin, end - self._begin)
+            add_frame_range(self._frame_ranges, frame.part, self._end - self._begin, end - self._begin)
             if self.wanted is None or frame.part in self.wanted:
                 self._add_rows(frame)
         else:
-            assert self._head is not None
-            self.runs.append(Delta(self._head, file, self._begin, end - self._begin, self._spans))
+            assert self._header is not None
+            self.runs.append(Delta(self._header, file, self._begin, end - self._begin, self._frame_ranges))
         self._end = end
 
     def _add_rows(self, frame: Rows) -> None:
@@ -306,24 +311,26 @@ class Loaded:
         try:
             return self.decoders.get(frame.part, PLAIN_ROWS).decode(frame.rows)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise StoreError(f"the state has rows that are none of {frame.part or 'the answers'}: {error}") from error
+            raise StoreError(f"invalid snapshot rows for {frame.part or 'the deduplication table'}: {error}") from error
 
 
-def check_order(head: DeltaHeader, before: int) -> None:
-    """A run may stand for the last ones before it, too: those of a file that was sent stay there when they are merged.
+def check_order(header: DeltaHeader, before: int) -> None:
+    """Check that a delta can follow the one that ends at seq ``before``.
 
-    :raises StoreError: it does not follow what ends with ``before``.
+    A delta may overlap its predecessors, because the deltas of a received file stay in that file after a merge.
+
+    :raises StoreError: there is a gap between them.
     """
-    if head.since != before and not 0 < head.since < before <= head.prefix.seq:
-        raise CorruptStore(f"the state lacks a part: what has changed since {before}")
+    if header.since != before and not 0 < header.since < before <= header.prefix.seq:
+        raise CorruptStore(f"the snapshot lacks the delta after seq {before}")
 
 
 def chunks(snapshot: bytes) -> Mapping[str, Row]:
-    """A snapshot as rows."""
-    places: Any = range(0, len(snapshot), FRAME_BYTES)
-    return {str(number): (snapshot[at : at + FRAME_BYTES],) for number, at in enumerate(places)}
+    """Split a resource manager's snapshot into rows."""
+    offsets: Any = range(0, len(snapshot), FRAME_BYTES)
+    return {str(number): (snapshot[at : at + FRAME_BYTES],) for number, at in enumerate(offsets)}
 
 
 def joined(rows: Mapping[str, Row]) -> bytes:
-    """The snapshot of which :func:`chunks` made these."""
+    """Reassemble a snapshot that :func:`chunks` has split."""
     return b"".join(row[0] for row in rows.values())

@@ -31,7 +31,7 @@ READ_BYTES: Final = 256 << 10
 #: but leaves more to read at startup.
 MERGE_TIMES: Final = 2
 #: Earlier deltas are rewritten once this fraction of them belongs to parts that the latest delta holds in full.
-OUTDATED_SHARE: Final = 0.75
+OUTDATED_FRACTION: Final = 0.75
 
 
 class DeltaMerger:
@@ -44,7 +44,7 @@ class DeltaMerger:
 
     def start(self) -> None:
         """Start merging, unless a merge is in progress or none is due."""
-        if self._merging is None and self._runs_to_merge():
+        if self._merging is None and self._deltas_to_merge():
             self._merging = self._pacer.start(self._merge_all())
 
     def stop(self) -> None:
@@ -53,12 +53,12 @@ class DeltaMerger:
             self._merging.cancel()
         self._merging = None
 
-    def _runs_to_merge(self) -> Sequence[Delta]:
+    def _deltas_to_merge(self) -> Sequence[Delta]:
         latest = self._storage.latest
         return _to_merge(latest.runs) if latest.runs and latest.corruption is None else ()
 
     async def _merge_all(self) -> None:
-        while runs := self._runs_to_merge():
+        while runs := self._deltas_to_merge():
             seen: defaultdict[str, ShardedSet] = defaultdict(ShardedSet)
             if (merged := await self._merge(runs, seen)) is not None:
                 await self._storage.keep(runs, merged)
@@ -73,13 +73,13 @@ class DeltaMerger:
 
         :param seen: collects the keys of each part.  Freeing them is slow, so the caller does it in steps.
         """
-        whole = tuple(dict.fromkeys(part for run in runs for part in run.head.whole))
-        head = msgspec.structs.replace(runs[-1].head, since=runs[0].head.since, whole=whole)
+        whole = tuple(dict.fromkeys(part for delta in runs for part in delta.header.whole))
+        header = msgspec.structs.replace(runs[-1].header, since=runs[0].header.since, whole=whole)
         latest = self._storage.latest.runs[-1]
-        outdated = () if latest is runs[-1] else latest.head.whole
+        outdated = () if latest is runs[-1] else latest.header.whole
         source = self._storage.pin()
         try:
-            return await self._storage.write(head, self._merged(runs, seen, set(outdated)), latest.head.prefix.seq)
+            return await self._storage.write(header, self._merged(runs, seen, set(outdated)), latest.header.prefix.seq)
         except CorruptStore:
             if source.corruption is None:
                 raise
@@ -94,26 +94,26 @@ class DeltaMerger:
 
         :param complete: the parts that a later delta holds in full.
         """
-        for run in reversed(runs):
-            async for frame in self._rows_of(run, complete):
+        for delta in reversed(runs):
+            async for frame in self._rows_of(delta, complete):
                 known = seen[frame.part]
                 rows, gone = frame.rows, frame.gone
-                if run is not runs[-1]:
+                if delta is not runs[-1]:
                     rows, gone = {key: rows[key] for key in known.without(rows)}, known.without(gone)
-                if run is not runs[0]:
+                if delta is not runs[0]:
                     known.add(chain(rows, gone))
                 if rows or gone:
-                    yield PackedRows(frame.part, rows, gone if runs[0].head.since else ())
+                    yield PackedRows(frame.part, rows, gone if runs[0].header.since else ())
                 else:
                     await self._pacer.pause(0.0)
-            complete.update(run.head.whole)
+            complete.update(delta.header.whole)
 
-    async def _rows_of(self, run: Delta, excluded: Collection[str]) -> AsyncIterator[PackedRows]:
-        unpacker, wanted = Unpacker(PACKED_FRAMES), run.without(excluded)
-        for span in wanted:
-            for offset in span[::READ_BYTES]:
-                count = min(READ_BYTES, span.stop - offset)
-                for frame in unpacker.feed(await self._storage.read(run.file, run.begin + offset, count)):
+    async def _rows_of(self, delta: Delta, excluded: Collection[str]) -> AsyncIterator[PackedRows]:
+        unpacker, wanted = Unpacker(PACKED_FRAMES), delta.without(excluded)
+        for extent in wanted:
+            for offset in extent[::READ_BYTES]:
+                count = min(READ_BYTES, extent.stop - offset)
+                for frame in unpacker.feed(await self._storage.read(delta.file, delta.begin + offset, count)):
                     if isinstance(frame, PackedRows):
                         yield frame
         if unpacker.position != sum(map(len, wanted)):
@@ -133,26 +133,28 @@ def _frees_last_file(some: Sequence[Delta], runs: Sequence[Delta]) -> bool:
 
     Startup reads a received file in full, so a merged delta must not end in the middle of one.
     """
-    return all(run in some for run in runs if run.file == some[-1].file)
+    return all(delta in some for delta in runs if delta.file == some[-1].file)
 
 
 def _outdated(runs: Sequence[Delta]) -> Sequence[Delta]:
     """Return the deltas before the latest one, as far back as it supersedes most of their data."""
     first, surplus = len(runs) - 1, 0.0
-    for place in reversed(range(len(runs) - 1)):
-        run = runs[place]
-        surplus += sum(span.end - span.begin for span in run.spans if span.part in runs[-1].head.whole)
-        surplus -= OUTDATED_SHARE * run.size
+    for index in reversed(range(len(runs) - 1)):
+        delta = runs[index]
+        surplus += sum(
+            extent.end - extent.begin for extent in delta.frame_ranges if extent.part in runs[-1].header.whole
+        )
+        surplus -= OUTDATED_FRACTION * delta.size
         if surplus >= 0:
-            first = place
+            first = index
     return runs[first:-1]
 
 
 def _outgrown(runs: Sequence[Delta]) -> Sequence[Delta]:
     """Return the newest deltas to merge so that each remaining delta's successors are below MERGE_TIMES its size."""
     first, later_bytes = len(runs) - 1, 0
-    for place in reversed(range(len(runs))):
-        if MERGE_TIMES * runs[place].size <= later_bytes:
-            first = place
-        later_bytes += runs[place].size
+    for index in reversed(range(len(runs))):
+        if MERGE_TIMES * runs[index].size <= later_bytes:
+            first = index
+        later_bytes += runs[index].size
     return runs[first:] if first < len(runs) - 1 else ()

@@ -29,7 +29,7 @@ from txvbcast.node.snapshot_format import (
     Packer,
     Rows,
     Unpacker,
-    add_span,
+    add_frame_range,
 )
 
 #: Bytes written per step.
@@ -72,24 +72,24 @@ class StoredSnapshot:
     @property
     def files(self) -> tuple[str, ...]:
         """The names of the snapshot's files, in order.  One file may hold several deltas."""
-        return tuple(dict.fromkeys(run.file for run in self.runs))
+        return tuple(dict.fromkeys(delta.file for delta in self.runs))
 
     @property
     def prefix(self) -> CompactedPrefix:
         """The prefix of the log that the snapshot covers."""
-        return self.runs[-1].head.prefix
+        return self.runs[-1].header.prefix
 
     @property
     def size(self) -> int:
         """The snapshot's size in bytes."""
-        return sum(run.size for run in self.runs)
+        return sum(delta.size for delta in self.runs)
 
     def find(self, offset: int) -> tuple[str, int, int]:
         """Map an offset in the snapshot to a file name, an offset in that file, and the bytes left in that delta."""
-        for run in self.runs:
-            if offset < run.size:
-                return run.file, run.begin + offset, run.size - offset
-            offset -= run.size
+        for delta in self.runs:
+            if offset < delta.size:
+                return delta.file, delta.begin + offset, delta.size - offset
+            offset -= delta.size
         return "", 0, 0
 
 
@@ -134,12 +134,12 @@ class SnapshotStorage:
 
         :raises CorruptStore: a file is corrupt, or there is none.
         """
-        for name, pieces in files:
+        for name, chunks in files:
             unpacker = Unpacker(FRAMES)
             checksums = self._checksums[name] = BlockChecksums(name)
-            for piece in pieces:
-                checksums.add(piece)
-                for frame in unpacker.feed(piece):
+            for chunk in chunks:
+                checksums.add(chunk)
+                for frame in unpacker.feed(chunk):
                     loaded.add(frame, name, unpacker.position)
             unpacker.finish()
             if not unpacker.position:
@@ -162,10 +162,10 @@ class SnapshotStorage:
         self._pinned.append(self.latest)
         return self.latest
 
-    def unpin(self, state: StoredSnapshot) -> None:
+    def unpin(self, snapshot: StoredSnapshot) -> None:
         """Release a snapshot that :meth:`pin` returned."""
-        self._pinned.remove(state)
-        if state.corruption is not None:
+        self._pinned.remove(snapshot)
+        if snapshot.corruption is not None:
             self._on_corrupt()
 
     # --- writing -------------------------------------------------------------------------
@@ -180,37 +180,40 @@ class SnapshotStorage:
         self._checksums[name] = BlockChecksums(name)
 
     async def write(
-        self, head: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int
+        self, header: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows], of_seq: int
     ) -> Delta:
         """Write a delta of the snapshot at ``of_seq`` to a new file, in steps."""
-        name = f"{head.since}-{head.prefix.seq}-{of_seq}-{self.unique_suffix()}"
+        name = f"{header.since}-{header.prefix.seq}-{of_seq}-{self.unique_suffix()}"
         self._unfinished.add(name)
         self.begin_file(name)
         try:
-            return await self._write_frames(name, head, rows)
+            return await self._write_frames(name, header, rows)
         except CorruptStore:
             self._unfinished.discard(name)
             raise
 
     async def _write_frames(
-        self, name: str, head: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]
+        self, name: str, header: DeltaHeader, rows: AsyncIterator[Rows] | AsyncIterator[PackedRows]
     ) -> Delta:
-        packer, size, spans = Packer(), 0, list[FrameRange]()
-        waiting = bytearray(packer.pack(head))
+        packer, size, frame_ranges = Packer(), 0, list[FrameRange]()
+        waiting = bytearray(packer.pack(header))
         async for some in rows:
             begin = size + len(waiting)
             waiting += packer.pack(some)
-            add_span(spans, some.part, begin, size + len(waiting))
+            add_frame_range(frame_ranges, some.part, begin, size + len(waiting))
             if len(waiting) >= WRITE_BYTES:
                 count = len(waiting) - len(waiting) % WRITE_BYTES
                 rest, waiting[count:] = waiting[count:], b""
                 size, waiting = await self.append(name, size, waiting, ends=False), rest
             else:
                 await self._pacer.pause()
-        return Delta(head, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), spans)
+        return Delta(header, name, 0, await self.append(name, size, waiting + packer.end(), ends=True), frame_ranges)
 
     async def append(self, name: str, size: int, data: bytes | bytearray, ends: bool) -> int:
-        """Durably append to a file of ``size`` bytes, and return its new size.  ``ends`` is as in StateFiles.write."""
+        """Durably append to a file of ``size`` bytes, and return its new size.
+
+        :param ends: see :meth:`SnapshotFileStore.write`.
+        """
         written: Deferred[None] = Deferred()
         self._checksums[name].add(data)
         self.files.write(name, size, data, partial(written.callback, None), ends)
@@ -224,16 +227,16 @@ class SnapshotStorage:
         self._unfinished.clear()
         self.latest = self._stored(runs)
 
-    async def keep(self, replaced: Sequence[Delta], run: Delta) -> None:
-        """Durably add the delta ``run`` to the latest snapshot, in place of the deltas ``replaced``."""
+    async def keep(self, replaced: Sequence[Delta], delta: Delta) -> None:
+        """Durably add the delta ``delta`` to the latest snapshot, in place of the deltas ``replaced``."""
         async with self._keeping:
-            runs = self.latest.runs if replaced or run.head.since else ()  # a full snapshot replaces all
+            runs = self.latest.runs if replaced or delta.header.since else ()  # a full snapshot replaces all
             if not replaced or replaced[0] in runs:  # otherwise a full snapshot has overtaken this merge
                 at = runs.index(replaced[0]) if replaced else len(runs)
-                state = self._stored((*runs[:at], run, *runs[at + len(replaced) :]))
-                await self._record(state.files)
-                self.latest = state
-            self._unfinished.discard(run.file)
+                snapshot = self._stored((*runs[:at], delta, *runs[at + len(replaced) :]))
+                await self._record(snapshot.files)
+                self.latest = snapshot
+            self._unfinished.discard(delta.file)
             self._delete_unused()
 
     async def keep_received(self, file: str, runs: Sequence[Delta], on_durable: Callable[[], None]) -> None:
@@ -253,10 +256,10 @@ class SnapshotStorage:
         await self._pacer.wait(kept)
 
     def _stored(self, runs: Sequence[Delta]) -> StoredSnapshot:
-        return StoredSnapshot(tuple(runs), {run.file: self._checksums[run.file] for run in runs})
+        return StoredSnapshot(tuple(runs), {delta.file: self._checksums[delta.file] for delta in runs})
 
     def _delete_unused(self) -> None:
-        names = {name for state in (self.latest, *self._pinned) for name in state.files}
+        names = {name for snapshot in (self.latest, *self._pinned) for name in snapshot.files}
         names.update(self._unfinished, self._in_transfer())
         self._checksums = {name: checksums for name, checksums in self._checksums.items() if name in names}
         self.files.keep(names)

@@ -72,7 +72,7 @@ class SnapshotSender:
         """Expire idle transfers, and return the names of the files that the others need."""
         now_s = self._clock.seconds()
         self._served = {name: asked for name, asked in self._served.items() if asked[1] + SERVED_S > now_s}
-        return {name for state, _ in self._served.values() for name in state.files}
+        return {name for snapshot, _ in self._served.values() for name in snapshot.files}
 
     def read(self, effect: ReadSnapshot) -> None:
         """Read a requested chunk.  If that snapshot is no longer kept, start over with the latest one.
@@ -83,10 +83,10 @@ class SnapshotSender:
         served, _ = self._served.get(name, (StoredSnapshot(), 0.0))
         if offset >= served.size or served.corruption is not None:
             name, offset = f"{self._node_id}:{' '.join(self._storage.latest.files)}", 0
-        state, _ = self._served.get(name, (self._storage.latest, 0.0))
-        self._served[name] = state, self._clock.seconds()
-        file, begin, left = state.find(offset)
-        prefix, checksums, count = state.prefix, state.checksums[file], min(left, CHUNK_BYTES)
+        snapshot, _ = self._served.get(name, (self._storage.latest, 0.0))
+        self._served[name] = snapshot, self._clock.seconds()
+        file, begin, left = snapshot.find(offset)
+        prefix, checksums, count = snapshot.prefix, snapshot.checksums[file], min(left, CHUNK_BYTES)
 
         def reject() -> None:
             self._rejections[effect.token] = self._clock.callLater(REJECT_DELAY_S, self._reject, effect.token)
@@ -98,9 +98,9 @@ class SnapshotSender:
             except CorruptStore:
                 reject()
             else:
-                self._step(SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, state.size, offset, chunk))
+                self._step(SnapshotRead(effect.token, name, prefix.seq, prefix.epoch, snapshot.size, offset, chunk))
 
-        if state.corruption is None:
+        if snapshot.corruption is None:
             self._storage.files.read(file, *checksums.blocks(begin, count), done)
         else:
             reject()
@@ -117,7 +117,7 @@ class Incoming:
     :ivar name: the sender's name for it.
     :ivar file: the name of the local file.
     :ivar read: the content decoded so far.
-    :ivar taken: the number of bytes received.
+    :ivar received: the number of bytes received.
     :ivar loaded: the same as ``read`` once the transfer is complete, and None until then.
     :ivar is_busy: whether a chunk is being processed.
     """
@@ -127,15 +127,15 @@ class Incoming:
     size: int
     read: Loaded
     unpacker: Unpacker[Frame]
-    taken: int = 0
+    received: int = 0
     loaded: Loaded | None = None
     is_busy: bool = False
 
-    def answer(self) -> SnapshotChunkStored:
+    def progress(self) -> SnapshotChunkStored:
         """Return the input that reports the transfer's progress to the replica."""
         if self.loaded is None:
-            return SnapshotChunkStored(self.name, self.taken)
-        return SnapshotChunkStored(self.name, self.taken, SnapshotInfo(self.loaded.prefix, self.file))
+            return SnapshotChunkStored(self.name, self.received)
+        return SnapshotChunkStored(self.name, self.received, SnapshotInfo(self.loaded.prefix, self.file))
 
 
 class SnapshotReceiver:
@@ -144,7 +144,7 @@ class SnapshotReceiver:
     :param empty: returns an empty snapshot to decode into.
     :param check: raises StoreError if this node cannot use a completely received snapshot.
     :param step: passes an input to the replica.
-    :param tell: emits an event about this node.
+    :param emit_event: emits an event about this node.
     :ivar incoming: the snapshot that is being received, or that is complete but not yet installed.
     """
 
@@ -155,7 +155,7 @@ class SnapshotReceiver:
         empty: Callable[[], Loaded],
         check: Callable[[Loaded], None],
         step: Callable[[Input], None],
-        tell: Callable[[str, str, Mapping[str, object]], None],
+        emit_event: Callable[[str, str, Mapping[str, object]], None],
     ) -> None:
         self.incoming: Incoming | None = None
         self._storage = storage
@@ -163,7 +163,7 @@ class SnapshotReceiver:
         self._empty = empty
         self._check = check
         self._step = step
-        self._tell = tell
+        self._emit_event = emit_event
         self._loading: Deferred[None] | None = None
         self._partial_file = ""  # of an incomplete transfer; the next transfer overwrites it
 
@@ -177,59 +177,59 @@ class SnapshotReceiver:
         """Return the name of the file that is being received, if any."""
         return set() if self.incoming is None else {self.incoming.file}
 
-    def take(self, piece: SnapshotChunk) -> None:
+    def take(self, chunk: SnapshotChunk) -> None:
         """Store and decode a received chunk.  The node's data does not change until the snapshot is installed."""
         incoming = self.incoming
-        if incoming is None or incoming.name != piece.name:
-            incoming = self._begin_transfer(piece)
+        if incoming is None or incoming.name != chunk.name:
+            incoming = self._begin_transfer(chunk)
         if incoming.is_busy:
             return  # the chunk also arrived over an earlier link; its response is still to come
-        if piece.offset == incoming.taken < incoming.size:
+        if chunk.offset == incoming.received < incoming.size:
             incoming.is_busy = True
-            self._loading = self._pacer.start(self._take(incoming, piece.data))
+            self._loading = self._pacer.start(self._store_chunk(incoming, chunk.data))
         else:
-            self._step(incoming.answer())
+            self._step(incoming.progress())
 
-    def _begin_transfer(self, piece: SnapshotChunk) -> Incoming:
+    def _begin_transfer(self, chunk: SnapshotChunk) -> Incoming:
         if self._loading is not None:
             self._loading.cancel()
-        file = self._partial_file = self._partial_file or f"0-{piece.seq}-{self._storage.unique_suffix()}-sent"
+        file = self._partial_file = self._partial_file or f"0-{chunk.seq}-{self._storage.unique_suffix()}-sent"
         self._storage.begin_file(file)
-        self.incoming = Incoming(piece.name, file, piece.size, self._empty(), Unpacker(FRAMES))
+        self.incoming = Incoming(chunk.name, file, chunk.size, self._empty(), Unpacker(FRAMES))
         return self.incoming
 
-    async def _take(self, incoming: Incoming, data: bytes) -> None:
+    async def _store_chunk(self, incoming: Incoming, data: bytes) -> None:
         """Write and decode a chunk in steps.  Responding only afterwards applies backpressure to the sender."""
-        await self._storage.append(incoming.file, incoming.taken, data, ends=True)
+        await self._storage.append(incoming.file, incoming.received, data, ends=True)
         try:
             if not data:  # from an earlier version whose file is truncated
                 incoming.unpacker.refuse_end()
             for frame in incoming.unpacker.feed(data):
                 incoming.read.add(frame, incoming.file, incoming.unpacker.position)
                 await self._pacer.pause(0.0)  # no delay: no client depends on a node that is catching up
-            if incoming.taken + len(data) == incoming.size:
+            if incoming.received + len(data) == incoming.size:
                 incoming.unpacker.finish()
         except StoreError as error:
             log.warn("rejected snapshot {name} from another node: {reason}", name=incoming.name, reason=str(error))
             self.incoming = self._loading = None
             self._step(SnapshotChunkStored(incoming.name, 0, is_corrupt=True))
             return
-        self._taken(incoming, len(data))
+        self._on_stored(incoming, len(data))
 
-    def _taken(self, incoming: Incoming, count: int) -> None:
-        before, incoming.taken, incoming.is_busy = incoming.taken, incoming.taken + count, False
+    def _on_stored(self, incoming: Incoming, count: int) -> None:
+        before, incoming.received, incoming.is_busy = incoming.received, incoming.received + count, False
         self._report_progress(before, incoming)
-        if incoming.taken == incoming.size:
+        if incoming.received == incoming.size:
             self._check(incoming.read)
             incoming.loaded, self._partial_file = incoming.read, ""
-        self._step(incoming.answer())
+        self._step(incoming.progress())
 
     def _report_progress(self, before: int, incoming: Incoming) -> None:
         """Emit an event whenever the transfer passes another tenth of the snapshot."""
-        done, size = incoming.taken, incoming.size
+        done, size = incoming.received, incoming.size
         if 10 * done // size > 10 * before // size:
-            reason = f"it gets the state of the others, since they do not keep what it lacks: {100 * done // size} %"
-            self._tell("node_catching_up", reason, {"received_bytes": done, "receiving_bytes": size})
+            reason = f"receiving a snapshot because the missing entries were compacted: {100 * done // size} %"
+            self._emit_event("node_catching_up", reason, {"received_bytes": done, "receiving_bytes": size})
 
     def pop(self) -> Loaded:
         """End a complete transfer, and return its snapshot for installation."""

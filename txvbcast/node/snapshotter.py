@@ -45,7 +45,7 @@ log = Logger()
 #: If capturing the resource managers' data blocks the reactor for longer than this, a warning is logged.
 SLOW_S: Final = 0.05
 #: Such slow snapshots are spaced out so that they take at most this fraction of the time.
-SNAPSHOTS_SHARE: Final = 0.01
+SNAPSHOTS_FRACTION: Final = 0.01
 
 
 @attrs.define(eq=False)
@@ -65,9 +65,9 @@ class DeltaChecksum:
         self.count += len(pairs)
         self.checksum += sum(map(crc32, pairs))
 
-    def result(self, head: DeltaHeader) -> SnapshotChecksum | None:
+    def result(self, header: DeltaHeader) -> SnapshotChecksum | None:
         """Return the checksum of the delta, or None if it had no rows to compare."""
-        return SnapshotChecksum(head.since, head.prefix.seq, self.rows, self.checksum) if self.count else None
+        return SnapshotChecksum(header.since, header.prefix.seq, self.rows, self.checksum) if self.count else None
 
 
 class Snapshotter:
@@ -76,7 +76,7 @@ class Snapshotter:
     :param node_id: distinguishes the names of this node's snapshots from those of other nodes.
     :param persist: writes to the log's database, and calls back when the write is durable.
     :param step: passes an input to the replica.
-    :param tell: emits an event about this node.
+    :param emit_event: emits an event about this node.
     :param failed: called with an error after which the node cannot continue.
     :param start: a random number that is unique to this start of the node, for file names; None draws one.
     :ivar sender: sends snapshots to other members.
@@ -92,7 +92,7 @@ class Snapshotter:
         clock: Clock,
         wall_s: Callable[[], float],
         step: Callable[[Input], None],
-        tell: Callable[[str, str, Mapping[str, object]], None],
+        emit_event: Callable[[str, str, Mapping[str, object]], None],
         failed: Callable[[BaseException], None],
         start: int | None = None,
     ) -> None:
@@ -100,28 +100,30 @@ class Snapshotter:
         self._clock = clock
         self._wall_s = wall_s
         self._step = step
-        self._tell = tell
+        self._emit_event = emit_event
         self._pacer = Pacer(clock, failed)
         self._storage = SnapshotStorage(
             files, persist, self._pacer, wall_s, start, self._files_in_transfer, self._replace_if_corrupt
         )
         self._merger = DeltaMerger(self._storage, self._pacer)
         self.sender = SnapshotSender(node_id, self._storage, clock, step, self._replace_if_corrupt)
-        self.receiver = SnapshotReceiver(self._storage, self._pacer, resource_managers.empty, self._check, step, tell)
+        self.receiver = SnapshotReceiver(
+            self._storage, self._pacer, resource_managers.empty, self._check, step, emit_event
+        )
         self._made = 0
-        self._cut_at = 0  # the next delta holds the changes after this seq
-        self._making: Deferred[None] | None = None
+        self._last_seq = 0  # the next delta holds the changes after this seq
+        self._writing: Deferred[None] | None = None
         self._rests_until_s = float("-inf")
         self._reported: CorruptStore | None = None
 
     def stop(self) -> None:
         """Cancel all background work."""
-        if self._making is not None:
-            self._making.cancel()
+        if self._writing is not None:
+            self._writing.cancel()
         self._merger.stop()
         self.receiver.stop()
         self.sender.stop()
-        self._making = None
+        self._writing = None
 
     def to_json(self) -> dict[str, object]:
         """Return ``state_on_disk`` of the status: the latest snapshot, transfer progress and the longest step."""
@@ -130,7 +132,7 @@ class Snapshotter:
             "seq": self._storage.latest.prefix.seq if self._storage.latest.runs else 0,
             "size_bytes": self._storage.latest.size,
             "made": self._made,
-            "received_bytes": None if incoming is None else incoming.taken,
+            "received_bytes": None if incoming is None else incoming.received,
             "receiving_bytes": None if incoming is None else incoming.size,
             "longest_step_ms": round(self._pacer.longest_s * 1000, 3),
         }
@@ -139,9 +141,9 @@ class Snapshotter:
         """Pin the latest snapshot for a backup, and return it.  It has no deltas if none exists."""
         return self._storage.pin()
 
-    def take_back(self, state: StoredSnapshot) -> None:
+    def take_back(self, snapshot: StoredSnapshot) -> None:
         """Unpin a snapshot that :meth:`lend` returned.  It is replaced if reads found it corrupt."""
-        self._storage.unpin(state)
+        self._storage.unpin(snapshot)
 
     def _files_in_transfer(self) -> set[str]:
         return self.sender.files_in_use() | self.receiver.files_in_use()
@@ -160,9 +162,9 @@ class Snapshotter:
         return loaded
 
     def _check(self, loaded: Loaded) -> None:
-        objection = self._resource_managers.objection(loaded)
-        if objection:
-            raise StoreError(f"the state cannot be used: {objection}")
+        reason = self._resource_managers.why_unusable(loaded)
+        if reason:
+            raise StoreError(f"cannot use the snapshot: {reason}")
 
     def begin_with(self, loaded: Loaded) -> SnapshotLoaded:
         """Restore the resource managers from a loaded snapshot, before they have applied any entry.
@@ -170,7 +172,7 @@ class Snapshotter:
         :raises StoreError: a resource manager rejects it.
         """
         self._restore(loaded)
-        return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.runs[-1].head.made_unix_s))
+        return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.runs[-1].header.made_unix_s))
 
     def install(self) -> None:
         """Replace this node's data with the snapshot that was received last."""
@@ -181,20 +183,20 @@ class Snapshotter:
     def _restore(self, loaded: Loaded) -> None:
         self._resource_managers.restore(loaded)
         self._storage.adopt(loaded.runs)
-        self._cut_at = loaded.prefix.seq
+        self._last_seq = loaded.prefix.seq
 
-    def keep_taken(self) -> None:
+    def retain_received(self) -> None:
         """Make the snapshot that was received last the one on disk.  A witness does this, as it cannot take its own."""
-        self._making = self._pacer.start(self._keep_taken())
+        self._writing = self._pacer.start(self._retain_received())
 
-    async def _keep_taken(self) -> None:
+    async def _retain_received(self) -> None:
         await self.receiver.retain()
-        self._making = None
+        self._writing = None
         self._step(SnapshotRetained(self._storage.latest.prefix.seq))
 
     # --- taking snapshots ----------------------------------------------------------------
 
-    def cut(self, prefix: CompactedPrefix) -> None:
+    def take_snapshot(self, prefix: CompactedPrefix) -> None:
         """Take a snapshot of the current data, unless an earlier one is still being written.
 
         If the snapshot on disk is corrupt, a full snapshot replaces it if the resource managers can provide one.
@@ -202,34 +204,34 @@ class Snapshotter:
         began_s = self._clock.seconds()
         self._pacer.begin_step()
         is_full = self._storage.latest.corruption is not None and not self._resource_managers.unscannable
-        if self._making is not None or (began_s < self._rests_until_s and not is_full):
+        if self._writing is not None or (began_s < self._rests_until_s and not is_full):
             return
-        parts = self._resource_managers.full_snapshot() if is_full else self._resource_managers.cut()
+        parts = self._resource_managers.full_snapshot() if is_full else self._resource_managers.capture_changes()
         self._throttle_if_slow(self._clock.seconds() - began_s)
         if parts:
             whole = tuple(part.name for part in parts if part.whole)
-            since = 0 if is_full else self._cut_at
-            head = DeltaHeader(VERSION, prefix, since, whole, self._resource_managers.lacking, self._wall_s())
-            self._cut_at = prefix.seq
-            self._making = self._pacer.start(self._make(head, parts))
+            since = 0 if is_full else self._last_seq
+            header = DeltaHeader(VERSION, prefix, since, whole, self._resource_managers.lacking, self._wall_s())
+            self._last_seq = prefix.seq
+            self._writing = self._pacer.start(self._write_delta(header, parts))
 
     def _throttle_if_slow(self, took_s: float) -> None:
         if took_s > SLOW_S:
-            self._rests_until_s = self._clock.seconds() + took_s / SNAPSHOTS_SHARE
+            self._rests_until_s = self._clock.seconds() + took_s / SNAPSHOTS_FRACTION
             log.warn(
-                "the snapshots of the resource managers took {ms} ms, in which this node answered nobody: they are "
-                "made more rarely, and its log is longer; one that provides IIncrementalResourceManager takes no time",
+                "capturing the resource managers' snapshots blocked this node for {ms} ms; taking snapshots less "
+                "often, which lengthens the log; implement IIncrementalResourceManager to avoid the pause",
                 ms=round(took_s * 1000),
             )
 
-    async def _make(self, head: DeltaHeader, parts: Sequence[SnapshotPart]) -> None:
+    async def _write_delta(self, header: DeltaHeader, parts: Sequence[SnapshotPart]) -> None:
         self._merger.start()  # deltas left by an earlier incarnation
         checksum = DeltaChecksum()
-        run = await self._storage.write(head, _packed(parts, checksum), head.prefix.seq)
-        await self._storage.keep((), run)
-        self._making = None
+        delta = await self._storage.write(header, _packed(parts, checksum), header.prefix.seq)
+        await self._storage.keep((), delta)
+        self._writing = None
         self._made += 1
-        self._step(SnapshotRetained(head.prefix.seq, checksum.result(head)))
+        self._step(SnapshotRetained(header.prefix.seq, checksum.result(header)))
         self._replace_if_corrupt()
         self._merger.start()
 
@@ -246,7 +248,7 @@ class Snapshotter:
             restart = f"resource manager {unscannable} cannot list its rows; restart this node to repair it"
             reason = f"{corruption}; {restart if unscannable else 'replacing the snapshot'}"
             log.warn("{reason}", reason=reason)
-            self._tell("disk_corrupt", reason, {})
+            self._emit_event("disk_corrupt", reason, {})
         if not unscannable:
             self._step(SnapshotCorrupt())
 

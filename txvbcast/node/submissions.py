@@ -66,7 +66,7 @@ class _Submission(msgspec.Struct):
     unanswered: int
     answered: list[range] = []
 
-    def open_places(self) -> list[int]:
+    def open_offsets(self) -> list[int]:
         """Return the offsets of the unreported transactions."""
         return sorted(set(range(self.count)).difference(*self.answered))
 
@@ -118,9 +118,7 @@ class _PeerSink:
             self.committed(place, seq, index, results[:half])
             self.committed(place + half, seq, index + half, results[half:])
         else:
-            reason = (
-                f"it is committed at seq {seq}, index {index}, but its result of {size} bytes is too long to pass on"
-            )
+            reason = f"committed at seq {seq}, index {index}, but the result of {size} bytes is too large to forward"
             self.failed((place,), errors.OutcomeUnknown(reason))
 
     def failed(self, places: Sequence[int], error: errors.SubmissionError) -> None:
@@ -132,25 +130,25 @@ def _as_unknown(error: errors.SubmissionError) -> errors.OutcomeUnknown:
     """Convert ``error`` for a transaction that another node may already have submitted."""
     if isinstance(error, errors.OutcomeUnknown):
         return error
-    reason = f"another node had it before and may have submitted it, and now it has failed: {error.reason}"
+    reason = f"this attempt failed, but another node may already have submitted the transaction: {error.reason}"
     return errors.OutcomeUnknown(reason, error.who)
 
 
-def _report_committed(sink: OutcomeSink, share: SubmissionSlice, seq: int, index: int, performed: ApplyResult) -> None:
-    """Report ``share``, which starts at ``index`` of the entry.  Duplicates are reported separately."""
-    end = index + share.count
+def _report_committed(sink: OutcomeSink, part: SubmissionSlice, seq: int, index: int, applied: ApplyResult) -> None:
+    """Report ``part``, which starts at ``index`` of the entry.  Duplicates are reported separately."""
+    end = index + part.count
     start = index
-    for repeat in sorted(performed.repeats.keys() & range(index, end)) if performed.repeats else ():
-        if start < repeat:
-            sink.committed(share.place + start - index, seq, start, performed.results[start:repeat])
-        place, answer = share.place + repeat - index, performed.repeats[repeat]
-        if isinstance(answer, errors.Committed):
-            sink.committed(place, answer.seq, answer.index, (answer.result,))
+    for duplicate in sorted(applied.repeats.keys() & range(index, end)) if applied.repeats else ():
+        if start < duplicate:
+            sink.committed(part.place + start - index, seq, start, applied.results[start:duplicate])
+        place, response = part.place + duplicate - index, applied.repeats[duplicate]
+        if isinstance(response, errors.Committed):
+            sink.committed(place, response.seq, response.index, (response.result,))
         else:
-            sink.failed((place,), answer)
-        start = repeat + 1
+            sink.failed((place,), response)
+        start = duplicate + 1
     if start < end:
-        sink.committed(share.place + start - index, seq, start, performed.results[start:end])
+        sink.committed(part.place + start - index, seq, start, applied.results[start:end])
 
 
 class SubmissionHost(Protocol):
@@ -206,7 +204,7 @@ class Submissions:
         """Fail pending transactions with OutcomeUnknown, and pending reads with NoQuorum."""
         submissions, self._pending = self._pending, {}
         for submission in submissions.values():
-            submission.sink.failed(submission.open_places(), errors.OutcomeUnknown(errors.NODE_STOPPED))
+            submission.sink.failed(submission.open_offsets(), errors.OutcomeUnknown(errors.NODE_STOPPED))
         for ticket in tuple(self._readers):
             self._read_failed(effects.ReadFailed(ticket, errors.NODE_STOPPED))
 
@@ -261,7 +259,7 @@ class Submissions:
         self._host.resource_managers.check(labels, len(payloads))
         limit, largest = self._host.config.limits.payload, max(map(len, payloads))
         if largest > limit:
-            raise ValueError(f"a payload of {largest} bytes is above limits.payload, {limit} bytes")
+            raise ValueError(f"a payload of {largest} bytes exceeds limits.payload ({limit} bytes)")
         ticket = next(self._tickets)
         if self._host.halted:
             self._report_failed(sink, range(len(payloads)), errors.NoQuorum(errors.NODE_STOPPED))
@@ -284,20 +282,20 @@ class Submissions:
 
     # --- replies -------------------------------------------------------------------------
 
-    def keep_results(self, flight: FlightId, performed: ApplyResult) -> None:
+    def keep_results(self, flight: FlightId, applied: ApplyResult) -> None:
         """Keep the results of one of this node's flights until the core replies to its clients or drops them."""
-        self._results[flight] = performed
+        self._results[flight] = applied
 
     def _reply_committed(self, effect: effects.ReplyCommitted) -> None:
-        performed = self._results.pop(effect.flight)
+        applied = self._results.pop(effect.flight)
         first = self._pending.get(effect.shares[0].ticket) if effect.shares else None
         if first is not None:
             latency_s = self._clock.seconds() - first.begun_s
-            self._host.figures.committed[first.mode].observe(latency_s, len(performed.results))
-        for share, index in zip(effect.shares, effect.indices, strict=True):
-            sink = self._claim_sink(share)
+            self._host.figures.committed[first.mode].observe(latency_s, len(applied.results))
+        for part, index in zip(effect.shares, effect.indices, strict=True):
+            sink = self._claim_sink(part)
             if sink is not None:
-                _report_committed(sink, share, effect.seq, index, performed)
+                _report_committed(sink, part, effect.seq, index, applied)
 
     def _reply_forwarded(self, effect: effects.ReplyForwarded) -> None:
         """Reply once this node has applied the entry too, or after one heartbeat interval at most."""
@@ -333,23 +331,23 @@ class Submissions:
     def _forget_results(self, effect: effects.ForgetResults) -> None:
         self._results.pop(effect.flight, None)
 
-    def _claim_sink(self, share: SubmissionSlice) -> OutcomeSink | None:
-        """Mark ``share`` as reported and return its sink, or None if the submission was forgotten."""
-        submission = self._pending.get(share.ticket)
+    def _claim_sink(self, part: SubmissionSlice) -> OutcomeSink | None:
+        """Mark ``part`` as reported and return its sink, or None if the submission was forgotten."""
+        submission = self._pending.get(part.ticket)
         if submission is None:
             return None
-        submission.unanswered -= share.count
-        submission.answered.append(range(share.place, share.place + share.count))
+        submission.unanswered -= part.count
+        submission.answered.append(range(part.place, part.place + part.count))
         if not submission.unanswered:
-            del self._pending[share.ticket]
+            del self._pending[part.ticket]
         return submission.sink
 
-    def _fail(self, shares: tuple[SubmissionSlice, ...], error: errors.SubmissionError) -> None:
-        for share in shares:
-            sink = self._claim_sink(share)
+    def _fail(self, parts: tuple[SubmissionSlice, ...], error: errors.SubmissionError) -> None:
+        for part in parts:
+            sink = self._claim_sink(part)
             if sink is not None:
-                reported = _as_unknown(error) if share.in_doubt else error
-                self._report_failed(sink, range(share.place, share.place + share.count), reported)
+                reported = _as_unknown(error) if part.in_doubt else error
+                self._report_failed(sink, range(part.place, part.place + part.count), reported)
 
     def _report_failed(self, sink: OutcomeSink, places: Sequence[int], error: errors.SubmissionError) -> None:
         if not isinstance(sink, _PeerSink):  # the forwarding node counts its own clients' failures

@@ -1,4 +1,4 @@
-"""Has the cluster change its users and roles, for whichever interface asks."""
+"""Change the cluster's users and roles, on behalf of the HTTP and etcd APIs."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from txvbcast.wire.users import (
     why,
 )
 
-#: So long the cluster may take, if nobody says otherwise.
+#: Default timeout for committing a change.
 CHANGE_S = 5.0
 
 
 class NotChanged(Exception):
-    """A command was refused; the text says why.
+    """A user or role command was rejected; the message gives the reason.
 
-    :ivar failure: None: a node may be there that would not understand it.
+    :ivar failure: the kind of failure, or None if this node is a witness or a member may not support the command yet.
     """
 
     def __init__(self, text: str, failure: UserFailure | None = None) -> None:
@@ -38,20 +38,20 @@ class NotChanged(Exception):
 
 
 class UserAdminHost(Protocol):
-    """The driver, as far as it is used here."""
+    """The parts of the driver that :class:`UserAdmin` uses."""
 
     def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = ..., /) -> Deferred[Committed]:
-        """Have every member perform a transaction."""
+        """Submit a transaction."""
 
     def behind(self, level: int, /) -> str:
-        """Why the log may have nothing of that level yet; empty: it may."""
+        """Return why the cluster has not reached a feature level, or an empty string if it has."""
 
 
 class UserAdmin:
-    """Makes hashes of what is secret, and hands in the commands.
+    """The administration of users and roles: hashes secrets and submits the commands.
 
-    :ivar users: as this node knows them.
-    :param is_witness: this node only tells who there is: nobody hands it transactions.
+    :param is_witness: whether this node is a witness, which can list users but accepts no transactions.
+    :ivar users: the users as this node knows them.
     """
 
     def __init__(self, node: UserAdminHost, users: Users, is_witness: bool = False) -> None:
@@ -60,13 +60,13 @@ class UserAdmin:
         self._is_witness = is_witness
 
     async def perform(self, command: Command, timeout_s: float = CHANGE_S) -> None:
-        """Have a command performed.
+        """Submit a command and wait until it is applied.
 
-        :raises NotChanged: it has changed nothing.
-        :raises SubmissionError: nobody has put it in order, or nobody knows.
+        :raises NotChanged: the command was rejected and changed nothing.
+        :raises SubmissionError: the command was not committed, or its outcome is unknown.
         """
         if self._is_witness:
-            raise NotChanged("this node is a witness, where nothing can be changed: ask another node")
+            raise NotChanged("this node is a witness and cannot make changes; use another node")
         behind = self._node.behind(USERS_LEVEL)
         if behind:
             raise NotChanged(f"users and roles cannot change yet: {behind}")
@@ -76,14 +76,18 @@ class UserAdmin:
             raise NotChanged(why(outcome), outcome.failure)
 
     async def hash(self, password: str) -> bytes:
-        """What is kept of a password; nothing of an empty one, with which nobody can log in.
+        """Return the hash of a password. An empty password gives an empty hash, which disables password login.
 
-        :raises Overloaded: too many wait to be hashed.
+        :raises Overloaded: too many passwords are waiting to be hashed.
         """
         return await self.users.passwords.hash(password) if password else b""
 
     async def add_token(self, user: str, note: str, timeout_s: float = CHANGE_S) -> tuple[str, Token]:
-        """A new token for a user, which nobody can be told again; errors are as for :meth:`perform`."""
+        """Create a token for a user. Return its secret, which cannot be retrieved later, and its stored record.
+
+        :raises NotChanged: the command was rejected and changed nothing.
+        :raises SubmissionError: the command was not committed, or its outcome is unknown.
+        """
         secret = secrets.token_urlsafe(32)
         token = Token(sha256(secret.encode()).digest(), note)
         await self.perform(AddToken(user, token.digest, note), timeout_s)

@@ -1,4 +1,4 @@
-"""What a witness has in place of resource managers: it refuses nothing, and holds no data, but knows the users."""
+"""A witness's substitute for resource managers. It votes yes on everything, and holds no data except the users."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, Refusal
 
 
 class Witness(ResourceManagers):
-    """The applications of a node that keeps the log for others.
+    """The resource managers of a witness, a node that stores the log without applying client data.
 
-    :param known: the managers of what even such a node has to know.  Nobody hands it transactions for them.
+    :param known: the managers whose data even a witness needs. Clients cannot submit to them through this node.
     """
 
     def __init__(self, known: Iterable[IIncrementalResourceManager] = ()) -> None:
@@ -23,37 +23,37 @@ class Witness(ResourceManagers):
 
     @property
     def names(self) -> tuple[str, ...]:
-        """Nobody can address a manager here."""
+        """An empty tuple, because clients cannot address any manager on a witness."""
         return ()
 
     def empty(self) -> Loaded:
-        """Whatever else is in a state, it is for others."""
+        """Return an empty snapshot that decodes only the parts of this witness's managers."""
         loaded = super().empty()
         loaded.wanted = self._managers.keys()
         return loaded
 
-    def cut(self) -> tuple[SnapshotPart, ...]:
-        """There is nothing to put on disk: the states that are there are those of others."""
+    def capture_changes(self) -> tuple[SnapshotPart, ...]:
+        """Return no parts: a witness takes no snapshots, and only stores those of other members."""
         return ()
 
-    def objection(self, loaded: Loaded) -> str:
-        """Any state will do."""
+    def why_unusable(self, loaded: Loaded) -> str:
+        """Return an empty string, because a witness can use any snapshot."""
         return ""
 
     def restore(self, loaded: Loaded) -> None:
-        """Take from it what is to be known here."""
+        """Restore this witness's managers from a snapshot, and ignore the rest."""
         for name, manager in self._snapshots.incremental.items():
             manager.restore_rows(loaded.parts.get(name, {}), loaded.prefix.seq)
 
     def prepare(self, flight: Flight, done: Callable[[tuple[Refusal, ...]], None]) -> None:
-        """Nothing here can be against it."""
+        """Vote yes on every transaction."""
         done(())
 
     def release(self, fid: FlightId) -> None:
-        """Nothing was prepared."""
+        """Do nothing, because a witness prepares nothing."""
 
     def apply(self, entry: Entry, dead: bool) -> ApplyResult:
-        """Perform what is to be known here; others do the rest, and answer."""
+        """Apply only the transactions for this witness's managers. Other nodes apply the rest and reply to clients."""
         flight = entry.flight
         if flight is not None and not dead and any(label.rm in self._managers for label in flight.labels):
             for _, run in runs_of(flight, entry.seq, labels_of(flight), frozenset(), entry.epoch):

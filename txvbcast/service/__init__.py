@@ -48,18 +48,23 @@ _THIS = "a node"
 
 
 class Service(service.Service):
-    """One node of a cluster.
+    """One node of a cluster, as a Twisted service.
+
+    Call its methods only from the reactor thread. Except for :attr:`config` and :meth:`reload`, the methods for using
+    the node raise RuntimeError until :meth:`startService` has been called.
 
     :param config: the node's configuration.
     :param managers: resource managers in addition to the configured ones.
     :param reactor: the reactor to use; by default the global one.
     :param on_halt: called with the error if the node has to stop; by default the reactor is stopped.
-    :ivar listening: fires when all ports are open.
+    :ivar listening: a Deferred that fires when all ports are open.
     :ivar reloaded: called with the new configuration after each reload.
     :ivar recent_log: returns the last lines of the log, if the process keeps them.
-    :ivar corruption: the error that is being repaired, or could not be.  Set it before the start to the error that has
-        stopped an earlier service, to repair corruption that the start itself might not find.
-    :raises ConfigError: if the configuration or a file under ``security`` cannot be used.
+    :ivar corruption: the corruption that is being repaired, or that could not be repaired. To repair corruption that
+        startup might not detect, set this before starting to the error that stopped an earlier service.
+    :raises ConfigError: if the configuration or a file under ``security`` cannot be used, or two resource managers have
+        the same name.
+    :raises TypeError: if a resource manager has no name.
     """
 
     def __init__(
@@ -95,8 +100,13 @@ class Service(service.Service):
         reactor: Any = None,
         on_halt: Callable[[BaseException], None] | None = None,
     ) -> Service:
-        """Create the node that a YAML file or a :class:`~txvbcast.config.Config` describes.
+        """Create a node from a YAML file or a :class:`~txvbcast.config.Config`.
 
+        :param path_or_config: the path of the configuration file, or a loaded configuration.
+        :param managers: resource managers in addition to the configured ones.
+        :param reactor: the reactor to use; by default the global one.
+        :param on_halt: called with the error if the node has to stop; by default the reactor is stopped.
+        :return: a service that is not started yet.
         :raises ConfigError: if the configuration cannot be used.
         """
         config = path_or_config if isinstance(path_or_config, Config) else load(Path(path_or_config))
@@ -115,28 +125,28 @@ class Service(service.Service):
         """
         started = self._started()
         if os.getpid() != started.process_id:
-            raise RuntimeError("the node is in the process from which this one was forked: use a client here")
+            raise RuntimeError("the node runs in the parent of this forked process; use a client here")
         return started.node.driver
 
     def startService(self) -> None:
         """Open the store, replay the log and start listening.  :attr:`listening` fires when all ports are open.
 
-        If the data directory is corrupt, the node first tries to repair itself (``docs/operations/repair.md``) and
-        behaves like a
-        stopped one meanwhile.  If it cannot, ``on_halt`` is called with :class:`~txvbcast.errors.CorruptStore`.
+        If the data directory is corrupt, the node first tries to repair itself (``docs/operations/repair.md``), and
+        behaves like a stopped node meanwhile.  If the repair fails, ``on_halt`` is called with
+        :class:`~txvbcast.errors.CorruptStore`.
 
         :raises StoreError: if the data directory cannot be used.
         :raises TypeError: if a resource manager has no ``applied_seq``.
         :raises RuntimeError: if the service was started before.
         """
         if self._running is not None:
-            raise RuntimeError("a service starts only once: make a new one, with new resource managers")
+            raise RuntimeError("a service can be started only once; create a new one with new resource managers")
         if not uses_monotonic_time(self._components.reactor):
             log.warn(
                 "the reactor's timers follow steps of the wall clock, which can interrupt this node; "
                 "call txvbcast.monotonic.use_monotonic_time(reactor) before the first timer is set"
             )
-        resource_managers = self._components.make_applications()
+        resource_managers = self._components.make_resource_managers()
         set_aside = corrupt_files.finish_interrupted(self.config.data_dir)
         node = None
         try:
@@ -150,19 +160,24 @@ class Service(service.Service):
             self._run(node, snapshot, set_aside)
 
     def stopService(self) -> Deferred[None]:
-        """Hand over if this node is the master, then close everything."""
+        """Shut down cleanly: hand over if this node is the master, then close all ports and the store.
+
+        :return: a Deferred that fires when the node has stopped.
+        """
         super().stopService()  # type: ignore[no-untyped-call]
         return Deferred.fromCoroutine(shut_down(self._components, self._running))
 
     def reload(self) -> Reloaded:
-        """Read the configuration and the TLS credentials again, and apply the settings that can change at run time.
+        """Reload the configuration and the TLS credentials, and apply the settings that can change at run time.
 
-        :raises ConfigError: if they cannot be used, or would lock out a plaintext connection.  Nothing is changed then.
+        :return: the settings that have changed, and those that take effect only at the next start.
+        :raises ConfigError: if the configuration or the credentials are invalid, or would lock out a plaintext
+            connection. Nothing is changed in that case.
         """
         result = reload_config(self._components, self._running)
         self.reloaded(self.config)
         log.info(
-            "the configuration was read again; changed: {changed}; at the next start: {waiting}",
+            "reloaded the configuration; changed: {changed}; needs a restart: {waiting}",
             changed=", ".join(result.changed) or "nothing",
             waiting=", ".join(result.waiting) or "nothing",
         )
@@ -176,14 +191,19 @@ class Service(service.Service):
         timeout: float = 5.0,
         request_id: str | None = None,
     ) -> Deferred[errors.Committed]:
-        """Submit a transaction.  Either every member applies it or none does.
+        """Submit a transaction. Either every member applies it or none does.
 
+        :param rm: the name of the resource manager that applies the transaction.
+        :param payload: the bytes to pass to that resource manager.
         :param mode: ``broadcast``, ``2pc`` or ``3pc``.
-        :param timeout: seconds after which the Deferred fires at the latest.
-        :return: fires with :class:`~txvbcast.errors.Committed`, or fails with Aborted,
-            OutcomeUnknown, Overloaded or NoQuorum.
+        :param timeout: the time in seconds after which the Deferred fires at the latest.
+        :param request_id: an ID that makes retries safe: while the cluster remembers it, a duplicate gets the original
+            result and is not applied again.
+        :return: a Deferred that fires with :class:`~txvbcast.errors.Committed`, or fails with Aborted, OutcomeUnknown,
+            Overloaded or NoQuorum.
         :raises TypeError: if an argument has the wrong type, such as a payload that is a str.
-        :raises ValueError: if the resource manager or mode is unknown, or the payload is too large.
+        :raises ValueError: if the resource manager or mode is unknown, the payload is too large, or the timeout is not
+            positive.
         """
         check_thread(_THIS)
         check_manager(rm)
@@ -198,12 +218,18 @@ class Service(service.Service):
         source: str = "application",
         wait: float = WAIT_S,
     ) -> Deferred[DeferrableChange]:
-        """Announce that a VM change makes this node inactive for about ``expected`` seconds.
+        """Announce that a VM change is about to make this node inactive. End it with :meth:`end_change`.
 
-        :param holdable: whether the change can be deferred until an absence slot is free, for up to ``wait`` seconds.
-        :return: fires when the change may proceed.  Its ``confirmed`` and ``unsafe`` hold the cluster's response.
+        :param kind: the kind of change, such as ``migrate_out``, ``snapshot`` or ``reboot``.
+        :param expected: the expected duration in seconds, or None to use the estimator.
+        :param facts: input for the estimator; see :data:`txvbcast.interfaces.FACTS`.
+        :param holdable: whether the change can be deferred until an absence slot is free.
+        :param source: the name of the announcer, as shown in the status and the absence history.
+        :param wait: the longest deferral in seconds. After that, the change is announced regardless.
+        :return: a Deferred that fires with the change when it may proceed. The change's ``confirmed`` and ``unsafe``
+            hold the cluster's response, and its ``change_id`` identifies it.
         :raises TypeError: if an argument has the wrong type.
-        :raises ValueError: if the kind is unknown, or a time is not positive.
+        :raises ValueError: if the kind is unknown, or a time is out of range.
         """
         check_thread(_THIS)
         known = arguments.mapping("facts", facts or {})
@@ -212,9 +238,12 @@ class Service(service.Service):
         return held.go.addCallback(lambda go: held)
 
     def end_change(self, change_id: int, outcome: str = "done") -> None:
-        """End a VM change with the outcome ``done``, ``cancelled`` or ``failed``.
+        """End a VM change, so that this node can catch up and become normal again.
 
+        :param change_id: the ``change_id`` of the change that :meth:`begin_change` returned.
+        :param outcome: ``done``, ``cancelled`` or ``failed``.
         :raises KeyError: if no such change is in progress.
+        :raises ValueError: if the outcome is unknown.
         """
         check_thread(_THIS)
         self.driver.absences.end(change_id, outcome)
@@ -227,9 +256,14 @@ class Service(service.Service):
         facts: Mapping[str, object] | None = None,
         wait: float = WAIT_S,
     ) -> AsyncIterator[DeferrableChange]:
-        """Announce an absence, wait for the cluster's response, and end the absence when the block exits.
+        """Announce an absence that lasts for the duration of an ``async with`` block.
 
-        :raises Unsafe: if the cluster cannot afford the absence within ``wait`` seconds.  The block is not entered.
+        The block is entered after the cluster has responded, or after ``wait`` seconds. The absence ends with the
+        outcome ``done``, or ``failed`` if the block raises. The arguments and their errors are those of
+        :meth:`begin_change`.
+
+        :return: an asynchronous context manager that yields the change.
+        :raises Unsafe: if the cluster cannot afford the absence within ``wait`` seconds. The block is not entered.
         """
         change = await self.begin_change(kind, expected, facts, wait=wait)
         if change.unsafe:
@@ -243,8 +277,10 @@ class Service(service.Service):
             change.end(outcome)
 
     def observe(self, observer: IObserver) -> Callable[[], None]:
-        """Send every future event to ``observer``.  Return a function that unsubscribes it.
+        """Send every future event of this node to an observer.
 
+        :param observer: a provider of :class:`~txvbcast.interfaces.IObserver`. It receives its own copy of each event.
+        :return: a function that unsubscribes the observer.
         :raises TypeError: if ``observer`` has no method ``observe``.
         """
         if not callable(getattr(observer, "observe", None)):
@@ -252,7 +288,7 @@ class Service(service.Service):
         return self.driver.events.subscribe(lambda event: observer.observe(dict(event)))  # a copy that it may modify
 
     def status(self) -> dict[str, object]:
-        """Return the JSON object of ``GET /v1/status``."""
+        """Return the status of this node and its view of the cluster, as the JSON object of ``GET /v1/status``."""
         return self.driver.status()
 
     # --- starting ---
@@ -286,11 +322,11 @@ class Service(service.Service):
             report_repair(node.driver, set_aside)
         if self.config.insecure:
             log.info(
-                "this node is insecure: whoever connects without TLS may do everything, "
-                "which is only for a network where every machine is trusted"
+                "this node is insecure: any client that connects without TLS has all permissions; "
+                "use this only on a network where every machine is trusted"
             )
-        if self._components.validity is not None:
-            self._components.validity.start()
+        if self._components.expiry_monitor is not None:
+            self._components.expiry_monitor.start()
         self._components.adapters.start(node.driver, time.monotonic)
         # An adapter halts the node if it detects a cloned or rolled-back machine.
         if self.running and not node.driver.halted:
@@ -305,12 +341,12 @@ class Service(service.Service):
             return
         listen = self.config.listen
         log.info(
-            "peers at {peer}, clients at {client}, HTTP at {http}",
+            "listening for peers at {peer}, clients at {client}, HTTP at {http}",
             peer=str(listen.peer), client=str(listen.client), http=str(listen.http),
         )  # fmt: skip
         self.listening.callback(None)
         if node.network.difference is not None:
-            log.warn("{difference}: the cluster's own list counts", difference=node.network.difference)
+            log.warn("{difference}; using the cluster's own member list", difference=node.network.difference)
 
     # --- callbacks of the node ---
 
@@ -331,7 +367,7 @@ class Service(service.Service):
             self._halted(error)
 
     def _halted(self, error: BaseException) -> None:
-        log.critical("node {node_id} stops: {reason}", node_id=self.config.node_id, reason=errors.reason_of(error))
+        log.critical("stopping node {node_id}: {reason}", node_id=self.config.node_id, reason=errors.reason_of(error))
         if self._running is not None:
             self._running.node.driver.halt()
         if isinstance(error, errors.StateDiffers):

@@ -160,7 +160,7 @@ class ApiServers:
             self._ports.append(listen_on_machine(self._reactor, self._addresses.http, factory, LISTEN_BACKLOG))
         except OSError as error:
             log.info(
-                "commands on this machine come by TCP, because the socket for them cannot be opened: {reason}",
+                "cannot open the Unix socket for local commands ({reason}); they will use TCP",
                 reason=error.strerror,
             )
 
@@ -195,7 +195,7 @@ def _native_connections(context: ApiContext, clients_max: int) -> ClientConnecti
         by_token=context.authenticator.by_token,
     )
     if config.protocol.witness:
-        connections.leave(f"node {config.node_id} is a witness, and has no data")
+        connections.leave(f"node {config.node_id} is a witness and has no data")
     return connections
 
 

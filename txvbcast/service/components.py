@@ -47,7 +47,7 @@ class Components:
     :param managers: resource managers in addition to the configured ones.
     :ivar config: the configuration in effect; a reload replaces it.
     :ivar credentials: the TLS credentials in effect, or None if TLS is not configured.
-    :ivar validity: monitors the expiry of ``credentials``, or None if TLS is not configured.
+    :ivar expiry_monitor: monitors the expiry of ``credentials``, or None if TLS is not configured.
     :ivar member_ids: node IDs by member name.  Adapters and hooks share this dictionary, so it is updated in place.
     :raises ConfigError: if the configuration or a file under ``security`` cannot be used.
     """
@@ -59,7 +59,7 @@ class Components:
         self.turn = EndOfTurnQueue(reactor)
         self.events = EventLog()
         self.credentials = load_credentials(config)
-        self.validity = None if self.credentials is None else ExpiryMonitor(self.credentials, reactor)
+        self.expiry_monitor = None if self.credentials is None else ExpiryMonitor(self.credentials, reactor)
 
         configured = () if config.protocol.witness else config.resource_managers
         loaded = [*managers, *map(loader.load, configured)]
@@ -76,7 +76,7 @@ class Components:
         self.adapters = AdapterSupervisor(config.adapters, context)
         self.hooks = Hooks(config, self.member_ids, reactor)
 
-    def make_applications(self) -> ResourceManagers:
+    def make_resource_managers(self) -> ResourceManagers:
         """Wrap the resource managers for the driver.
 
         :raises TypeError: if a resource manager has no ``applied_seq``.
@@ -88,4 +88,4 @@ def _check_names(managers: Iterable[object]) -> None:
     names = [arguments.text("the name of a resource manager", getattr(manager, "name", None)) for manager in managers]
     duplicates = {name for name in names if names.count(name) > 1}
     if duplicates:
-        raise errors.ConfigError(f"resource_managers: {', '.join(sorted(duplicates))}: the name is taken already")
+        raise errors.ConfigError(f"resource_managers: {', '.join(sorted(duplicates))}: the name is already in use")

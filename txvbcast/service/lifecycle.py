@@ -17,7 +17,7 @@ log = Logger()
 
 @attrs.frozen
 class Started:
-    """What a service has started so far.  It is kept after the shutdown, so that the status remains available.
+    """The parts that a service has started.  They are kept after shutdown, so that the status remains available.
 
     :ivar node: the node, or the repair that precedes it.
     :ivar api: the client-facing ports, or None until the node has replayed its log.
@@ -39,11 +39,11 @@ async def shut_down(components: Components, started: Started | None) -> None:
     if isinstance(node, Repair):
         await node.stop()
     if api is not None:
-        api.drain(f"node {node_id} stops")
+        api.drain(f"node {node_id} is stopping")
     if isinstance(node, RunningNode) and node.leases is not None:
         node.leases.stop()
-    if components.validity is not None:
-        components.validity.stop()
+    if components.expiry_monitor is not None:
+        components.expiry_monitor.stop()
     await components.adapters.stop()
     if isinstance(node, RunningNode):
         node.disk_monitor.stop()

@@ -41,8 +41,8 @@ def reload_config(components: Components, started: Started | None) -> Reloaded:
 def _use_credentials(components: Components, started: Started | None, credentials: Credentials, insecure: bool) -> None:
     """Use ``credentials`` for new connections, and accept plaintext ones only if ``insecure`` is set."""
     components.credentials = credentials
-    if components.validity is not None:
-        components.validity.use(credentials)
+    if components.expiry_monitor is not None:
+        components.expiry_monitor.use(credentials)
     if started is None:
         return
     started.node.network.use(credentials)
@@ -54,8 +54,8 @@ def _use_credentials(components: Components, started: Started | None, credential
 
 def _check_all_use_tls(config: Config, started: Started) -> None:
     clients = [] if started.api is None else started.api.listeners.connected_plain()
-    found = [f"node {node_id} has not shown a certificate yet" for node_id in started.node.network.unready()]
-    found += [f"a program at {address} is connected without TLS" for address in clients]
+    found = [f"node {node_id} has not presented a certificate yet" for node_id in started.node.network.unready()]
+    found += [f"a client at {address} is connected without TLS" for address in clients]
     if found:
         raise errors.ConfigError(
             f"{config.file}: insecure: true is still needed: {', '.join(found)}: give them certificates first"

@@ -76,7 +76,7 @@ class Repair:
             if self._is_stopped:
                 return None
             if master is None:
-                raise errors.NoQuorum(f"no master with a quorum has answered within {TIMEOUT_S:.0f} s")
+                raise errors.NoQuorum(f"no master with a quorum responded within {TIMEOUT_S:.0f} s")
             log.info("node {master} is master and has a quorum without this node", master=master)
             return corrupt_files.set_aside(data_dir, reason)
 

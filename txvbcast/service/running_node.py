@@ -83,7 +83,7 @@ class RunningNode:
         self.driver.start(self.store.entries(RESTORE_BYTES, restored_seq))
         self.disk_monitor.start()
         log.info(
-            "node {node_id} ({name}) of cluster {cluster} starts: incarnation {incarnation}, log to {last_seq}",
+            "node {node_id} ({name}) of cluster {cluster} started: incarnation {incarnation}, last seq {last_seq}",
             node_id=config.node_id,
             name=config.node_name,
             cluster=config.cluster_name,
@@ -177,4 +177,4 @@ def make_driver(
 
 def trace_flights(driver: Driver, config: Config) -> None:
     """Turn the logging of each step of a flight on or off, as ``config`` says."""
-    driver.on_step = flight_trace.tell if config.log.has_flights else None
+    driver.on_step = flight_trace.log_effects if config.log.has_flights else None

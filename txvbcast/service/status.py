@@ -34,7 +34,7 @@ def status_details(components: Components, started: Started) -> dict[str, object
 
 
 def _security(components: Components, network: Network) -> dict[str, object]:
-    if components.validity is None:
+    if components.expiry_monitor is None:
         return {"mode": "plain", "plain_members": network.plain(), "valid_until": None, "valid_ms": None}
     mode = "both" if components.config.insecure else "tls"
-    return {"mode": mode, "plain_members": network.plain(), **components.validity.to_json()}
+    return {"mode": mode, "plain_members": network.plain(), **components.expiry_monitor.to_json()}

@@ -1,7 +1,8 @@
-"""A resource manager whose transactions programs vote on and perform, over the client port.
+"""The node's side of an external resource manager, whose clients vote and apply over the native port.
 
-A program may be away for as long as it likes: the node goes on without it, and keeps for it what it misses, besides a
-state that another program has given.  Both are the same on every node, because states travel through the log, too.
+A client may be disconnected for any length of time. The node continues without it, and keeps a backlog of the
+transactions that it misses, together with a snapshot that another client has uploaded. Both are the same on every node,
+because snapshots are also replicated through the log.
 """
 
 from __future__ import annotations
@@ -25,22 +26,22 @@ from txvbcast.interfaces import (
 from txvbcast.managers.external.backlog import ExternalBacklog
 from txvbcast.managers.external.snapshot import ExternalSnapshot
 from txvbcast.managers.external.votes import ExternalVotes, Registration
-from txvbcast.managers.external.work import begins_state, state_for, work_for
+from txvbcast.managers.external.work import snapshot_for, starts_download, work_for
 from txvbcast.wire.client_messages import AskWork, ProgramVote, Work
 from txvbcast.wire.external_messages import ExternalTx
 
-#: So much is kept for programs besides a state, if nothing else is said.
+#: Default and minimum for the backlog size above which clients are asked for a snapshot.
 KEEP_BYTES: Final = 64 << 20
 KEEP_BYTES_MIN: Final = 1 << 20
 
 
 @implementer(IBoundedResourceManager, IIncrementalResourceManager, IScannableRows)
 class ExternalManager:
-    """Keeps transactions for the programs that serve it.
+    """A resource manager that keeps transactions for the clients that serve it.
 
-    :param keep_bytes: a program should give its state when there is more than that.
-    :param waits: while no program is here, votes wait for one; else they are refused.
-    :ivar state: the resource manager through which programs give their state.
+    :param keep_bytes: the backlog size above which a client is asked to upload a snapshot.
+    :param waits: whether votes wait while no client is connected, instead of being refused.
+    :ivar state: the companion resource manager through which clients upload their snapshots.
     """
 
     row_type = ExternalTx
@@ -50,91 +51,91 @@ class ExternalManager:
         self.applied_seq = 0
         self._backlog = ExternalBacklog()
         self.state = ExternalSnapshot(name, keep_bytes, self._backlog)
-        self._votes = ExternalVotes(name, waits, self._tell)
+        self._votes = ExternalVotes(name, waits, self._notify)
         self._listeners: list[Callable[[], None]] = []
 
     def subscribe(self, listener: Callable[[], None]) -> Callable[[], None]:
-        """Call ``listener`` when there may be something new for a program; the result ends that."""
+        """Call ``listener`` when there may be new work for a client. Return a function that unsubscribes."""
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
-    def engage(self, life: str, holder: object) -> Registration:
-        """A program has come that serves this; see :meth:`ProgramVotes.engage`."""
-        return self._votes.engage(life, holder)
+    def engage(self, registration_id: str, holder: object) -> Registration:
+        """Register a client that serves this manager; see :meth:`ExternalVotes.engage`."""
+        return self._votes.engage(registration_id, holder)
 
-    def leave(self, engagement: Registration, holder: object) -> None:
-        """It has gone."""
-        self._votes.leave(engagement, holder)
+    def leave(self, registration: Registration, holder: object) -> None:
+        """Record that a client has disconnected; see :meth:`ExternalVotes.leave`."""
+        self._votes.leave(registration, holder)
 
-    def work(self, engagement: Registration, query: AskWork, applied: int) -> Work | None:
-        """What a program has to do next, None: nothing yet.
+    def work(self, registration: Registration, query: AskWork, applied: int) -> Work | None:
+        """Return a client's next work, or None if there is none yet.
 
-        :param applied: the last entry of the log that this node has performed.
+        :param applied: the seq of the last log entry that this node has applied.
         """
         if query.applied >= self.state.seq or self._backlog.reaches(query.applied):
-            return work_for(engagement, query, applied, self._backlog, self.state)
-        if begins_state(query, self.state):
-            self._votes.renew(engagement)  # it will not hear what became of all that it has prepared
-        return state_for(engagement, query, self.state)
+            return work_for(registration, query, applied, self._backlog, self.state)
+        if starts_download(query, self.state):
+            self._votes.renew(registration)  # it would miss the outcomes of transactions that it has prepared
+        return snapshot_for(registration, query, self.state)
 
-    def cast(self, life: str, votes: Iterable[ProgramVote]) -> None:
-        """Count the votes of the program whose engagement has that name."""
+    def cast(self, registration_id: str, votes: Iterable[ProgramVote]) -> None:
+        """Count the votes of the client whose registration has this ID."""
         for vote in votes:
-            self._votes.cast(life, (vote.flight, vote.index), vote.refusal)
+            self._votes.cast(registration_id, (vote.flight, vote.index), vote.refusal)
 
     def to_json(self) -> dict[str, object]:
-        """What ``status`` shows of it."""
+        """Return this manager's JSON object for ``status``."""
         return {
             "name": self.name,
-            "connected": len(self._votes.here),
+            "connected": len(self._votes.connected),
             "kept_bytes": self.state.kept_bytes,
             "state_seq": self.state.seq,
         }
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         for listener in tuple(self._listeners):
             listener()
 
     @property
     def objection(self) -> str:
-        """Whether more transactions can be kept."""
+        """The reason why no more transactions are accepted, or an empty string if they are."""
         if not self.state.is_full:
             return ""
         return (
-            f"{self.state.kept_bytes >> 20} MiB of transactions wait for the programs that serve {self.name!r}, and "
-            "none of them has given its state to take their place: start such a program"
+            f"{self.state.kept_bytes >> 20} MiB of transactions are waiting for external resource manager "
+            f"{self.name!r}, and no client has uploaded a snapshot to replace them; start a client that serves it"
         )
 
     # --- IResourceManager ---
 
     def prepare(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
-        """Have the programs at this node vote."""
+        """Ask the clients that are connected to this node to vote."""
         return self._votes.ask(tx)
 
     def commit(self, tx: Tx) -> bytes:
-        """Keep ``tx`` for the programs.  The result is empty, because nobody waits for them."""
+        """Add ``tx`` to the backlog. The result is empty, because the commit does not wait for the clients."""
         self._backlog.add(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id, tx.seq))
         self._backlog.drop(self.state.seq)
         self._votes.on_committed(tx)
-        self._tell()
+        self._notify()
         return b""
 
     def abort(self, tx: Tx) -> None:
-        """Have the programs release what they have prepared."""
+        """Instruct the clients to release a transaction that they have prepared."""
         self._votes.abort(tx)
 
     def snapshot(self) -> bytes:
-        """Nodes ask for rows instead."""
-        raise NotImplementedError(f"the state of {self.name} is rows: see changed_rows")
+        """Raise NotImplementedError: nodes call :meth:`changed_rows` instead."""
+        raise NotImplementedError(f"{self.name} is snapshotted as rows; use changed_rows()")
 
     def restore(self, state: bytes, seq: int) -> None:
-        """As :meth:`snapshot`."""
-        raise NotImplementedError(f"the state of {self.name} is rows: see restore_rows")
+        """Raise NotImplementedError: nodes call :meth:`restore_rows` instead."""
+        raise NotImplementedError(f"{self.name} is snapshotted as rows; use restore_rows()")
 
     # --- IIncrementalResourceManager ---
 
     def changed_rows(self) -> dict[str, ExternalTx | None]:
-        """What was kept or dropped since the last call."""
+        """Return the backlog rows that were added or dropped since the last call."""
         return self._backlog.changed_rows()
 
     def all_rows(self) -> Iterator[tuple[str, ExternalTx]]:
@@ -145,19 +146,19 @@ class ExternalManager:
         """Replace the backlog by ``rows``."""
         self._backlog.restore_rows(rows)
         self.applied_seq = seq
-        self._tell()
+        self._notify()
 
 
 @implementer(IResourceManagerFactory)
 class ExternalManagerFactory:
-    """Makes resource managers that programs serve; ``docs/development/resource-managers.md`` tells of the options."""
+    """The factory of the ``program`` plugin. For its options, see ``docs/development/resource-managers.md``."""
 
     plugin = "program"
 
     def make(self, name: str, options: Mapping[str, object]) -> IResourceManager:
-        """A new one, which transactions address as ``name``.
+        """Create an external resource manager that transactions address as ``name``.
 
-        :raises ValueError: an option cannot be used.
+        :raises ValueError: an option is unknown or invalid.
         """
         unknown = sorted(options.keys() - {"away", "keep"})
         if unknown:

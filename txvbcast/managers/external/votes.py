@@ -1,7 +1,7 @@
-"""What the programs at a node are asked to vote on, and what they have to release again.
+"""Collect the votes of a node's external resource managers, and tell them which transactions to release.
 
-Programs lose their connection and come back.  So what a program is told is numbered and kept until it says that it has
-heard it, and a program that comes back finds its own **engagement**, in which it may have prepared things.
+Clients may disconnect and reconnect. Each instruction is therefore numbered and kept until the client acknowledges it.
+A reconnecting client resumes its **registration**, under which it may have prepared transactions.
 """
 
 from __future__ import annotations
@@ -17,21 +17,23 @@ from twisted.internet.defer import Deferred
 from txvbcast.interfaces import PrepareAnswer, Refused, Tx
 from txvbcast.wire.external_messages import ExternalTx
 
-#: Transactions that may wait for the votes of programs, or for what the others say.
+#: Maximum number of transactions that await the clients' votes or the cluster's decision.
 VOTES_MAX: Final = 10_000
-#: Engagements that are kept of programs that are not here.
-AWAY_MAX: Final = 64
+#: Maximum number of registrations that are kept for disconnected clients.
+DISCONNECTED_MAX: Final = 64
 
 _Key = tuple[str, int]
 
 
 @attrs.define(eq=False)
 class PendingVote:
-    """A transaction on which programs vote.
+    """A transaction on which clients are voting.
 
-    :ivar asked: who may have prepared it; due: whose answers are missing.
-    :ivar has_yes: somebody has agreed; is_answered: and nobody else was missing.
-    :ivar is_over: it was performed or given up.
+    :ivar asked: the clients that may have prepared it.
+    :ivar due: the clients whose votes are missing.
+    :ivar has_yes: whether a client has voted yes.
+    :ivar is_answered: whether a client has voted yes and no vote is missing.
+    :ivar is_over: whether the transaction was applied or aborted.
     """
 
     tx: ExternalTx
@@ -45,169 +47,173 @@ class PendingVote:
 
 @attrs.define(eq=False)
 class Instruction:
-    """Something that a program is told: to vote, or that a transaction is given up."""
+    """An instruction to a client: vote on a transaction, or release an aborted one."""
 
     number: int
     vote: PendingVote
-    is_given_up: bool
+    is_aborted: bool
 
 
-def _new_life() -> str:
+def _new_id() -> str:
     return secrets.token_urlsafe(9)
 
 
 @attrs.define(eq=False)
 class Registration:
-    """A program that serves here, or has done so.
+    """A client that serves a resource manager at this node, or did so before it disconnected.
 
-    :ivar holder: who can reach it now; None: nobody.
-    :ivar life: names it; whoever has another one has been released from all that it had prepared.
-    :ivar newest: the number of the last order.
-    :ivar round: of the giving of states, in which it was last asked for one.
+    :ivar life: the registration ID. A client that is given a new ID must release everything that it has prepared.
+    :ivar holder: the connection to the client, or None while it is disconnected.
+    :ivar newest: the number of the latest instruction.
+    :ivar round: the upload round in which the client was last asked for a snapshot.
     """
 
-    life: str = attrs.field(factory=_new_life)
+    life: str = attrs.field(factory=_new_id)
     holder: object = None
     newest: int = 0
     round: object = None
-    _orders: deque[Instruction] = attrs.field(factory=deque)
+    _instructions: deque[Instruction] = attrs.field(factory=deque)
 
-    def tell(self, vote: PendingVote, is_given_up: bool) -> None:
-        """One more order."""
+    def instruct(self, vote: PendingVote, is_aborted: bool) -> None:
+        """Queue an instruction for the client."""
         self.newest += 1
-        self._orders.append(Instruction(self.newest, vote, is_given_up))
+        self._instructions.append(Instruction(self.newest, vote, is_aborted))
 
-    def begin_anew(self) -> None:
-        """The program knows of nothing."""
-        self.life, self.round = _new_life(), None
-        self._orders.clear()
+    def reset(self) -> None:
+        """Assign a new ID and discard all queued instructions."""
+        self.life, self.round = _new_id(), None
+        self._instructions.clear()
 
-    def on_heard(self, number: int) -> None:
-        """It has heard everything up to that one."""
-        while self._orders and self._orders[0].number <= number:
-            self._orders.popleft()
+    def acknowledge(self, number: int) -> None:
+        """Discard the instructions up to ``number``, which the client has acknowledged."""
+        while self._instructions and self._instructions[0].number <= number:
+            self._instructions.popleft()
 
     @property
-    def orders(self) -> list[Instruction]:
-        """What it has not heard yet, by its own word, and should."""
-        return [order for order in self._orders if order.is_given_up or not order.vote.is_over]
+    def instructions(self) -> list[Instruction]:
+        """The unacknowledged instructions that are still relevant."""
+        return [
+            instruction for instruction in self._instructions if instruction.is_aborted or not instruction.vote.is_over
+        ]
 
 
 class ExternalVotes:
-    """Those on the transactions of one resource manager.
+    """The votes on the transactions of one external resource manager.
 
-    :param waits: while no program is here, votes wait for one; else they are refused.
-    :param tell: called when there is something new for a program.
+    :param waits: whether votes wait while no client is connected, instead of being refused.
+    :param notify: called when there is new work for a client.
     """
 
-    def __init__(self, name: str, waits: bool, tell: Callable[[], None]) -> None:
+    def __init__(self, name: str, waits: bool, notify: Callable[[], None]) -> None:
         self._name = name
         self._waits = waits
-        self._tell = tell
+        self._notify = notify
         self._open: dict[_Key, PendingVote] = {}
-        self._engagements: dict[str, Registration] = {}
+        self._registrations: dict[str, Registration] = {}
 
-    # --- programs come and go ---
+    # --- registrations ---
 
     @property
-    def here(self) -> list[Registration]:
-        """The programs that serve at this node now."""
-        return [engagement for engagement in self._engagements.values() if engagement.holder is not None]
+    def connected(self) -> list[Registration]:
+        """The registrations of the clients that are currently connected."""
+        return [registration for registration in self._registrations.values() if registration.holder is not None]
 
     def engage(self, life: str, holder: object) -> Registration:
-        """A program is here, and ``holder`` can reach it: the engagement that it names, or a new one."""
-        engagement = self._engagements.pop(life, None) or Registration()
-        self._engagements[engagement.life] = engagement
-        if engagement.holder is not holder:
-            engagement.holder, engagement.round = holder, None
+        """Attach the connection ``holder`` to the registration with ID ``life``, or to a new one if that is unknown."""
+        registration = self._registrations.pop(life, None) or Registration()
+        self._registrations[registration.life] = registration
+        if registration.holder is not holder:
+            registration.holder, registration.round = holder, None
             for vote in self._open.values():
                 if not vote.is_answered:
-                    self._put(vote, engagement)
-        return engagement
+                    self._request_vote(vote, registration)
+        return registration
 
-    def renew(self, engagement: Registration) -> None:
-        """Have the program release all that it has prepared, and vote anew on what is not decided."""
-        del self._engagements[engagement.life]
-        engagement.begin_anew()
-        self._engagements[engagement.life] = engagement
+    def renew(self, registration: Registration) -> None:
+        """Make a client release everything that it has prepared, and vote again on the undecided transactions."""
+        del self._registrations[registration.life]
+        registration.reset()
+        self._registrations[registration.life] = registration
         for vote in self._open.values():
-            vote.asked.discard(engagement)
+            vote.asked.discard(registration)
             if not vote.is_answered:
-                self._put(vote, engagement)
+                self._request_vote(vote, registration)
 
-    def leave(self, engagement: Registration, holder: object) -> None:
-        """``holder`` cannot reach it any more.  It may come back, or be reached by another one already."""
-        if engagement.holder is not holder:
+    def leave(self, registration: Registration, holder: object) -> None:
+        """Detach the connection ``holder``, unless another has replaced it. The client may reconnect later."""
+        if registration.holder is not holder:
             return
-        engagement.holder = None
-        for vote in [vote for vote in self._open.values() if engagement in vote.due]:
+        registration.holder = None
+        for vote in [vote for vote in self._open.values() if registration in vote.due]:
             if self._waits:
-                vote.due.discard(engagement)
-                self._look(vote)
+                vote.due.discard(registration)
+                self._check_complete(vote)
             else:
-                self._refuse(vote, f"a program that serves {self._name!r} has left this node before it voted")
-        away = [each for each in self._engagements.values() if each.holder is None]
-        for forgotten in away[:-AWAY_MAX]:
-            del self._engagements[forgotten.life]
+                self._refuse(vote, f"a client that serves {self._name!r} disconnected before it voted")
+        disconnected = [each for each in self._registrations.values() if each.holder is None]
+        for forgotten in disconnected[:-DISCONNECTED_MAX]:
+            del self._registrations[forgotten.life]
 
     # --- votes ---
 
     def ask(self, tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
-        """Have all programs that are here vote on ``tx``: one No is a No."""
-        here = self.here
-        if not here and not self._waits:
-            return Refused(f"no program that serves {self._name!r} is connected to this node")
+        """Ask all connected clients to vote on ``tx``. A single refusal rejects it."""
+        connected = self.connected
+        if not connected and not self._waits:
+            return Refused(f"no client that serves {self._name!r} is connected to this node")
         if len(self._open) >= VOTES_MAX:
-            return Refused(f"{VOTES_MAX} transactions wait for the programs that serve {self._name!r} at this node")
+            return Refused(
+                f"{VOTES_MAX} transactions are waiting for the clients that serve {self._name!r} at this node"
+            )
         vote = PendingVote(ExternalTx(tx.flight, tx.index, tx.mode, tx.payload, tx.request_id))
         self._open[tx.flight, tx.index] = vote
-        for engagement in here:
-            self._put(vote, engagement)
-        self._tell()
+        for registration in connected:
+            self._request_vote(vote, registration)
+        self._notify()
         return vote.answer
 
     def cast(self, life: str, key: _Key, refusal: str | None) -> None:
-        """The vote of the program whose engagement has that name; None: it agrees."""
-        vote, engagement = self._open.get(key), self._engagements.get(life)
-        if vote is None or engagement not in vote.due:
-            return  # it was decided without this one
-        vote.due.discard(engagement)
+        """Count the vote of the client with registration ID ``life``. A ``refusal`` of None is a yes."""
+        vote, registration = self._open.get(key), self._registrations.get(life)
+        if vote is None or registration not in vote.due:
+            return  # the vote was decided without this client
+        vote.due.discard(registration)
         if refusal is None:
             vote.has_yes = True
-            self._look(vote)
+            self._check_complete(vote)
         else:
-            vote.asked.discard(engagement)
+            vote.asked.discard(registration)
             self._refuse(vote, refusal)
 
     def on_committed(self, tx: Tx) -> None:
-        """All programs hear of it as they perform it."""
+        """Close the vote on a committed transaction. Clients learn the outcome when they apply it."""
         vote = self._open.pop((tx.flight, tx.index), None)
         if vote is not None:
             vote.is_over = True
 
     def abort(self, tx: Tx) -> None:
-        """It will not be performed, though the programs here have agreed."""
-        self._give_up(self._open[tx.flight, tx.index])
+        """Abort a transaction for which this node's clients have voted yes."""
+        self._abort(self._open[tx.flight, tx.index])
 
-    # --- inside ---
+    # --- internals ---
 
-    def _put(self, vote: PendingVote, engagement: Registration) -> None:
-        vote.asked.add(engagement)
-        vote.due.add(engagement)
-        engagement.tell(vote, is_given_up=False)
+    def _request_vote(self, vote: PendingVote, registration: Registration) -> None:
+        vote.asked.add(registration)
+        vote.due.add(registration)
+        registration.instruct(vote, is_aborted=False)
 
-    def _look(self, vote: PendingVote) -> None:
+    def _check_complete(self, vote: PendingVote) -> None:
         if vote.has_yes and not vote.due:
             vote.is_answered = True
             vote.answer.callback(True)
 
     def _refuse(self, vote: PendingVote, reason: str) -> None:
-        self._give_up(vote)
+        self._abort(vote)
         vote.answer.callback(Refused(reason))
 
-    def _give_up(self, vote: PendingVote) -> None:
+    def _abort(self, vote: PendingVote) -> None:
         del self._open[vote.tx.flight, vote.tx.index]
         vote.is_over = True
-        for engagement in vote.asked:
-            engagement.tell(vote, is_given_up=True)
-        self._tell()
+        for registration in vote.asked:
+            registration.instruct(vote, is_aborted=True)
+        self._notify()

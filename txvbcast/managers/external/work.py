@@ -1,4 +1,4 @@
-"""Puts together what a program has to do next."""
+"""Assemble the next work for a client that serves an external resource manager."""
 
 from __future__ import annotations
 
@@ -9,61 +9,65 @@ from txvbcast.managers.external.snapshot import ExternalSnapshot
 from txvbcast.managers.external.votes import Registration
 from txvbcast.wire.client_messages import AskWork, TxName, Work
 
-#: One answer holds transactions, or pieces of a state, of about so many bytes.
+#: Approximate maximum size of the transactions or snapshot chunks in one response.
 WORK_BYTES: Final = 4 << 20
 
 
-def state_for(engagement: Registration, query: AskWork, state: ExternalSnapshot) -> Work:
-    """The next pieces of the state, for a program that has missed what the backlog does not have any more."""
-    begin = end = _begin(query, state)
+def snapshot_for(registration: Registration, query: AskWork, snapshot: ExternalSnapshot) -> Work:
+    """Return the next snapshot chunks for a client that needs transactions no longer in the backlog."""
+    begin = end = _begin(query, snapshot)
     size_bytes = 0
-    while end < len(state.pieces) and size_bytes < WORK_BYTES:
-        size_bytes += len(state.pieces[end])
+    while end < len(snapshot.chunks) and size_bytes < WORK_BYTES:
+        size_bytes += len(snapshot.chunks[end])
         end += 1
     return Work(
         query=query.query,
-        life=engagement.life,
+        life=registration.life,
         applied=query.applied,
-        state_seq=state.seq,
-        pieces=tuple(state.pieces[begin:end]),
-        more=end < len(state.pieces),
+        state_seq=snapshot.seq,
+        pieces=tuple(snapshot.chunks[begin:end]),
+        more=end < len(snapshot.chunks),
     )
 
 
-def begins_state(query: AskWork, state: ExternalSnapshot) -> bool:
-    """Whether a program has nothing of the state yet."""
-    return not _begin(query, state)
+def starts_download(query: AskWork, snapshot: ExternalSnapshot) -> bool:
+    """Return whether the client has not received any chunk of the current snapshot yet."""
+    return not _begin(query, snapshot)
 
 
-def _begin(query: AskWork, state: ExternalSnapshot) -> int:
-    return query.pieces if query.state_seq == state.seq else 0
+def _begin(query: AskWork, snapshot: ExternalSnapshot) -> int:
+    return query.pieces if query.state_seq == snapshot.seq else 0
 
 
 def work_for(
-    engagement: Registration, query: AskWork, applied: int, backlog: ExternalBacklog, state: ExternalSnapshot
+    registration: Registration, query: AskWork, applied: int, backlog: ExternalBacklog, snapshot: ExternalSnapshot
 ) -> Work | None:
-    """What a program has to do that has asked; None: nothing yet.
+    """Return the work for a client's query, or None if there is none yet.
 
-    :param applied: the last entry of the log that this node has performed.
+    :param applied: the seq of the last log entry that this node has applied.
     """
-    if engagement.life == query.life:
-        engagement.on_heard(query.heard)
-    orders = engagement.orders
-    performed = tuple(backlog.since(query.applied, WORK_BYTES))
-    wants_state = state.is_wanted(state.keep_bytes) and engagement.round != state.round
-    is_behind = engagement.life != query.life or query.applied < state.seq
-    if not (is_behind or orders or performed or wants_state):
+    if registration.life == query.life:
+        registration.acknowledge(query.heard)
+    instructions = registration.instructions
+    transactions = tuple(backlog.since(query.applied, WORK_BYTES))
+    wants_snapshot = snapshot.is_wanted(snapshot.keep_bytes) and registration.round != snapshot.round
+    is_behind = registration.life != query.life or query.applied < snapshot.seq
+    if not (is_behind or instructions or transactions or wants_snapshot):
         return None
-    if wants_state:
-        engagement.round = state.round
-    is_all = not performed or performed[-1].seq == backlog.newest_seq
+    if wants_snapshot:
+        registration.round = snapshot.round
+    is_all = not transactions or transactions[-1].seq == backlog.newest_seq
     return Work(
         query=query.query,
-        life=engagement.life,
-        applied=max(applied, query.applied) if is_all else performed[-1].seq,
-        newest=engagement.newest,
-        given_up=tuple(TxName(order.vote.tx.flight, order.vote.tx.index) for order in orders if order.is_given_up),
-        performed=performed,
-        asked=tuple(order.vote.tx for order in orders if not order.is_given_up),
-        state_above=state.keep_bytes if wants_state else 0,
+        life=registration.life,
+        applied=max(applied, query.applied) if is_all else transactions[-1].seq,
+        newest=registration.newest,
+        given_up=tuple(
+            TxName(instruction.vote.tx.flight, instruction.vote.tx.index)
+            for instruction in instructions
+            if instruction.is_aborted
+        ),
+        performed=transactions,
+        asked=tuple(instruction.vote.tx for instruction in instructions if not instruction.is_aborted),
+        state_above=snapshot.keep_bytes if wants_snapshot else 0,
     )

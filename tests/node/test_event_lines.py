@@ -1,0 +1,87 @@
+"""Tests of the wording and the level of the log lines for events."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from twisted.logger import LogLevel, capturedLogs, formatEvent
+from twisted.trial import unittest
+
+from tests.node.test_driver import ScriptedCase
+from txvbcast.config import EVENT_KINDS
+from txvbcast.core.effects import Notify
+from txvbcast.node.event_lines import SUMMARIES, EventLevels, describe
+from txvbcast.sim.world import World
+
+
+def role_change(before: str, role: str, epoch: int = 1) -> Notify:
+    """Return the event for a change of node 1's role."""
+    return Notify("mastership", 1, "a reason", {"role": role, "before": before, "epoch": epoch})
+
+
+class WordingTests(ScriptedCase):
+    def test_line_has_summary_reason_remaining_details_and_kind(self) -> None:
+        details = {"standing": "failed", "seq": 7, "source": ""}
+        with capturedLogs() as logged:
+            self.execute(Notify("node_failed", 3, "it is silent", details))
+        (line,) = logged
+        self.assertEqual(formatEvent(line), "node 3 has failed: it is silent (seq=7) [node_failed]")
+        self.assertEqual((line["kind"], line["event"]["standing"]), ("node_failed", "failed"))
+
+    def test_every_event_kind_has_a_summary(self) -> None:
+        self.assertEqual({*SUMMARIES, "mastership"}, set(EVENT_KINDS))
+
+    def test_summary_states_the_new_role_standing_or_master(self) -> None:
+        for event, summary in (
+            (role_change("follower", "probing"), "probing for a master"),
+            (Notify("mastership", 2, "", {"suspect": 2}), "node 2 is suspected of failure"),
+            (
+                Notify("own_standing", 1, "", {"state": "catching_up", "before": "returning"}),
+                "this node is catching up",
+            ),
+            (Notify("master_changed", 2, "", {"master": 2, "before": None}), "node 2 became master"),
+            (Notify("master_changed", 2, "", {"master": 2, "before": 1}), "node 2 replaced node 1 as master"),
+        ):
+            self.assertEqual(describe(event), (summary, ""))
+
+
+class LevelTests(unittest.SynchronousTestCase):
+    def probe_levels(self, logged: Sequence[Any]) -> list[Any]:
+        """Return the level of each line that reports the start or the end of one of node 3's probe rounds."""
+        return [
+            line["log_level"]
+            for line in logged
+            if line.get("kind") == "mastership"
+            and line["event"]["node_id"] == 3
+            and "probing" in (line["event"].get("role"), line["event"].get("before"))
+        ]
+
+    def test_isolated_node_logs_only_its_first_probe_round_at_info_in_each_outage(self) -> None:
+        world = World(1, 3)
+        for _ in range(2):
+            world.run_until(world.quiet, 30.0, "everything is settled")
+            events = world.nodes[3].driver.events
+            newest_id = events.newest_id
+            with capturedLogs() as logged:
+                world.network.isolate(3)
+                world.run(30.0)
+            levels = self.probe_levels(logged)
+            self.assertGreater(len(levels), 10)
+            self.assertEqual(levels, [LogLevel.info] * 2 + [LogLevel.debug] * (len(levels) - 2))
+            self.assertEqual(sum(event["kind"] == "mastership" for event in events.since(newest_id)), len(levels))
+            world.network.heal()
+
+    def test_probe_after_a_new_master_or_epoch_is_logged_at_info(self) -> None:
+        """The core forgets when it last heard from a master if that master's process is gone."""
+        levels = EventLevels(lambda: float("-inf"))
+        for event, expected in (
+            (role_change("follower", "probing"), LogLevel.info),
+            (role_change("follower", "probing"), LogLevel.debug),
+            (role_change("probing", "claiming"), LogLevel.info),
+            (role_change("follower", "probing", epoch=2), LogLevel.info),
+            (Notify("master_changed", 2, "", {}), LogLevel.info),
+            (role_change("follower", "probing", epoch=2), LogLevel.info),
+            (Notify("log_diverged", 2, "", {}), LogLevel.warn),
+        ):
+            self.assertIs(levels.level_of(event), expected, event)
