@@ -1,1 +1,1 @@
-"""Tests of the log on disk."""
+"""Tests of the log store."""

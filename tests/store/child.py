@@ -1,8 +1,8 @@
-"""A process of its own that writes to a store, for the tests that kill it or starve its disk.
+"""A child process that writes to a store, for the tests that kill it or make its disk fail.
 
 ``python -m tests.store.child DATA_DIR WINDOW [--count N] [--file-bytes-max N] [--level N]`` keeps WINDOW appends
-under way and prints, one per line and unbuffered: ``open N`` (the last seq found), ``acked SEQ``,
-``failed REASON``, ``closed``.
+outstanding. It prints one unbuffered line per event: ``open N`` (the last seq found), ``acked SEQ``, ``failed REASON``
+and ``closed``.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store.sqlite import SqliteStore
 
-#: How long after a failure the child goes on, for an answer that must not come.
+#: How long the child keeps running after a failure, to reveal any late acknowledgement.
 AFTER_FAILURE_S = 0.2
 
 
-def say(line: str) -> None:
-    """One write, so that what the parent reads was said before the kill."""
+def report(line: str) -> None:
+    """Print ``line`` with one unbuffered write, so that a kill cannot tear or lose it."""
     os.write(1, f"{line}\n".encode())
 
 
 class Appender:
-    """Appends entry after entry; the token of each write is the seq."""
+    """Appends entries continuously. The token of each write is its seq."""
 
     def __init__(self, reactor: Any, data_dir: Path, count: int | None, level: int) -> None:
         self._level = level
@@ -40,7 +40,7 @@ class Appender:
         self.finished: Deferred[None] = Deferred()
         self.store, state = SqliteStore.open(data_dir, NODE, CLUSTER, reactor, self.failed)
         self._next = state.last_seq + 1
-        say(f"open {state.last_seq}")
+        report(f"open {state.last_seq}")
 
     def append(self) -> None:
         """Queue the next entry."""
@@ -48,16 +48,16 @@ class Appender:
         self.store.persist(Persist(token=seq, entries=(entry(seq),), committed=seq - 1, level=self._level), self.acked)
 
     def acked(self, seq: int) -> None:
-        """An entry is durable."""
-        say(f"acked {seq}")
+        """Report a durable entry, and queue the next one."""
+        report(f"acked {seq}")
         if seq == self._count:
             self.finished.callback(None)
         else:
             self.append()
 
     def failed(self, error: Exception) -> None:
-        """The disk failed; try to go on, which the store must not do."""
-        say(f"failed {error}")
+        """Report the failure, and attempt another append, which the store must ignore."""
+        report(f"failed {error}")
         self.append()
         if not self._failed:
             self.finished.callback(None)
@@ -69,7 +69,7 @@ async def run(reactor: Any, arguments: argparse.Namespace) -> None:
     try:
         appender = Appender(reactor, arguments.data_dir, arguments.count, arguments.level)
     except StoreError as error:
-        say(f"refused {error}")
+        report(f"refused {error}")
         return
     if arguments.file_bytes_max is not None:
         resource.setrlimit(resource.RLIMIT_FSIZE, (arguments.file_bytes_max, arguments.file_bytes_max))
@@ -79,7 +79,7 @@ async def run(reactor: Any, arguments: argparse.Namespace) -> None:
     if arguments.count is None:
         await deferLater(reactor, AFTER_FAILURE_S)
     await appender.store.close()
-    say("closed")
+    report("closed")
 
 
 def main(reactor: Any, *argv: str) -> Deferred[None]:

@@ -1,4 +1,4 @@
-"""Entries of a known size and content, and a database as the first programs made it, for the tests of the store."""
+"""Sample entries, absence records and a format 1 database for the store's tests."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, MemberRow, MembersEn
 
 CLUSTER = "c0ffee"
 NODE = 2
-#: The calls of the system that make something durable; the last one writes to segments, which are open with O_DSYNC.
+#: The system calls that make data durable. The last one writes to segments, which are opened with O_DSYNC.
 SYNCS = "fsync,fdatasync,pwritev2"
 PAYLOAD_BYTES = 500
-#: As programs of level 1 made them.
+#: A disk ID in the form that feature level 1 uses.
 OLD_DISK = "0123456789abcdef0123456789abcdef"
 
 
 def entry(seq: int, number: int = 1, payload_bytes: int = PAYLOAD_BYTES) -> Entry:
-    """The entry of this seq in the ``number``-th epoch; its payload begins with ``<seq>``."""
+    """Return the entry at ``seq`` in the ``number``-th epoch. Its payload begins with ``<seq>``."""
     item = b"<%d>" % seq + b"." * payload_bytes
     flight = Flight(
         id=FlightId(origin=NODE, incarnation=1, number=seq), mode=Mode.BROADCAST, born=0, oldest=1, items=(item,)
@@ -34,12 +34,12 @@ def entry(seq: int, number: int = 1, payload_bytes: int = PAYLOAD_BYTES) -> Entr
 
 
 def entries(first: int, last: int, number: int = 1) -> tuple[Entry, ...]:
-    """The entries from ``first`` to ``last``."""
+    """Return the entries from ``first`` to ``last``."""
     return tuple(entry(seq, number) for seq in range(first, last + 1))
 
 
 def members_entry(seq: int) -> Entry:
-    """An entry that programs of level 1 do not know."""
+    """Return a membership entry, which versions at feature level 1 cannot read."""
     row = MemberRow(
         node_id=NODE, disk_id=OLD_DISK, voter=True, standing=Standing.NORMAL, incarnation=1, change_id=0, level=2
     )
@@ -47,7 +47,7 @@ def members_entry(seq: int) -> Entry:
 
 
 def make_format_1(path: Path, log: tuple[Entry, ...]) -> None:
-    """Make the database that a node of level 1 leaves when it stops after its third start."""
+    """Create the database that a node at feature level 1 leaves after its third start."""
     meta = {
         "format": 1,
         "cluster_id": CLUSTER,
@@ -72,7 +72,7 @@ def make_format_1(path: Path, log: tuple[Entry, ...]) -> None:
 
 
 def absence(number: int, source: str = "qmp", **other: Any) -> PastAbsence:
-    """A record of an absence that began at second ``number``; ``other`` says what is different."""
+    """Return the record of an absence that began at second ``number``. ``other`` overrides its fields."""
     record = PastAbsence(
         member=NODE,
         kind="migrate_out",

@@ -21,7 +21,7 @@ from txvbcast.wire.messages import LEVEL
 
 
 class Crash(Exception):
-    """The process dies."""
+    """A simulated crash of the process."""
 
 
 def contents(directory: Path) -> dict[str, bytes]:
@@ -63,7 +63,7 @@ class SetAsideTests(unittest.TestCase):
         self.assertEqual(corrupt_files.list_set_aside(self.data_dir, listed), (second,))
 
     def crash_at(self, data_dir: Path, step: int) -> bool:
-        """Set the files aside, but crash at that sync. Return False if there are not as many."""
+        """Set the files aside, but crash at sync number ``step``. Return False if there are fewer syncs."""
         syncs = [*[None] * step, Crash]
         with mock.patch.object(corrupt_files, "sync_directory", side_effect=syncs), contextlib.suppress(Crash):
             corrupt_files.set_aside(data_dir, "a flipped bit")

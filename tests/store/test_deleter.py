@@ -1,4 +1,4 @@
-"""Files that go a little at a time."""
+"""Gradual deletion of files."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from txvbcast.store.deleter import CHUNK_BYTES, Deleter
 
 
 class DeleterTests(unittest.SynchronousTestCase):
-    def test_in_pieces(self) -> None:
-        """But not what has another name, too, as after ``cp -l``; what is gone already is no error."""
+    def test_file_shrinks_in_steps_unless_hard_linked_or_missing(self) -> None:
         folder = Path(self.mktemp())
         folder.mkdir()
         (folder / "linked").write_bytes(bytes(5 * CHUNK_BYTES))

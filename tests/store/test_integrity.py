@@ -64,7 +64,7 @@ class IntegrityCase(test_store.SqliteCase):
         path.write_bytes(data)
 
     def assert_corrupt(self, *words: str) -> None:
-        self.refusal(*words, corrupt=True)
+        self.assert_open_fails(*words, corrupt=True)
         error = self.assertRaises(CorruptStore, verify, self.data_dir)
         for word in words:
             self.assertIn(word, str(error))
@@ -243,7 +243,7 @@ class DirectoryTests(IntegrityCase):
         await workload.snapshot(workload.acknowledged.last_seq)
         await workload.stop()
         self.flip(self.segment(0), b"<1>")
-        self.assert_corrupt("entry 1 of the log was damaged")
+        self.assert_corrupt("entry 1 of the log is corrupt")
         for limit in ("COVERED_SEGMENTS_MAX", "COVERED_ENTRIES_MAX"):
             with mock.patch.object(verifying, limit, 1):
                 await self.reopened()
@@ -294,7 +294,7 @@ class ProcessTests(test_segments.ProcessTests):
 
     level = INTEGRITY_LEVEL
 
-    async def test_file_size_limit(self) -> None:
+    async def test_file_size_limit_fails_store(self) -> None:
         """A limit below the size of a segment fails the first write."""
         child = self.child("8", "--file-bytes-max", "400000")
         await self.check_failed(child, "File too large")

@@ -1,4 +1,4 @@
-"""What threads hand to each other."""
+"""Queues between threads."""
 
 from __future__ import annotations
 
@@ -12,42 +12,38 @@ from twisted.trial import unittest
 from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 
 
-class MailboxTests(unittest.TestCase):
-    """Nothing is lost, and all keeps its order."""
-
-    def test_to_a_thread(self) -> None:
-        """Also more than is read of the pipe at a time."""
-        mailbox, taken = PipeQueue(), []
-        self.addCleanup(mailbox.close)
+class PipeQueueTests(unittest.TestCase):
+    def test_thread_receives_all_items_in_order(self) -> None:
+        queue, taken = PipeQueue(), []
+        self.addCleanup(queue.close)
 
         def take_all() -> None:
             while len(taken) < 5000:
-                taken.extend(mailbox.take())
+                taken.extend(queue.take())
 
         thread = threading.Thread(target=take_all, daemon=True)
         thread.start()
         for number in range(5000):
-            mailbox.put(number)
+            queue.put(number)
         thread.join(60)
         self.assertEqual(taken, list(range(5000)))
 
-    def test_nobody_takes(self) -> None:
-        """A disk that stands still does not hold up the reactor, whatever a pipe takes."""
-        mailbox = PipeQueue()
-        self.addCleanup(mailbox.close)
+    def test_put_does_not_block_when_pipe_is_full(self) -> None:
+        """A stalled disk must not block the reactor."""
+        queue = PipeQueue()
+        self.addCleanup(queue.close)
         for number in range(100_000):
-            mailbox.put(number)
-        self.assertEqual(mailbox.take(), list(range(100_000)))
+            queue.put(number)
+        self.assertEqual(queue.take(), list(range(100_000)))
 
-    async def test_to_the_reactor(self) -> None:
-        """A call that fails is logged, and keeps no later one from being made."""
-        mailbox, called = ReactorPipeQueue(reactor), []
+    async def test_reactor_logs_failed_call_and_runs_later_ones(self) -> None:
+        queue, called = ReactorPipeQueue(reactor), []
         for calls in ((partial(called.append, 1), [].pop, partial(called.append, 2)), (partial(called.append, 3),)):
             over = Deferred()
-            thread = threading.Thread(target=list, args=[map(mailbox.put, (*calls, partial(over.callback, None)))])
+            thread = threading.Thread(target=list, args=[map(queue.put, (*calls, partial(over.callback, None)))])
             thread.start()
             await over
             thread.join()
-        mailbox.close()
+        queue.close()
         self.assertEqual((called, len(self.flushLoggedErrors(IndexError))), ([1, 2, 3], 1))
-        self.assertNotIn(mailbox, reactor.getReaders())
+        self.assertNotIn(queue, reactor.getReaders())

@@ -1,4 +1,4 @@
-"""The log in segments: the contract of all stores, and what crashes and damage leave of it."""
+"""The log in segments: the store contract, crashes and corruption."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from txvbcast.core.effects import Persist
 from txvbcast.errors import StoreError
 from txvbcast.store import database, direct_io, mutator, segments
 from txvbcast.store.base import BaseStore
-from txvbcast.store.entries import read_lent, read_log
+from txvbcast.store.entries import read_log, read_pinned
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.store.verify import verify
 from txvbcast.wire.messages import SEGMENTS_LEVEL, Entry
@@ -30,14 +30,14 @@ SECTOR_BYTES = 512
 
 
 class SegmentsTests(stores.SqliteCase, stores.StoreContract):
-    """The real store of a cluster whose members all know segments."""
+    """The real store at a feature level that uses segments."""
 
     timeout = 300
     turn = stores.SqliteStoreTests.turn
     transactions = stores.SqliteStoreTests.transactions
     break_disk = stores.SqliteStoreTests.break_disk
     slow_disk = stores.SqliteStoreTests.slow_disk
-    test_cannot_encode = stores.SqliteStoreTests.test_cannot_encode
+    test_unencodable_entry_fails_store = stores.SqliteStoreTests.test_unencodable_entry_fails_store
 
     def setUp(self) -> None:
         super().setUp()
@@ -47,11 +47,11 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         super().persist(store, token, **{"level": SEGMENTS_LEVEL, **what})
 
     def files(self) -> list[Path]:
-        """Of the segments that count."""
+        """Return the files of the segments that the database lists."""
         return [each.path(self.data_dir) for each in segments.named(str(inspect(self.data_dir)["segments"]))]
 
     async def crashed(self, *lasts: int) -> Path:
-        """Go on with what a crash leaves behind writes that end with these entries; the file that they are in."""
+        """Write batches that end at the seqs ``lasts``, switch to a crash image, and return its segment file."""
         store, _ = self.open()
         for before, last in zip((0, *lasts), lasts, strict=False):
             await self.written(store, last, entries=entries(before + 1, last), committed=before)
@@ -62,12 +62,11 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         return file
 
     def ends(self) -> list[int]:
-        """Where each record of the only segment does."""
+        """Return the end offset of each record of the only segment."""
         (segment,) = segments.named(str(inspect(self.data_dir)["segments"]))
-        return [head.end for head, _ in segments.read(self.data_dir, segment, 1)]
+        return [header.end for header, _ in segments.read(self.data_dir, segment, 1)]
 
-    async def test_one_durable_write(self) -> None:
-        """That is all that further entries take: the database may be busy."""
+    async def test_append_takes_one_durable_write_and_no_transaction(self) -> None:
         store, _ = self.open()
         for seq in (1, 2, 3):
             await self.written(store, seq, entries=entries(seq, seq))
@@ -78,8 +77,7 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual(inspect(self.data_dir)["committed"], 3)
         await store.close()
 
-    async def test_another_master(self) -> None:
-        """Entries that follow its epoch in the same turn go to the segment that is open."""
+    async def test_entries_after_epoch_change_in_same_turn_go_to_open_segment(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 1))
         self.persist(store, 2, log_epoch=entry(2, number=2).epoch)
@@ -88,8 +86,8 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual((self.acked, len(self.files())), ([1, 2, 3], 1))
         self.assertEqual(await self.log(), (entry(1), entry(2, number=2)))
 
-    async def test_dropped_behind_entries(self) -> None:
-        """In the same turn: the open segment stays, or the disk would fill with half used files."""
+    async def test_compaction_after_append_in_same_turn_keeps_open_segment(self) -> None:
+        """Otherwise the disk would fill with half-used files."""
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 2))
         self.persist(store, 2, entries=entries(3, 3), committed=2)
@@ -97,15 +95,13 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         await store.close()
         self.assertEqual((self.acked, len(self.files()), await self.log()), ([1, 2, 3], 1, entries(2, 3)))
 
-    async def test_through_the_cache(self) -> None:
-        """On a file system that has no way past it."""
+    async def test_log_is_written_without_direct_io_support(self) -> None:
         with mock.patch.object(direct_io, "fcntl") as module:
             module.fcntl.side_effect = OSError(22, "Invalid argument")
             await self.crashed(1, 20, 21)
         self.assertEqual(await self.log(), entries(1, 21))
 
-    async def test_torn(self) -> None:
-        """Whichever sectors of the last write have reached the disk: all of it is there, or nothing."""
+    async def test_torn_write_is_kept_whole_or_not_at_all(self) -> None:
         file = await self.crashed(2, 3, 6)
         whole, ends = file.read_bytes(), self.ends()
         before = whole[: ends[2]].ljust(len(whole), b"\xff")
@@ -124,41 +120,38 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual(await self.log(), entries(1, 3) + entries(4, 4, number=2))
 
     def check_flips(self, file: Path, ends: list[int]) -> None:
-        """A bit that is flipped in one of the records that end there is found, and named."""
+        """Assert that a flipped bit in any of the records that end at ``ends`` is detected and located."""
         whole = file.read_bytes()
         for seq, (begin, end) in enumerate(zip([0, *ends], ends, strict=False), 1):
-            for place in (*range(begin, begin + 50), end - 1):
-                file.write_bytes(whole[:place] + bytes([whole[place] ^ 1 << place % 8]) + whole[place + 1 :])
+            for offset in (*range(begin, begin + 50), end - 1):
+                file.write_bytes(whole[:offset] + bytes([whole[offset] ^ 1 << offset % 8]) + whole[offset + 1 :])
                 text = str(self.assertRaises(StoreError, list, dump(self.data_dir)))
-                self.assertIn(f"{file}: entry {seq} of the log was damaged, at byte {begin}", text)
+                self.assertIn(f"{file}: entry {seq} of the log is corrupt at byte {begin}", text)
         self.assertIn(str(file), str(self.assertRaises(StoreError, verify, self.data_dir)))
 
-    async def test_damaged_before_a_crash(self) -> None:
-        """What another write follows was whole, and is not taken for the end; nor is the first write."""
+    async def test_corruption_before_last_write_is_detected_after_crash(self) -> None:
         file = await self.crashed(1, 3, 4)
         self.check_flips(file, self.ends()[:3])
-        self.refusal("entry 3 of the log was damaged", "restore a backup", corrupt=True)
+        self.assert_open_fails("entry 3 of the log is corrupt", "restore a backup", corrupt=True)
         file.write_bytes(b"")
-        self.refusal("damaged from entry 1 on", corrupt=True)
+        self.assert_open_fails("corrupt from entry 1 on", corrupt=True)
         self.assertRaises(StoreError, verify, self.data_dir)
 
-    async def test_damaged_after_a_stop(self) -> None:
-        """Then the last write is known to have been whole, too."""
+    async def test_corruption_of_last_write_is_detected_after_clean_stop(self) -> None:
         store, _ = self.open()
         for seq in (1, 2):
             await self.written(store, seq, entries=entries(seq, seq))
         await store.close()
         self.check_flips(self.files()[0], self.ends())
 
-    async def test_name_damaged(self) -> None:
-        """The transaction that names a segment does not stay the last one, which would be taken for cut off."""
+    async def test_corrupt_segment_list_in_wal_is_detected(self) -> None:
+        """The transaction that lists a segment must not remain the last one, or its corruption would look torn."""
         file = await self.crashed(1, 2)
         wal = self.data_dir / f"{database.DATABASE_NAME}-wal"
         wal.write_bytes(wal.read_bytes().replace(file.name.encode(), b"2" + file.name[1:].encode()))
-        self.assertIn("-wal was damaged", str(self.assertRaises(StoreError, verify, self.data_dir)))
+        self.assertIn("-wal is corrupt", str(self.assertRaises(StoreError, verify, self.data_dir)))
 
-    async def test_lost(self) -> None:
-        """The segment that is written to, and then the database."""
+    async def test_deleted_segment_and_deleted_database_are_detected(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 1))
         (file,) = self.files()
@@ -166,12 +159,11 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         file.unlink()
         self.assertIn(f"{file} was deleted or moved", store.lost())
         await store.close()
-        self.refusal(file.name, "No such file", "restore a backup", corrupt=True)
+        self.assert_open_fails(file.name, "No such file", "restore a backup", corrupt=True)
         self.path.unlink()
-        self.refusal("segments is there: the log was lost", corrupt=True)
+        self.assert_open_fails("segments exists: the log was lost", corrupt=True)
 
-    async def test_behind_rows(self) -> None:
-        """The log of an earlier format goes on in segments; its rows give their space back when they are dropped."""
+    async def test_log_in_rows_continues_in_segments_and_compaction_frees_rows(self) -> None:
         make_format_1(self.path, entries(1, 500))
         store, _ = self.open()
         await self.written(store, 1, entries=entries(501, 502), level=SEGMENTS_LEVEL - 1)
@@ -188,28 +180,26 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         self.assertEqual(await self.log(), entries(502, 505, number=2))
         self.assertLess(self.path.stat().st_size, size / 5)
 
-    async def test_dropped(self) -> None:
-        """Files are used again, or deleted; not while somebody reads them, and not if a copy shares them."""
+    async def test_compacted_segments_are_recycled_unless_pinned_or_hard_linked(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 100)
         self.patch(mutator, "SPARES_MAX", 2)
         store, _ = self.open()
-        store.lend_log(0)
+        store.pin_log(0)
         for seq in range(1, 9):
             await self.written(store, seq, entries=entries(seq, seq), begin=seq - 1)
         with contextlib.closing(database.connect(self.path, "ro")) as connection:
-            self.assertEqual(len(read_lent(connection, self.path, 1, 8, 10**6)), 8)
+            self.assertEqual(len(read_pinned(connection, self.path, 1, 8, 10**6)), 8)
         copy = self.data_dir.with_name("linked")
         copy.hardlink_to(self.files()[-1])
         copied = copy.read_bytes()
-        store.take_back_log(0)
+        store.unpin_log(0)
         for seq in range(9, 15):
             await self.written(store, seq, entries=entries(seq, seq), begin=seq - 1)
         await store.close()
         self.assertLessEqual(len(os.listdir(self.data_dir / segments.DIRECTORY_NAME)), 3)
         self.assertEqual((await self.log(), copy.read_bytes()), (entries(14, 14), copied))
 
-    async def test_read_while_written(self) -> None:
-        """Another reader finds nothing wrong while segments grow, go, and are written over."""
+    async def test_concurrent_reader_sees_valid_entries_while_segments_are_recycled(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 5000)
         store, _ = self.open()
         over = threading.Event()
@@ -226,27 +216,26 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
         await reading
         await store.close()
 
-    async def test_crash_at_each_write(self) -> None:
-        """Any steps, cut off before and behind each write and transaction: the log is as before the step, or behind."""
+    async def test_batch_is_atomic_when_crash_precedes_any_write(self) -> None:
         self.patch(segments, "SEGMENT_BYTES", 30_000)
         self.patch(direct_io, "BUFFER_BYTES", 2 * direct_io.BLOCK_BYTES)
         self.patch(direct_io, "READ_BYTES", 1000)
         chance, model = Random(19), Model()
         await self.reopened()
         connection = self.enterContext(database.rewriting(self.path))
-        changer = self.enterContext(contextlib.closing(mutator.StoreMutator(connection, self.path)))
+        writer = self.enterContext(contextlib.closing(mutator.StoreMutator(connection, self.path)))
         for _ in range(80):
-            before, step = model.facts(), mutator.WriteBatch()
+            before, batch = model.summary(), mutator.WriteBatch()
             for _ in range(chance.randint(1, 3)):
-                changer.add(step, model.draw(chance))
-            *cut_off, done = [await self.next_incarnation(image) for image in self.images(changer, step)]
+                writer.add(batch, model.draw(chance))
+            *cut_off, done = [await self.next_incarnation(image) for image in self.images(writer, batch)]
             self.assertEqual([found for found in cut_off if found not in (before, done)], [])
-            self.assertEqual(done, model.facts())
+            self.assertEqual(done, model.summary())
             for wanted in chance.sample(model.log, min(3, len(model.log))):
                 self.assertEqual(read_log(connection, self.path, wanted.seq, wanted.seq, 0), (wanted,))
 
-    def images(self, changer: mutator.StoreMutator, step: mutator.WriteBatch) -> list[Path]:
-        """Take a step; copies of the data directory from before each of its writes, and from its end."""
+    def images(self, writer: mutator.StoreMutator, batch: mutator.WriteBatch) -> list[Path]:
+        """Commit ``batch``, and return copies of the data directory from before each write and from the end."""
         images: list[Path] = []
 
         def copy(*given: object) -> object:
@@ -257,12 +246,12 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
             mock.patch.object(os, "pwritev", side_effect=copy, wraps=os.pwritev),
             mock.patch.object(database, "write_meta", side_effect=copy, wraps=database.write_meta),
         ):
-            changer.take(step)
+            writer.commit(batch)
         copy()
         return images
 
     async def next_incarnation(self, image: Path) -> tuple[object, ...]:
-        """What it finds there, as :meth:`Model.facts`."""
+        """Open ``image``, and return its contents in the form of :meth:`Model.summary`."""
         with mock.patch.object(self, "data_dir", image):
             state = await self.reopened()
         found = state.log_epoch, state.begin, state.last_seq, tuple(dump(image))
@@ -271,16 +260,16 @@ class SegmentsTests(stores.SqliteCase, stores.StoreContract):
 
 
 class Model:
-    """A log as a list."""
+    """An in-memory model of the log."""
 
     def __init__(self) -> None:
         self.epoch, self.begin, self.log = 0, 0, list[Entry]()
 
-    def facts(self) -> tuple[object, ...]:
+    def summary(self) -> tuple[object, ...]:
         return self.epoch, self.begin, self.begin + len(self.log), tuple(self.log)
 
     def draw(self, chance: Random) -> Persist:
-        """Add entries, perhaps in place of the last ones, or behind a state that stands for some or for more."""
+        """Return a random write that appends entries, sometimes after a truncation or a compaction."""
         cut = None
         if chance.random() < 0.12:
             del self.log[chance.randint(0, len(self.log)) :]
@@ -295,7 +284,7 @@ class Model:
 
 
 class ProcessTests(stores.SqliteProcessTests):
-    """In processes that are killed, and on disks that fail."""
+    """Killed processes and failing disks, with segments."""
 
     level = SEGMENTS_LEVEL
     file, sync, full, failed = f"/{segments.DIRECTORY_NAME}/", "pwritev2", "No space left", "Input/output error"

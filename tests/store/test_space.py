@@ -1,4 +1,4 @@
-"""How a disk fills, and when that is worth a word."""
+"""The fill rate of a disk, and reports of low space."""
 
 from __future__ import annotations
 
@@ -7,58 +7,51 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.store.space import AHEAD, FREE_BYTES_MIN, SEEN_S, Filling, Space, about_size
+from txvbcast.store.space import FREE_BYTES_MIN, HORIZON_FACTOR, WINDOW_S, DiskUsage, Space, about_size
 
 GIB = 1 << 30
 
 
-class FillingTests(unittest.SynchronousTestCase):
-    """The figures of a disk of 100 GiB."""
+class DiskUsageTests(unittest.SynchronousTestCase):
+    """Measurements of a 100 GiB disk."""
 
-    def filled(self, *free: float, every_s: float = 60.0) -> Filling:
-        """After these figures, in GiB."""
-        filling = Filling()
+    def filled(self, *free: float, every_s: float = 60.0) -> DiskUsage:
+        """Return the usage after these measurements of free space, in GiB."""
+        usage = DiskUsage()
         for at_s, each in zip(itertools.count(1000.0, every_s), free, strict=False):
-            filling.saw(at_s, Space(round(each * GIB), 100 * GIB))
-        return filling
+            usage.add_sample(at_s, Space(round(each * GIB), 100 * GIB))
+        return usage
 
-    def test_nothing_seen(self) -> None:
-        """Nothing is known, and nothing claimed."""
-        filling = Filling()
-        self.assertEqual((filling.bytes_per_s, filling.full_in_s, filling.shortage), (0.0, None, ""))
+    def test_no_samples_give_no_prediction(self) -> None:
+        usage = DiskUsage()
+        self.assertEqual((usage.bytes_per_s, usage.full_in_s, usage.shortage), (0.0, None, ""))
 
-    def test_steady(self) -> None:
-        """A disk that does not fill, or becomes emptier, has room for ever."""
+    def test_constant_or_growing_free_space_gives_no_prediction(self) -> None:
         for free in ((50, 50, 50), (50, 60), (50,)):
-            filling = self.filled(*free)
-            self.assertEqual((filling.bytes_per_s, filling.full_in_s, filling.shortage), (0.0, None, ""))
+            usage = self.filled(*free)
+            self.assertEqual((usage.bytes_per_s, usage.full_in_s, usage.shortage), (0.0, None, ""))
 
-    def test_nearly_full(self) -> None:
-        """However slowly it fills."""
-        self.assertEqual(self.filled(0.5).shortage, "512MiB are left")
+    def test_free_space_below_minimum_is_a_shortage(self) -> None:
+        self.assertEqual(self.filled(0.5).shortage, "512MiB free")
         self.assertEqual(self.filled(FREE_BYTES_MIN / GIB).shortage, "")
 
-    def test_fills_fast(self) -> None:
-        """What a minute has shown counts for so many minutes, and no longer."""
-        filling = self.filled(21, 20)
-        self.assertAlmostEqual(filling.bytes_per_s, GIB / 60)
-        self.assertAlmostEqual(filling.full_in_s, 20 * 60.0)
-        self.assertEqual(filling.shortage, "20.0GiB are left, which last for 20m if it fills on as it does")
-        self.assertEqual(self.filled(AHEAD + 3, AHEAD + 2).shortage, "")
+    def test_prediction_horizon_is_proportional_to_measured_period(self) -> None:
+        usage = self.filled(21, 20)
+        self.assertAlmostEqual(usage.bytes_per_s, GIB / 60)
+        self.assertAlmostEqual(usage.full_in_s, 20 * 60.0)
+        self.assertEqual(usage.shortage, "20.0GiB free, full in 20m at the current rate")
+        self.assertEqual(self.filled(HORIZON_FACTOR + 3, HORIZON_FACTOR + 2).shortage, "")
 
-    def test_past_forgotten(self) -> None:
-        """A burst counts no more after an hour."""
+    def test_burst_is_forgotten_after_an_hour(self) -> None:
         self.assertGreater(self.filled(90, 50, every_s=10.0).bytes_per_s, 0)
-        since = [50] * round(SEEN_S / 10.0)
+        since = [50] * round(WINDOW_S / 10.0)
         self.assertEqual(self.filled(90, *since, every_s=10.0).bytes_per_s, 0)
 
-    def test_real(self) -> None:
-        """The disk of this test."""
+    def test_real_disk_is_measured_and_missing_path_fails(self) -> None:
         space = Space.at(Path())
         self.assertTrue(0 <= space.free <= space.size)
         self.assertRaises(OSError, Space.at, Path("not there"))
 
-    def test_sizes(self) -> None:
-        """To about two digits."""
+    def test_sizes_are_formatted_in_largest_fitting_unit(self) -> None:
         sizes = {0: "0B", 1023: "1023B", 1536: "1.5KiB", 5 << 20: "5MiB", 3 << 30: "3.0GiB", 5 << 40: "5120.0GiB"}
         self.assertEqual({each: about_size(each) for each in sizes}, sizes)

@@ -1,4 +1,4 @@
-"""The stores: one contract for both, then what only a real disk and real processes can show."""
+"""The contract that both stores fulfil, and the behaviour of the real store with disks and processes."""
 
 from __future__ import annotations
 
@@ -47,17 +47,17 @@ UNPRIVILEGED_USER = 65534
 
 
 def is_copying(store: SqliteStore) -> bool:
-    """Whether a checkpoint is being made beside the transactions."""
+    """Return whether a background checkpoint is running."""
     return store._writer._checkpoints._state is checkpoints._State.COPYING
 
 
 def has_copied(store: SqliteStore) -> bool:
-    """Whether that is done, but for what the writer does of it."""
+    """Return whether a background checkpoint has finished, apart from the writer's part."""
     return store._writer._checkpoints._state is checkpoints._State.COPIED
 
 
 class StoreContract:
-    """What every store does; mixed into a TestCase that says how to open one."""
+    """The tests that every store must pass; a mixin for a TestCase that implements :meth:`open`."""
 
     assertEqual: Any
     assertIn: Any
@@ -66,13 +66,13 @@ class StoreContract:
     assertTrue: Any
 
     def prepare(self) -> None:
-        """Begin with nothing heard."""
+        """Reset the recorded acknowledgements, reads and failures."""
         self.acked: list[int] = []
         self.found: list[tuple[Entry, ...]] = []
         self.failures: list[Exception] = []
 
     def open(self) -> tuple[Any, StoredState]:
-        """Open the store of this test once more."""
+        """Open this test's store, as a new incarnation."""
         raise NotImplementedError
 
     async def until(self, condition: Callable[[], object]) -> None:
@@ -84,21 +84,21 @@ class StoreContract:
         raise NotImplementedError
 
     async def closed(self, store: BaseStore) -> None:
-        """Close the store and wait for it: nothing can come from it any more."""
+        """Close the store, and wait until it can call no more callbacks."""
         fired: list[None] = []
         store.close().addCallback(fired.append)
         await self.until(lambda: fired)
 
     def transactions(self, store: Any) -> int:
-        """How many transactions the store made in this life, the opening left out."""
+        """Return the number of transactions that the store has made since it was opened."""
         raise NotImplementedError
 
     def break_disk(self) -> None:
-        """From now on every write fails."""
+        """Make every later write fail."""
         raise NotImplementedError
 
     def slow_disk(self) -> contextlib.AbstractContextManager[None]:
-        """Inside, no transaction comes to its end."""
+        """Return a context in which no transaction completes."""
         raise NotImplementedError
 
     def persist(self, store: BaseStore, token: int, **what: Any) -> None:
@@ -106,24 +106,24 @@ class StoreContract:
         store.persist(Persist(token=token, **what), self.acked.append)
 
     async def written(self, store: BaseStore, token: int, **what: Any) -> None:
-        """Write and wait."""
+        """Queue a write, and wait for its acknowledgement."""
         self.persist(store, token, **what)
         await self.until(lambda: token in self.acked)
 
     async def log(self) -> tuple[Entry, ...]:
-        """The log as the next life finds it."""
+        """Reopen the store, and return its log."""
         store, _ = self.open()
-        pieces = list(store.entries(3 * ENTRY_BYTES))
+        chunks = list(store.entries(3 * ENTRY_BYTES))
         await self.closed(store)
-        return tuple(item for piece in pieces for item in piece)
+        return tuple(item for chunk in chunks for item in chunk)
 
-    async def refused(self, text: str, **what: Any) -> None:
-        """A write on a log of three entries, two committed, is refused for this reason, and ends everything."""
+    async def assert_write_rejected(self, text: str, **what: Any) -> None:
+        """Assert that a write to a log of three entries, two of them committed, fails the store with ``text``."""
         store, _ = self.open()
         numbers = {"promised_epoch": pair(5, 1), "log_epoch": pair(4, 1), "committed": 2}
         await self.written(store, 1, entries=entries(1, 3), **numbers)
         self.persist(store, 2, **what)
-        self.assertEqual(self.failures, [], "the caller of persist is in the middle of a step")
+        self.assertEqual(self.failures, [], "the failure must not be reported from within persist")
         self.persist(store, 3, entries=entries(4, 4))
         store.read(1, 1, 1, self.found.append)
         await self.until(lambda: self.failures)
@@ -133,8 +133,7 @@ class StoreContract:
         self.assertEqual((len(self.failures), self.acked, self.found), (1, [1], []))
         self.assertEqual(await self.log(), entries(1, 3))
 
-    async def test_new(self) -> None:
-        """A new store knows nothing, and keeps its disk id; each opening is another incarnation."""
+    async def test_new_store_is_empty_and_reopening_keeps_disk_id(self) -> None:
         store, first = self.open()
         self.assertEqual(
             first,
@@ -155,8 +154,7 @@ class StoreContract:
         self.assertEqual((second.incarnation, second.disk_id), (2, first.disk_id))
         await self.closed(store)
 
-    async def test_kept(self) -> None:
-        """What was acknowledged is there in the next life; None leaves the stored number."""
+    async def test_acknowledged_writes_survive_reopening(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, promised_epoch=pair(3, 1))
         await self.written(store, 2, entries=entries(1, 5), log_epoch=pair(2, 1))
@@ -170,8 +168,7 @@ class StoreContract:
         await self.closed(store)
         self.assertEqual(await self.log(), entries(1, 5))
 
-    async def test_truncated(self) -> None:
-        """A tail is replaced in one step."""
+    async def test_truncation_and_append_are_one_transaction(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 5))
         await self.written(store, 2, truncate_from=3, entries=entries(3, 4, number=2), log_epoch=pair(2, 1))
@@ -181,8 +178,7 @@ class StoreContract:
         await self.closed(store)
         self.assertEqual(await self.log(), entries(1, 2) + entries(3, 4, number=2) + entries(5, 6))
 
-    async def test_group_commit(self) -> None:
-        """What is queued in one turn is one transaction; every write is answered, in order."""
+    async def test_writes_of_one_turn_are_one_transaction(self) -> None:
         store, _ = self.open()
         for seq in range(1, 51):
             self.persist(store, seq, entries=entries(seq, seq), committed=seq - 1)
@@ -195,8 +191,7 @@ class StoreContract:
         self.assertEqual((state.committed, state.last_seq), (49, 50))
         await self.closed(store)
 
-    async def test_queued_while_writing(self) -> None:
-        """What comes while a transaction is under way goes into the next one."""
+    async def test_writes_queued_during_transaction_go_into_next_one(self) -> None:
         store, _ = self.open()
 
         def more(token: int) -> None:
@@ -211,8 +206,7 @@ class StoreContract:
         self.assertEqual(self.transactions(store), 2)
         await self.closed(store)
 
-    async def test_group_commit_over_turns(self) -> None:
-        """All that came in any number of turns while the disk was at work is one transaction."""
+    async def test_writes_of_several_turns_are_grouped_while_disk_is_busy(self) -> None:
         store, _ = self.open()
         with self.slow_disk():
             for seq in range(1, 11):
@@ -220,16 +214,15 @@ class StoreContract:
                 await self.turn()
         await self.until(lambda: len(self.acked) == 10)
         self.assertEqual(self.acked, list(range(1, 11)))
-        self.assertIn(self.transactions(store), (1, 2), "the first may have been under way already")
+        self.assertIn(self.transactions(store), (1, 2), "the first may already have been in progress")
         await self.closed(store)
 
-    async def test_read(self) -> None:
-        """A read sees the writes queued before it; it is limited, but gives at least one."""
+    async def test_read_sees_earlier_writes_and_respects_limits(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 4))
         self.persist(store, 2, truncate_from=4, entries=entries(4, 6, number=2))
         store.read(2, 5, 100 * ENTRY_BYTES, self.found.append)
-        await self.until(lambda: self.found)  # what is written behind it may be seen too
+        await self.until(lambda: self.found)  # the read could otherwise see the later write too
         self.persist(store, 3, truncate_from=5)
         for first, last, bytes_max in ((1, 4, 2 * ENTRY_BYTES), (1, 4, 0), (3, 3, 10**6), (4, 9, 10**6), (5, 9, 10**6)):
             store.read(first, last, bytes_max, self.found.append)
@@ -248,52 +241,43 @@ class StoreContract:
         self.assertEqual(self.acked, [1, 2, 3])
         await self.closed(store)
 
-    async def test_pieces(self) -> None:
-        """The log comes in pieces of the size asked for, at least one entry each."""
+    async def test_log_is_read_in_chunks_of_at_least_one_entry(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 7))
-        self.assertEqual([len(piece) for piece in store.entries(3 * ENTRY_BYTES)], [3, 3, 1])
-        self.assertEqual([len(piece) for piece in store.entries(1)], [1] * 7)
+        self.assertEqual([len(chunk) for chunk in store.entries(3 * ENTRY_BYTES)], [3, 3, 1])
+        self.assertEqual([len(chunk) for chunk in store.entries(1)], [1] * 7)
         await self.closed(store)
 
-    async def test_gap(self) -> None:
-        """An append that leaves a gap is refused."""
-        await self.refused("entry 5 cannot be stored behind entry 3", entries=entries(5, 5))
+    async def test_append_after_gap_is_rejected(self) -> None:
+        await self.assert_write_rejected("entry 5 cannot be stored after entry 3", entries=entries(5, 5))
 
-    async def test_repeat(self) -> None:
-        """An append of what is there is refused."""
-        await self.refused("entry 3 cannot be stored behind entry 3", entries=entries(3, 4))
+    async def test_append_of_existing_seq_is_rejected(self) -> None:
+        await self.assert_write_rejected("entry 3 cannot be stored after entry 3", entries=entries(3, 4))
 
-    async def test_gap_inside(self) -> None:
-        """An append with a gap in itself is refused."""
-        await self.refused("entry 6 cannot be stored behind entry 4", entries=(entry(4), entry(6)))
+    async def test_append_with_internal_gap_is_rejected(self) -> None:
+        await self.assert_write_rejected("entry 6 cannot be stored after entry 4", entries=(entry(4), entry(6)))
 
-    async def test_gap_after_truncation(self) -> None:
-        """What follows a truncation has to fit to what it leaves."""
-        await self.refused("entry 4 cannot be stored behind entry 2", truncate_from=3, entries=entries(4, 4))
+    async def test_gap_after_truncation_is_rejected(self) -> None:
+        await self.assert_write_rejected(
+            "entry 4 cannot be stored after entry 2", truncate_from=3, entries=entries(4, 4)
+        )
 
-    async def test_committed_dropped(self) -> None:
-        """Committed entries are never dropped."""
-        await self.refused("entries from 2 on cannot be dropped", truncate_from=2)
+    async def test_truncation_of_committed_entries_is_rejected(self) -> None:
+        await self.assert_write_rejected("cannot truncate the log from entry 2", truncate_from=2)
 
-    async def test_promise_falls(self) -> None:
-        """A promise is never taken back."""
-        await self.refused("promised_epoch cannot fall", promised_epoch=pair(4, 7))
+    async def test_lower_promised_epoch_is_rejected(self) -> None:
+        await self.assert_write_rejected("promised_epoch cannot decrease", promised_epoch=pair(4, 7))
 
-    async def test_log_epoch_falls(self) -> None:
-        """The log never goes back to an earlier epoch."""
-        await self.refused("log_epoch cannot fall", log_epoch=pair(3, 1))
+    async def test_lower_log_epoch_is_rejected(self) -> None:
+        await self.assert_write_rejected("log_epoch cannot decrease", log_epoch=pair(3, 1))
 
-    async def test_committed_falls(self) -> None:
-        """What is committed stays committed."""
-        await self.refused("committed cannot fall from 2 to 1", committed=1)
+    async def test_lower_committed_seq_is_rejected(self) -> None:
+        await self.assert_write_rejected("committed cannot decrease from 2 to 1", committed=1)
 
-    async def test_incarnation_falls(self) -> None:
-        """No life has the number of an earlier one."""
-        await self.refused("incarnation cannot fall from 1 to 0", incarnation=0)
+    async def test_lower_incarnation_is_rejected(self) -> None:
+        await self.assert_write_rejected("incarnation cannot decrease from 1 to 0", incarnation=0)
 
-    async def test_incarnation_raised(self) -> None:
-        """The next life is the one after the number that was written."""
+    async def test_next_incarnation_follows_written_one(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, incarnation=2**32)
         await self.closed(store)
@@ -301,8 +285,7 @@ class StoreContract:
         self.assertEqual(state.incarnation, 2**32 + 1)
         await self.closed(store)
 
-    async def test_rules_outlive(self) -> None:
-        """The rules hold against what an earlier life wrote, too."""
+    async def test_rules_apply_to_writes_of_earlier_incarnation(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 3), promised_epoch=pair(5, 1), committed=1)
         await self.closed(store)
@@ -314,8 +297,7 @@ class StoreContract:
             self.assertIsInstance(self.failures.pop(), LocalProtocolError)
         self.assertEqual(self.acked, [1])
 
-    async def test_overflow(self) -> None:
-        """One more operation than the bound is a failure."""
+    async def test_too_many_operations_fail_store(self) -> None:
         with mock.patch.object(base, "OPERATIONS_MAX", 4):
             store, _ = self.open()
             for token in range(8):
@@ -329,8 +311,7 @@ class StoreContract:
         self.assertIn("more than 4", str(self.failures[0]))
         self.assertEqual((len(self.failures), self.acked), (1, list(range(8))))
 
-    async def test_disk_fails(self) -> None:
-        """An error of the disk is told once; nothing is acknowledged or written after it."""
+    async def test_disk_error_is_reported_once_and_stops_store(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 2))
         self.break_disk()
@@ -341,8 +322,7 @@ class StoreContract:
         await self.closed(store)
         self.assertEqual((len(self.failures), self.acked, self.found), (1, [1], []))
 
-    async def test_disk_fails_with_more_queued(self) -> None:
-        """What waits behind the transaction that fails is never answered; the failure is told before the closing."""
+    async def test_disk_error_drops_queued_writes_and_is_reported_before_close(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 2))
         self.break_disk()
@@ -354,8 +334,7 @@ class StoreContract:
         await self.until(lambda: failures_at_closing)
         self.assertEqual((failures_at_closing, len(self.failures), self.acked), ([1], 1, [1]))
 
-    async def test_disk_fails_after_refusal(self) -> None:
-        """Of two failures only the first is told."""
+    async def test_only_first_of_two_failures_is_reported(self) -> None:
         store, _ = self.open()
         self.break_disk()
         self.persist(store, 1, committed=1)
@@ -365,8 +344,7 @@ class StoreContract:
         await self.turn()
         self.assertEqual((len(self.failures), self.acked), (1, []))
 
-    async def test_answer_fails_store(self) -> None:
-        """Nothing is answered after a failure that an answer brought about."""
+    async def test_failure_caused_by_callback_suppresses_later_callbacks(self) -> None:
         store, _ = self.open()
 
         def break_rules(token: int) -> None:
@@ -379,8 +357,7 @@ class StoreContract:
         self.assertEqual((len(self.failures), self.acked), (1, [1]))
         await self.closed(store)
 
-    async def test_close_writes_queue(self) -> None:
-        """Closing writes and answers what is queued, then takes no more; it may be asked for again."""
+    async def test_close_completes_queued_operations_and_is_idempotent(self) -> None:
         store, _ = self.open()
         self.persist(store, 1, entries=entries(1, 2))
         store.read(2, 2, 1, self.found.append)
@@ -394,13 +371,12 @@ class StoreContract:
         self.assertEqual(await self.log(), entries(1, 2))
 
     async def absences(self) -> tuple[PastAbsence, ...]:
-        """The records as the next life finds them."""
+        """Reopen the store, and return its absence history."""
         store, state = self.open()
         await self.closed(store)
         return state.absences
 
-    async def test_remembered(self) -> None:
-        """A record goes with the next write and makes no transaction of its own; the next life knows it."""
+    async def test_absence_record_is_saved_with_next_write(self) -> None:
         store, state = self.open()
         self.assertEqual(state.absences, ())
         store.remember(absence(1))
@@ -414,8 +390,7 @@ class StoreContract:
         self.assertEqual(await self.absences(), (absence(1), absence(2, "Zürich 'drop'; \0")))
         self.assertEqual(await self.log(), entries(1, 1))
 
-    async def test_remembered_at_close(self) -> None:
-        """A record that nothing followed is written when the store is closed, and none after that."""
+    async def test_pending_absence_record_is_saved_at_close(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 1))
         store.remember(absence(1))
@@ -428,8 +403,7 @@ class StoreContract:
         self.assertEqual(await self.absences(), (absence(1),))
         self.assertEqual(await self.absences(), (absence(1),), "it is kept")
 
-    async def test_latest_remembered(self) -> None:
-        """The store keeps a bounded number of records, the latest; no more than that wait for a write."""
+    async def test_only_latest_absence_records_are_kept(self) -> None:
         store, _ = self.open()
         for number in range(ABSENCES_KEPT + 3):
             store.remember(absence(number))
@@ -441,8 +415,7 @@ class StoreContract:
         wanted = [*range(5, ABSENCES_KEPT + 3), 10**6, 10**6 + 1]
         self.assertEqual([int(record.began_unix_s) for record in await self.absences()], wanted)
 
-    async def test_remembered_no_more(self) -> None:
-        """After a failure nothing is kept."""
+    async def test_absence_records_are_not_saved_after_failure(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 1))
         store.remember(absence(1))
@@ -452,8 +425,7 @@ class StoreContract:
         await self.closed(store)
         self.assertEqual(await self.absences(), ())
 
-    async def test_exclusive(self) -> None:
-        """A second store on the same disk is refused until the first is closed."""
+    async def test_second_store_on_same_disk_is_rejected_until_first_closes(self) -> None:
         store, _ = self.open()
         self.assertIn("in use by", str(self.assertRaises(StoreError, self.open)))
         self.persist(store, 1, entries=entries(1, 1))
@@ -485,7 +457,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
             if condition():
                 return
             self.clock.advance(0.005)
-        self.fail("it did not come about")
+        self.fail("the condition was never met")
 
     async def turn(self) -> None:
         self.clock.advance(0)
@@ -502,10 +474,9 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
 
     @contextlib.contextmanager
     def slow_disk(self) -> Iterator[None]:
-        yield  # until() alone moves the clock
+        yield  # only until() advances the clock
 
-    def test_takes_its_time(self) -> None:
-        """A transaction takes as long as the delay says; a read behind it waits, one alone does not."""
+    def test_transaction_takes_configured_delay_and_lone_read_does_not(self) -> None:
         store, _ = self.open()
         self.persist(store, 1, entries=entries(1, 1))
         store.read(1, 1, 1, self.found.append)
@@ -518,8 +489,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.clock.pump([0, 0])
         self.assertEqual((len(self.found), len(self.delays)), (2, 1))
 
-    def test_crash(self) -> None:
-        """What is not synced is lost, whatever stage it had reached; nobody hears of it."""
+    def test_crash_loses_unsynced_writes_without_callbacks(self) -> None:
         store, _ = self.open()
         self.persist(store, 1, entries=entries(1, 1))
         self.clock.pump([0, 0.02])
@@ -536,8 +506,7 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.assertNoResult(closing)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_crash_keeps_syncing(self) -> None:
-        """The transaction under way may reach the disk unheard; what waits behind it does not."""
+    def test_crash_can_keep_transaction_in_progress_but_not_queued_writes(self) -> None:
         store, _ = self.open()
         self.persist(store, 1, entries=entries(1, 1))
         self.clock.advance(0)
@@ -546,14 +515,13 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.clock.pump([0.02] * 5)
         self.assertEqual((self.acked, self.disk.entries), ([], list(entries(1, 1))))
 
-    def test_crash_from_answer(self) -> None:
-        """A node may crash while it is answered, and be alive again before the answering ends."""
+    def test_node_can_crash_and_restart_from_within_callback(self) -> None:
         store, _ = self.open()
-        lives: list[tuple[MemoryStore, StoredState]] = []
+        incarnations: list[tuple[MemoryStore, StoredState]] = []
 
         def crash(token: int) -> None:
             store.crash()
-            lives.append(self.open())
+            incarnations.append(self.open())
 
         store.persist(Persist(token=1, entries=entries(1, 1)), crash)
         self.persist(store, 2, entries=entries(2, 2))
@@ -564,12 +532,11 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.clock.pump([0.02, 0.02])
         self.assertNoResult(closing)
         self.assertIsNone(self.successResultOf(store.close()))
-        ((_, state),) = lives
+        ((_, state),) = incarnations
         self.assertEqual((self.acked, state.last_seq, len(self.disk.entries)), ([], 2, 2))
-        self.assertTrue(self.disk.held, "by the second life")
+        self.assertTrue(self.disk.held, "the second incarnation holds the disk")
 
-    def test_disk_works_again(self) -> None:
-        """A store that has failed writes nothing more, even if it could."""
+    def test_failed_store_stays_failed_when_disk_recovers(self) -> None:
         store, _ = self.open()
         self.break_disk()
         self.persist(store, 1, committed=1)
@@ -581,15 +548,14 @@ class MemoryStoreTests(StoreContract, unittest.TestCase):
         self.clock.pump([0.02] * 5)
         self.assertEqual((len(self.failures), self.acked, self.disk.entries), (1, [], []))
 
-    def test_failure_without_listener(self) -> None:
-        """Unless told otherwise a failure comes out of the clock."""
+    def test_failure_is_raised_from_clock_by_default(self) -> None:
         store, _ = MemoryStore.open(self.disk, self.clock, lambda: 0.0)
         self.persist(store, 1, entries=entries(2, 2))
         self.assertRaises(LocalProtocolError, self.clock.advance, 0)
 
 
 class SqliteCase(unittest.TestCase):
-    """A data directory with a difficult name."""
+    """A base class whose data directory has special characters in its name."""
 
     def setUp(self) -> None:
         self.data_dir = Path(self.mktemp()) / "März 2026 #1 %41?" / "data"
@@ -601,7 +567,7 @@ class SqliteCase(unittest.TestCase):
         return SqliteStore.open(self.data_dir, NODE, CLUSTER, reactor, self.failures.append, signs=lambda: self.machine)
 
     async def reopened(self) -> StoredState:
-        """Open and close."""
+        """Open and close the store, and return its state."""
         store, state = self.open()
         await store.close()
         return state
@@ -617,12 +583,12 @@ class SqliteCase(unittest.TestCase):
         await store.close()
 
     def execute(self, statement: str, *values: object) -> None:
-        """Change the database behind the store's back."""
+        """Execute SQL directly on the database, bypassing the store."""
         with contextlib.closing(database.connect(self.path, "rwc")) as connection:
             connection.execute(statement, values)
 
-    def refusal(self, *words: str, corrupt: bool = False) -> None:
-        """Opening is refused; the text names the directory and these words, and the lock is free again."""
+    def assert_open_fails(self, *words: str, corrupt: bool = False) -> None:
+        """Assert that opening fails with a message that has the directory and ``words``, and releases the lock."""
         for _ in range(2):
             error = self.assertRaises(StoreError, self.open)
             self.assertEqual(isinstance(error, CorruptStore), corrupt, error)
@@ -631,7 +597,7 @@ class SqliteCase(unittest.TestCase):
 
 
 class SqliteStoreTests(SqliteCase, StoreContract):
-    """The real store, as far as one process can show it."""
+    """The real store, within one process."""
 
     def setUp(self) -> None:
         super().setUp()
@@ -654,13 +620,13 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             other.execute("ROLLBACK")
 
     def warned(self, words: str) -> None:
-        """This was logged, once, and nothing went wrong."""
+        """Assert that exactly one warning was logged, that it contains ``words``, and that the store did not fail."""
         events, self.logged[:] = list(self.logged), []
         self.assertEqual([words in formatEvent(event) for event in events], [True])
         self.assertEqual(self.failures, [])
 
-    def listen_to_log(self) -> None:
-        """Collect what is logged as a warning."""
+    def capture_warnings(self) -> None:
+        """Start collecting logged warnings."""
         self.logged: list[Any] = []
 
         def observe(event: Any) -> None:
@@ -670,8 +636,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         globalLogPublisher.addObserver(observe)
         self.addCleanup(globalLogPublisher.removeObserver, observe)
 
-    async def test_table_bounded(self) -> None:
-        """What is older than the latest records is deleted."""
+    async def test_oldest_absence_rows_are_deleted(self) -> None:
         store, _ = self.open()
         for number in range(ABSENCES_KEPT):
             store.remember(absence(number))
@@ -682,8 +647,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             found = connection.execute("SELECT count(*), min(number) FROM absences").get
         self.assertEqual(found, (ABSENCES_KEPT, 2))
 
-    async def test_older_database(self) -> None:
-        """A database from before there were records goes on working, and its format is the same."""
+    async def test_missing_absence_table_is_created_without_format_change(self) -> None:
         await self.fill(3)
         self.execute("DROP TABLE absences")
         store, state = self.open()
@@ -693,19 +657,18 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertEqual(await self.absences(), (absence(1),))
         self.assertEqual(inspect(self.data_dir)["format"], database.FORMAT_WITH_MEMBERS)
 
-    async def test_damaged_records(self) -> None:
-        """A record that cannot be read is passed over, and said; the others are there, and the log is."""
+    async def test_corrupt_absence_records_are_skipped_with_warning(self) -> None:
         store, _ = self.open()
         for number in range(1, 9):
             store.remember(absence(number))
         await self.written(store, 1, entries=entries(1, 1))
         await store.close()
-        damaged = (b"\xff\xfe", "{", '{"member": "two"}', b"", 7, "[" * 10**5)
-        for number, wrong in enumerate(damaged, 2):
+        corrupt = (b"\xff\xfe", "{", '{"member": "two"}', b"", 7, "[" * 10**5)
+        for number, wrong in enumerate(corrupt, 2):
             self.execute("UPDATE absences SET record = ? WHERE number = ?", wrong, number)
-        self.listen_to_log()
+        self.capture_warnings()
         store, state = self.open()
-        self.warned("some records of past absences are damaged")
+        self.warned("skipped corrupt records in the absence history")
         self.assertEqual(state.absences, (absence(1), absence(8)))
         store.remember(absence(9))
         await store.close()
@@ -713,7 +676,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertEqual(await self.log(), entries(1, 1))
 
     async def check_without_records(self, words: str) -> None:
-        """They are neither read nor written; that is said once in this life, and the log goes on."""
+        """Assert that the absence history is disabled with one warning, and that the log still works."""
         store, state = self.open()
         self.assertEqual(state.absences, ())
         for seq in (2, 3):
@@ -723,9 +686,8 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.warned(words)
         self.assertEqual(await self.log(), entries(1, 3))
 
-    async def test_records_of_another_shape(self) -> None:
-        """A table that is not ours."""
-        self.listen_to_log()
+    async def test_absence_table_with_other_schema_disables_history(self) -> None:
+        self.capture_warnings()
         for number, (columns, words) in enumerate(
             {
                 "what TEXT": "no such column: record",
@@ -742,19 +704,17 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             self.acked.clear()
             self.logged.clear()
 
-    async def test_table_lost(self) -> None:
-        """Somebody drops it while the node runs."""
+    async def test_absence_table_dropped_while_running_disables_history(self) -> None:
         store, _ = self.open()
         self.execute("DROP TABLE absences")
-        self.listen_to_log()
+        self.capture_warnings()
         store.remember(absence(1))
         await self.written(store, 1, entries=entries(1, 1))
         await store.close()
         self.warned("no such table: absences")
         self.assertEqual((await self.absences(), await self.log()), ((), entries(1, 1)))
 
-    async def test_damaged_table(self) -> None:
-        """A page of the table that holds garbage costs the records, and not the log."""
+    async def test_corrupt_absence_page_disables_history_but_keeps_log(self) -> None:
         store, _ = self.open()
         store.remember(absence(1))
         await self.written(store, 1, entries=entries(1, 1))
@@ -766,21 +726,19 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         with self.path.open("r+b") as file:
             file.seek(page * page_bytes)
             file.write(b"\x55" * page_bytes)
-        self.listen_to_log()
+        self.capture_warnings()
         await self.check_without_records("malformed")
 
-    async def test_record_of_nonsense(self) -> None:
-        """Half a character in a name, no number as a length: the record is lost, and nothing else is."""
+    async def test_record_with_surrogate_or_nan_is_lost_alone(self) -> None:
         store, _ = self.open()
         for wrong in (absence(1, "\ud800"), absence(2, actual_s=math.nan), absence(3)):
             store.remember(wrong)
         await self.written(store, 1, entries=entries(1, 1))
         await store.close()
-        self.listen_to_log()
+        self.capture_warnings()
         self.assertEqual((await self.absences(), await self.log()), ((absence(3),), entries(1, 1)))
 
-    async def test_disk_fails_at_record(self) -> None:
-        """An error that has cost the log's part of the transaction too is a failure of the store."""
+    async def test_full_disk_while_saving_absences_fails_store(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 1))
         store._writer._writing.execute("PRAGMA max_page_count = 1")
@@ -788,12 +746,11 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             store.remember(absence(number))
         self.persist(store, 2)
         await self.until(lambda: self.failures)
-        self.assertIn("make room on that disk", str(self.failures[0]))
+        self.assertIn("free space on that disk", str(self.failures[0]))
         await store.close()
         self.assertEqual((self.acked, await self.absences(), await self.log()), ([1], (), entries(1, 1)))
 
-    async def test_durable_settings(self) -> None:
-        """Every commit reaches the disk, and SQLite makes no checkpoint whose failure we would not hear of."""
+    async def test_commits_are_synchronous_and_automatic_checkpoints_are_off(self) -> None:
         store, _ = self.open()
         found = [
             store._writer._writing.execute(f"PRAGMA {name}").fetchone()[0]
@@ -802,8 +759,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         await store.close()
         self.assertEqual(found, ["wal", 2, 0, database.PAGE_BYTES])
 
-    async def test_write_ahead_log_bounded(self) -> None:
-        """The write-ahead log is copied into the database now and then, and used anew."""
+    async def test_wal_is_checkpointed_and_reused(self) -> None:
         with mock.patch.object(checkpoints, "COPIED_PAGES", 6), mock.patch.object(checkpoints, "LOG_PAGES", 20):
             store, _ = self.open()
             statements: list[str] = []
@@ -818,29 +774,28 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertIn(sum("checkpoint" in statement for statement in statements), range(5, 50))
         self.assertEqual(await self.log(), entries(1, 100))
 
-    async def test_written_while_copied(self) -> None:
-        """A checkpoint that takes long keeps no transaction waiting."""
-        going_on = threading.Event()
+    async def test_slow_checkpoint_does_not_block_transactions(self) -> None:
+        resume = threading.Event()
         with mock.patch.object(checkpoints, "COPIED_PAGES", 0), mock.patch.object(checkpoints, "LOG_PAGES", 0):
             store, _ = self.open()
             copier = store._writer._checkpoints
             copying = mock.Mock(wraps=copier._connection)
-            copying.execute.side_effect = lambda statement: going_on.wait(30)
+            copying.execute.side_effect = lambda statement: resume.wait(30)
             copier._connection = copying
             for seq in range(1, 11):
                 await self.written(store, seq, entries=entries(seq, seq))
             self.assertTrue(is_copying(store))
-            going_on.set()
+            resume.set()
             await store.close()
         self.assertEqual((copying.execute.call_count, self.failures), (1, []))
         self.assertEqual(await self.log(), entries(1, 10))
 
-    async def check_checkpoint_fails(self, whose: str) -> None:
-        """A failed checkpoint is a failure of the disk like any other; what was durable before it is acknowledged."""
+    async def check_checkpoint_fails(self, attribute: str) -> None:
+        """Assert that a failed checkpoint on the named connection fails the store, after earlier writes are acked."""
         with mock.patch.object(checkpoints, "COPIED_PAGES", 0), mock.patch.object(checkpoints, "LOG_PAGES", 0):
             store, _ = self.open()
-            owner = store._writer if whose == "_writing" else store._writer._checkpoints
-            connection = getattr(owner, whose)
+            owner = store._writer if attribute == "_writing" else store._writer._checkpoints
+            connection = getattr(owner, attribute)
 
             def execute(statement: str, *values: Any) -> Any:
                 if "checkpoint" in statement:
@@ -849,7 +804,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
 
             failing = mock.Mock(wraps=connection)
             failing.execute.side_effect = execute
-            with mock.patch.object(owner, whose, failing):
+            with mock.patch.object(owner, attribute, failing):
                 await self.written(store, 1, entries=entries(1, 1))
                 await self.until(lambda: self.failures or has_copied(store))
                 if not self.failures:
@@ -859,16 +814,14 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertEqual((self.acked[0], len(self.failures)), (1, 1))
         self.assertIn(str(self.path), str(self.failures[0]))
 
-    async def test_checkpoint_fails(self) -> None:
-        """What the writer does of it fails."""
+    async def test_failed_checkpoint_of_writer_fails_store(self) -> None:
         await self.check_checkpoint_fails("_writing")
 
-    async def test_checkpoint_fails_beside(self) -> None:
-        """What is done of it while the writer goes on fails, and nobody has to write for that to be told."""
+    async def test_failed_background_checkpoint_fails_store(self) -> None:
         await self.check_checkpoint_fails("_connection")
 
     async def check_copy(self, outcome: OSError | None) -> None:
-        """What was copied beside the writer is made durable at once, with that outcome."""
+        """Assert that the database is synced after a background checkpoint; ``outcome`` is the sync's error, if any."""
         with (
             mock.patch.object(checkpoints, "COPIED_PAGES", 0),
             mock.patch.object(os, "fdatasync", side_effect=[outcome]) as sync,
@@ -880,18 +833,15 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             await self.until(lambda: self.failures or has_copied(store))
             await store.close()
 
-    async def test_copies_durable(self) -> None:
-        """Little is left for the writer then."""
+    async def test_database_is_synced_after_background_checkpoint(self) -> None:
         await self.check_copy(None)
         self.assertEqual(self.failures, [])
 
-    async def test_copies_not_durable(self) -> None:
-        """That is a failure of the disk like any other."""
+    async def test_failed_sync_after_checkpoint_fails_store(self) -> None:
         await self.check_copy(OSError(5, "Input/output error"))
-        self.assertIn(f"{self.path}: Input/output error; look after that disk", str(self.failures[0]))
+        self.assertIn(f"{self.path}: Input/output error; check that disk", str(self.failures[0]))
 
-    async def test_cannot_encode(self) -> None:
-        """An entry that cannot be encoded stops the node instead of the thread."""
+    async def test_unencodable_entry_fails_store(self) -> None:
         store, _ = self.open()
         standing = StandingEntry(
             node_id=1, standing=Standing.NORMAL, voter=True, incarnation=1, change_id=0, reason="\ud800"
@@ -902,8 +852,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertIsInstance(self.failures[0], LocalProtocolError)
         self.assertEqual((self.acked, await self.log()), ([], ()))
 
-    async def test_read_damaged(self) -> None:
-        """A damaged entry met by a read is a failure that names it."""
+    async def test_corrupt_read_fails_store_and_names_entry(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 3))
         self.execute("UPDATE log SET body = x'00' WHERE seq = 2")
@@ -926,11 +875,10 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertIn("entry 2 of the log", str(corruptions[0]))
         self.assertEqual((self.found, self.failures), ([], []))
 
-    async def test_dump_and_inspect(self) -> None:
-        """Both look into a running and into a stopped store, and do not disturb it."""
+    async def test_dump_and_inspect_read_running_and_stopped_store(self) -> None:
         store, state = self.open()
         await self.written(store, 1, entries=entries(1, 5), promised_epoch=pair(3, 1), committed=4)
-        facts = {
+        expected = {
             "format": 2,
             "cluster_id": CLUSTER,
             "node_id": NODE,
@@ -940,7 +888,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             "log_epoch": 0,
             "committed": 4,
             "was": "",
-            "signs": json.dumps({**directory.signs_of(self.path), "id": "this machine"}),
+            "signs": json.dumps({**directory.file_fingerprint(self.path), "id": "this machine"}),
             "begun": 1,
             "begin": 0,
             "state": "",
@@ -954,16 +902,15 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         with mock.patch.object(sqlite, "_DUMP_BYTES", 2 * ENTRY_BYTES):
             running = dump(self.data_dir)
             self.assertEqual(next(running), entry(1))
-            self.assertEqual(inspect(self.data_dir), facts)
+            self.assertEqual(inspect(self.data_dir), expected)
             await self.written(store, 2, truncate_from=5, entries=entries(5, 6, number=2))
             self.assertEqual((entry(1), *running), entries(1, 4) + entries(5, 6, number=2))
             await store.close()
             self.assertEqual(tuple(dump(self.data_dir)), entries(1, 4) + entries(5, 6, number=2))
-        self.assertEqual(inspect(self.data_dir), {**facts, "last_seq": 6})
+        self.assertEqual(inspect(self.data_dir), {**expected, "last_seq": 6})
         self.assertEqual((await self.reopened()).incarnation, 2)
 
-    async def test_slow_dump(self) -> None:
-        """A dump that nobody reads on keeps no node from starting."""
+    async def test_unfinished_dump_does_not_block_start(self) -> None:
         await self.fill(5)
         with mock.patch.object(sqlite, "_DUMP_BYTES", 1), mock.patch.object(database, "BUSY_TIMEOUT_S", 0.01):
             halfway = dump(self.data_dir)
@@ -971,8 +918,7 @@ class SqliteStoreTests(SqliteCase, StoreContract):
             state = await self.reopened()
             self.assertEqual((state.last_seq, len(list(halfway))), (5, 4))
 
-    async def test_crash_image(self) -> None:
-        """A write-ahead log left over by a crash is read; rubbish behind its end is not."""
+    async def test_wal_is_recovered_after_crash_and_trailing_garbage_is_ignored(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 5))
         image = self.data_dir.with_name("image")
@@ -984,8 +930,8 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.data_dir = image
         self.assertEqual(await self.log(), entries(1, 5))
 
-    async def test_other_library(self) -> None:
-        """Python's own SQLite, which earlier programs used, was the last to write, and the machine has crashed."""
+    async def test_wal_written_by_sqlite3_module_is_recovered(self) -> None:
+        """Earlier versions used Python's own SQLite."""
         await self.fill(3)
         image = self.data_dir.with_name("image")
         writer = f"""
@@ -1000,8 +946,8 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.data_dir = image
         self.assertEqual(await self.log(), entries(1, 2))
 
-    async def test_write_ahead_log_begun_anew(self) -> None:
-        """What a crash left in the write-ahead log may not be on the disk: nothing new is written behind it."""
+    async def test_wal_is_checkpointed_and_truncated_at_start(self) -> None:
+        """After a crash, the WAL's contents may be only in the page cache, so no new write may depend on them."""
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 100))
         image = self.data_dir.with_name("image")
@@ -1016,22 +962,20 @@ class SqliteStoreTests(SqliteCase, StoreContract):
         self.assertIn(b"<100>", database_bytes)
         self.assertLess(left_bytes, 5 * database.PAGE_BYTES)
 
-    async def test_closed_while_disk_stands(self) -> None:
-        """Whoever has to end waits for the disk for a while, and no longer."""
+    async def test_close_gives_up_on_stalled_disk(self) -> None:
         store, _ = self.open()
         await self.written(store, 1, entries=entries(1, 1))
-        self.listen_to_log()
+        self.capture_warnings()
         with mock.patch.object(sqlite, "CLOSE_S_MAX", 0.05), self.slow_disk():
             self.persist(store, 2, entries=entries(2, 2))
             await store.close()
             self.assertEqual(self.acked, [1])
-            self.warned("is left as after a crash")
+            self.warned("gave up closing")
         await self.until(lambda: not store._thread.is_alive())
         await self.turn()
         self.assertEqual(await self.log(), entries(1, 2))
 
-    async def test_directories_durable(self) -> None:
-        """Every directory that is made is made known to the disk, from the top."""
+    async def test_created_directories_are_synced_from_the_top(self) -> None:
         with mock.patch.object(directory, "sync_directory") as synced:
             store, _ = self.open()
         await store.close()
@@ -1040,15 +984,15 @@ class SqliteStoreTests(SqliteCase, StoreContract):
 
 
 class SqliteIdentityTests(SqliteCase):
-    """Under which disk_id a store speaks, and which programs can open it."""
+    """A store's disk ID, and the versions that can open it."""
 
     async def known(self) -> str:
-        """Make a store with three entries; its disk_id."""
+        """Create a store with three entries, and return its disk ID."""
         await self.fill(3)
         return str(inspect(self.data_dir)["disk_id"])
 
-    async def check_doubted(self, was: str, *words: str) -> str:
-        """The store takes a fresh disk_id at this start, and keeps it; returns it."""
+    async def check_untrusted(self, was: str, *words: str) -> str:
+        """Assert that the next start assigns a new disk ID and later starts keep it. Return that ID."""
         state = await self.reopened()
         self.assertNotIn(state.disk_id, was)
         self.assertTrue(state.disk_id.startswith(NEW_DISK))
@@ -1056,22 +1000,21 @@ class SqliteIdentityTests(SqliteCase):
         for word in words:
             self.assertIn(word, state.doubt)
         self.assertEqual(tuple(dump(self.data_dir)), entries(1, 3))
-        await self.check_believed(state.disk_id, was)
+        await self.check_trusted(state.disk_id, was)
         return state.disk_id
 
-    async def check_believed(self, disk_id: str, was: str = "") -> None:
-        """The store is who it was."""
+    async def check_trusted(self, disk_id: str, was: str = "") -> None:
+        """Assert that the next start trusts the disk, and keeps ``disk_id``."""
         state = await self.reopened()
         self.assertEqual((state.disk_id, state.was, state.doubt), (disk_id, was, ""))
 
     def copy(self, name: str) -> None:
-        """Copy the data directory, and go on with the copy."""
+        """Copy the data directory, and switch to the copy."""
         copy = self.data_dir.with_name(name)
         shutil.copytree(self.data_dir, copy)
         self.data_dir, self.path = copy, copy / database.DATABASE_NAME
 
-    async def test_new(self) -> None:
-        """Programs of level 1 open no store that is made now; each start has a number of its own."""
+    async def test_new_store_has_format_2_and_random_start_number(self) -> None:
         first, second = await self.reopened(), await self.reopened()
         self.assertTrue(first.disk_id.startswith(NEW_DISK))
         self.assertEqual(inspect(self.data_dir)["format"], 2)
@@ -1079,96 +1022,85 @@ class SqliteIdentityTests(SqliteCase):
         for state in (first, second):
             self.assertIn(state.start, range(1, U64_MAX + 1))
 
-    async def test_copy(self) -> None:
-        """A copy is another disk, and says how it knows; the original stays who it was."""
+    async def test_copy_gets_new_disk_id_and_original_keeps_its_own(self) -> None:
         disk_id, original = await self.known(), self.data_dir
         self.copy("copy")
         inode = original.joinpath(self.path.name).stat().st_ino
         words = f"its inode was '{inode}' and is '{self.path.stat().st_ino}'"
-        await self.check_doubted(disk_id, "the database file is another one", words, "it is a copy, or was restored")
+        await self.check_untrusted(disk_id, "the database file was copied or restored", words)
         self.data_dir = original
-        await self.check_believed(disk_id)
+        await self.check_trusted(disk_id)
 
-    async def test_copy_of_running(self) -> None:
-        """A copy is noticed too when it was made while the first process of the store was running."""
+    async def test_copy_made_during_first_incarnation_is_detected(self) -> None:
         store, state = self.open()
         store.persist(Persist(token=1, entries=entries(1, 3)), lambda token: None)
         await self.until(lambda: store.transactions)
         self.copy("copy")
         await store.close()
-        await self.check_doubted(state.disk_id)
+        await self.check_untrusted(state.disk_id)
 
-    async def test_copy_of_copy(self) -> None:
-        """The log may know it under each of its names."""
+    async def test_copy_of_copy_remembers_all_earlier_ids(self) -> None:
         disk_id = await self.known()
         self.copy("copy")
-        first = await self.check_doubted(disk_id)
+        first = await self.check_untrusted(disk_id)
         self.copy("copy of copy")
-        await self.check_doubted(f"{disk_id} {first}")
+        await self.check_untrusted(f"{disk_id} {first}")
 
-    async def test_same_inode(self) -> None:
-        """A restored file may get the very inode that was free again: some file systems tell one use from the next."""
-
-        def telling(answer: Any) -> Any:
+    async def test_reused_inode_is_detected_by_its_generation(self) -> None:
+        def ioctl_result(answer: Any) -> Any:
             return mock.patch.object(directory.fcntl, "ioctl", side_effect=[answer] * 9)
 
-        with telling((7).to_bytes(8, sys.byteorder)):
+        with ioctl_result((7).to_bytes(8, sys.byteorder)):
             disk_id = await self.known()
-        with telling(OSError(25, "Inappropriate ioctl for device")):
-            await self.check_believed(disk_id)
-        with telling((8).to_bytes(8, sys.byteorder)):
-            await self.check_doubted(disk_id, "its inode generation was '7' and is '8'")
+        with ioctl_result(OSError(25, "Inappropriate ioctl for device")):
+            await self.check_trusted(disk_id)
+        with ioctl_result((8).to_bytes(8, sys.byteorder)):
+            await self.check_untrusted(disk_id, "its inode generation was '7' and is '8'")
 
-    async def test_same_file(self) -> None:
-        """Another name for the directory, and SQLite's own tidying, make no other disk of it."""
+    async def test_rename_and_vacuum_keep_disk_id(self) -> None:
         disk_id = await self.known()
         self.execute("VACUUM")
         self.data_dir = self.data_dir.rename(self.data_dir.with_name("renamed"))
-        await self.check_believed(disk_id)
+        await self.check_trusted(disk_id)
 
-    async def test_other_machine(self) -> None:
-        """A disk in another machine is another disk, however it came there."""
+    async def test_move_to_another_machine_changes_disk_id(self) -> None:
         disk_id = await self.known()
         self.machine = {"id": "another machine"}
-        words = "the machine is another one than at the last start: id was 'this machine' and is 'another machine'"
-        await self.check_doubted(disk_id, words)
+        words = "the machine has changed since the last start: id was 'this machine' and is 'another machine'"
+        await self.check_untrusted(disk_id, words)
 
-    async def test_signs_remembered(self) -> None:
-        """A sign that cannot be read for a while is not forgotten; one that can be read at last is noted."""
+    async def test_machine_fingerprint_survives_temporarily_missing_values(self) -> None:
         disk_id = await self.known()
         for machine in ({}, {"board": "1"}, {}):
             self.machine = machine
-            await self.check_believed(disk_id)
+            await self.check_trusted(disk_id)
         self.machine = {"id": "this machine", "board": "2"}
-        await self.check_doubted(disk_id, "board was '1' and is '2'")
+        await self.check_untrusted(disk_id, "board was '1' and is '2'")
 
-    async def test_told(self) -> None:
-        """The cluster tells a disk who it is from now on."""
+    async def test_disk_id_assigned_by_cluster_is_persisted(self) -> None:
         store, _ = self.open()
         store.persist(Persist(token=1, disk_id="new-told", was="new-before"), lambda token: None)
         store.persist(Persist(token=2, committed=0), lambda token: None)
         await store.close()
-        await self.check_believed("new-told", "new-before")
+        await self.check_trusted("new-told", "new-before")
         store, _ = self.open()
         store.persist(Persist(token=1, was=""), lambda token: None)
         await store.close()
-        await self.check_believed("new-told")
+        await self.check_trusted("new-told")
 
-    async def test_format_1(self) -> None:
-        """A store of a program of level 1 is opened whole, and that program can be put back."""
+    async def test_format_1_store_opens_and_stays_at_format_1(self) -> None:
         make_format_1(self.path, entries(1, 3))
         store, state = self.open()
-        self.assertFalse(state.disk_id.startswith(NEW_DISK), "it would not be heard")
+        self.assertFalse(state.disk_id.startswith(NEW_DISK), "the node would lose its vote")
         self.assertEqual((state.was, state.doubt), (OLD_DISK, ""))
         self.assertEqual((state.incarnation, state.promised_epoch, state.committed), (4, pair(1, 1), 3))
         store.persist(Persist(token=1, entries=entries(4, 5), promised_epoch=pair(2, 1)), lambda token: None)
         await store.close()
         self.assertEqual(tuple(dump(self.data_dir)), entries(1, 5))
         self.assertEqual(inspect(self.data_dir)["format"], 1)
-        await self.check_believed(state.disk_id, OLD_DISK)
+        await self.check_trusted(state.disk_id, OLD_DISK)
 
-    async def test_format_1_told_apart(self) -> None:
-        """What a program of level 1 has used since has another disk_id than what was copied before, or meanwhile."""
+    async def test_format_1_store_gets_new_id_after_each_use_by_old_version(self) -> None:
         make_format_1(self.path, entries(1, 3))
         names = [OLD_DISK]
         for incarnation in (3, 9, 20):
@@ -1179,69 +1111,61 @@ class SqliteIdentityTests(SqliteCase):
             self.assertEqual(state.was.split(), names)
             names.append(state.disk_id)
         self.assertEqual(len(set(names)), 4)
-        await self.check_believed(names[-1], " ".join(names[:-1]))
+        await self.check_trusted(names[-1], " ".join(names[:-1]))
 
-    async def test_format_1_copied(self) -> None:
-        """A copy of such a store is noticed from its second start on, and programs of level 1 cannot use it."""
+    async def test_copy_of_format_1_store_is_detected_and_raised_to_format_2(self) -> None:
         make_format_1(self.path, entries(1, 3))
         state = await self.reopened()
         self.copy("copy")
-        await self.check_doubted(f"{OLD_DISK} {state.disk_id}")
+        await self.check_untrusted(f"{OLD_DISK} {state.disk_id}")
         self.assertEqual(inspect(self.data_dir)["format"], 2)
 
-    async def test_format_rises(self) -> None:
-        """With an entry that programs of level 1 do not know they cannot open the store any more."""
+    async def test_membership_entry_raises_format_in_same_transaction(self) -> None:
         make_format_1(self.path, entries(1, 3))
         store, state = self.open()
         store.persist(Persist(token=1, entries=(members_entry(4),)), lambda token: None)
         await store.close()
-        self.assertEqual(store.transactions, 1, "there is no moment between the two")
+        self.assertEqual(store.transactions, 1, "the entry and the format must change atomically")
         found = inspect(self.data_dir)
         self.assertEqual((found["format"], found["last_seq"], found["disk_id"]), (2, 4, state.disk_id))
 
 
-class SqliteRefusals(SqliteCase):
-    """What cannot be opened, and whether the error says what, where and what to do."""
+class SqliteOpenErrorTests(SqliteCase):
+    """Stores that cannot be opened. Each error must give the problem, the path and a remedy."""
 
-    async def test_in_use(self) -> None:
-        """The error names the directory and the process that has it."""
+    async def test_directory_in_use_names_the_process(self) -> None:
         store, _ = self.open()
-        self.refusal(f"in use by process {os.getpid()};", "stop that process")
+        self.assert_open_fails(f"in use by process {os.getpid()};", "stop that process")
         await store.close()
 
-    def test_file_in_place(self) -> None:
-        """data_dir is a file, or is below one."""
+    def test_file_in_place_of_directory_is_rejected(self) -> None:
         self.data_dir.parent.mkdir(parents=True)
         self.data_dir.touch()
-        self.refusal("is not a directory")
+        self.assert_open_fails("is not a directory")
         self.data_dir /= "below"
-        self.refusal("cannot be made: Not a directory")
+        self.assert_open_fails("cannot be created: Not a directory")
 
-    def test_dangling_link(self) -> None:
-        """data_dir is a link to nowhere."""
+    def test_dangling_symlink_is_rejected(self) -> None:
         self.data_dir.parent.mkdir(parents=True)
         self.data_dir.symlink_to("nowhere")
-        self.refusal("cannot be made: File exists")
+        self.assert_open_fails("cannot be created: File exists")
 
-    async def test_link(self) -> None:
-        """data_dir may be a link to a directory."""
+    async def test_symlink_to_directory_is_accepted(self) -> None:
         self.data_dir.parent.joinpath("elsewhere").mkdir(parents=True)
         self.data_dir.symlink_to("elsewhere")
         await self.fill(1)
         self.assertEqual(tuple(dump(self.data_dir.with_name("elsewhere"))), entries(1, 1))
 
-    def test_lock_is_directory(self) -> None:
-        """The lock file cannot be made."""
+    def test_directory_in_place_of_lock_file_is_rejected(self) -> None:
         (self.data_dir / "lock").mkdir(parents=True)
-        self.refusal("cannot be used: Is a directory", "lock")
+        self.assert_open_fails("cannot be used: Is a directory", "lock")
 
-    def test_database_is_directory(self) -> None:
-        """The database cannot be opened."""
+    def test_directory_in_place_of_database_is_rejected(self) -> None:
         self.path.mkdir(parents=True)
-        self.refusal(database.DATABASE_NAME, "unable to open", "give this user the right")
+        self.assert_open_fails(database.DATABASE_NAME, "unable to open", "give this user permission")
 
     def use_readable_directory(self) -> None:
-        """Set a data_dir that other users can reach; the directory of the tests may be closed to them."""
+        """Use a data_dir that other users can reach, which the test directory may not be."""
         top = Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, top)
         top.chmod(0o755)
@@ -1250,8 +1174,8 @@ class SqliteRefusals(SqliteCase):
         self.path = self.data_dir / database.DATABASE_NAME
 
     @contextlib.contextmanager
-    def as_somebody_else(self) -> Iterator[None]:
-        """Be a user who may read, but not write in data_dir."""
+    def as_unprivileged_user(self) -> Iterator[None]:
+        """Run the block as a user who can read data_dir but not write to it."""
         self.data_dir.chmod(0o555)
         self.addCleanup(self.data_dir.chmod, 0o755)
         if os.geteuid() != 0:
@@ -1263,46 +1187,42 @@ class SqliteRefusals(SqliteCase):
         finally:
             os.seteuid(0)
 
-    def test_not_writable(self) -> None:
-        """The user has no right to write there."""
+    def test_unwritable_directory_is_rejected(self) -> None:
         self.use_readable_directory()
-        with self.as_somebody_else():
-            self.refusal("cannot be used: Permission denied", "lock", "give this user the right")
+        with self.as_unprivileged_user():
+            self.assert_open_fails("cannot be used: Permission denied", "lock", "give this user permission")
             self.data_dir /= "below"
-            self.refusal("cannot be made: Permission denied", "give this user the right")
+            self.assert_open_fails("cannot be created: Permission denied", "give this user permission")
 
-    async def test_dump_needs_rights(self) -> None:
-        """To read a stopped node's log SQLite makes a file beside it."""
+    async def test_dump_of_unwritable_directory_is_rejected(self) -> None:
+        """SQLite creates a file next to a stopped node's database even to read it."""
         self.use_readable_directory()
         await self.fill(1)
-        with self.as_somebody_else():
+        with self.as_unprivileged_user():
             error = self.assertRaises(StoreError, list, dump(self.data_dir))
-        self.assertIn("give this user the right", str(error))
+        self.assertIn("give this user permission", str(error))
 
-    def test_not_a_database(self) -> None:
-        """Something else has the name of the database."""
+    def test_file_that_is_not_a_database_is_corrupt(self) -> None:
         self.data_dir.mkdir(parents=True)
         self.path.write_bytes(b"Dear diary, " * 1000)
-        self.refusal(str(self.path), "not a database", "move it away", corrupt=True)
+        self.assert_open_fails(str(self.path), "not a database", "move it away", corrupt=True)
 
-    async def test_empty_database(self) -> None:
-        """An opening that was killed at its very beginning leaves an empty file: a new store."""
+    async def test_empty_database_file_is_a_new_store(self) -> None:
+        """A process that is killed at the very start of opening leaves an empty file."""
         self.data_dir.mkdir(parents=True)
         self.path.touch()
         self.assertIn("is empty", str(self.assertRaises(StoreError, inspect, self.data_dir)))
         await self.fill(1)
         self.assertEqual(tuple(dump(self.data_dir)), entries(1, 1))
 
-    def test_other_program(self) -> None:
-        """The database is somebody else's."""
+    def test_database_of_another_program_is_rejected_unchanged(self) -> None:
         self.data_dir.mkdir(parents=True)
         self.execute("CREATE TABLE songs (title)")
         before = self.path.read_bytes()
-        self.refusal(str(self.path), "of another program")
+        self.assert_open_fails(str(self.path), "of another program")
         self.assertEqual(self.path.read_bytes(), before)
 
-    async def test_other_identity(self) -> None:
-        """The store belongs to another cluster or node; it is left as it was."""
+    async def test_store_of_another_node_or_cluster_is_rejected_unchanged(self) -> None:
         await self.fill(1)
         for node_id, cluster_id, text in ((NODE, "badcafe", f"cluster {CLUSTER}"), (3, CLUSTER, f"node {NODE}")):
             error = self.assertRaises(
@@ -1311,121 +1231,109 @@ class SqliteRefusals(SqliteCase):
             self.assertIn(f"{self.path} belongs to {text}", str(error))
         self.assertEqual(inspect(self.data_dir)["incarnation"], 1)
 
-    async def test_newer_format(self) -> None:
-        """A newer program wrote it."""
+    async def test_newer_format_is_rejected(self) -> None:
         await self.fill(1)
         with contextlib.closing(database.connect(self.path, "rwc")) as connection:
             database.write_meta(connection, {"format": database.FORMAT + 1})
-        self.refusal(f"has format {database.FORMAT + 1}, this program reads up to {database.FORMAT}", "newer program")
+        supported = f"but this version supports formats up to {database.FORMAT}"
+        self.assert_open_fails(f"has format {database.FORMAT + 1}, {supported}", "newer version")
         self.assertRaises(StoreError, inspect, self.data_dir)
 
-    async def test_damaged_meta(self) -> None:
-        """A promise that was altered or is gone is not believed."""
+    async def test_altered_or_missing_meta_row_is_corrupt(self) -> None:
         await self.fill(1)
         self.execute("UPDATE meta SET value = value + 1 WHERE key = 'promised_epoch'")
-        self.refusal("the value of promised_epoch was damaged", "restore a backup", corrupt=True)
+        self.assert_open_fails("the value of promised_epoch is corrupt", "restore a backup", corrupt=True)
         self.execute("DELETE FROM meta WHERE key = 'promised_epoch'")
-        self.refusal("the value of promised_epoch is missing", "restore a backup", corrupt=True)
+        self.assert_open_fails("the value of promised_epoch is missing", "restore a backup", corrupt=True)
         self.execute("UPDATE meta SET value = CAST(x'ff' AS TEXT) WHERE key = 'disk_id'")
-        self.refusal("damaged", "restore a backup", corrupt=True)
+        self.assert_open_fails("a string in table meta is corrupt", "restore a backup", corrupt=True)
 
-    async def test_gap(self) -> None:
-        """Entries are missing, in the middle or at the beginning."""
+    async def test_missing_entry_is_corrupt(self) -> None:
         await self.fill(5)
         self.execute("DELETE FROM log WHERE seq = 3")
-        self.refusal("entry 3 of the log is missing", "restore a backup", corrupt=True)
+        self.assert_open_fails("entry 3 of the log is missing", "restore a backup", corrupt=True)
         self.assertIn("entry 3 of the log", str(self.assertRaises(StoreError, list, dump(self.data_dir))))
         self.execute("DELETE FROM log WHERE seq < 3")
-        self.refusal("entry 1 of the log is missing", corrupt=True)
+        self.assert_open_fails("entry 1 of the log is missing", corrupt=True)
 
-    async def test_flipped_byte(self) -> None:
-        """A byte of a payload that changed on the disk is found; the error names the entry."""
+    async def test_flipped_payload_bit_is_reported_with_its_entry(self) -> None:
         await self.fill(20)
         data = bytearray(self.path.read_bytes())
         data[data.index(b"<13>...") + 100] ^= 0x04
         self.path.write_bytes(data)
         self.assertIn("entry 13 of the log", str(self.assertRaises(StoreError, list, dump(self.data_dir))))
-        self.refusal(f"{self.path}: entry 13 of the log", "restore a backup", corrupt=True)
+        self.assert_open_fails(f"{self.path}: entry 13 of the log", "restore a backup", corrupt=True)
 
-    async def test_wrong_entry(self) -> None:
-        """A whole entry in the wrong place, or of the wrong epoch, or no bytes at all."""
+    async def test_row_with_wrong_seq_epoch_or_type_is_corrupt(self) -> None:
         await self.fill(3)
         for body, epoch, words in (
-            (encode_entry(entry(3)), pair(1, 1), "it holds entry 3"),
-            (encode_entry(entry(2)), pair(7, 1), f"in place of epoch {pair(7, 1)}"),
-            ("text", pair(1, 1), "holds no bytes"),
+            (encode_entry(entry(3)), pair(1, 1), "found entry 3"),
+            (encode_entry(entry(2)), pair(7, 1), f"expected epoch {pair(7, 1)}"),
+            ("text", pair(1, 1), "is not a BLOB"),
         ):
             self.execute("UPDATE log SET body = ?, epoch = ? WHERE seq = 2", body, epoch)
             text = str(self.assertRaises(StoreError, list, dump(self.data_dir)))
             self.assertIn("entry 2 of the log", text)
             self.assertIn(words, text)
 
-    async def test_cut_off(self) -> None:
-        """The database file lost its end."""
+    async def test_truncated_database_is_corrupt(self) -> None:
         await self.fill(100)
         os.truncate(self.path, self.path.stat().st_size // 2)
-        self.refusal(str(self.path), "malformed", "restore a backup", corrupt=True)
+        self.assert_open_fails(str(self.path), "malformed", "restore a backup", corrupt=True)
 
-    async def test_database_lost(self) -> None:
-        """Only the write-ahead log is left: SQLite would begin anew, as if nothing had been promised."""
+    async def test_wal_without_database_is_corrupt(self) -> None:
+        """SQLite would start a new database, and the node would forget its promises."""
         await self.fill(1)
         wal = self.path.with_name(f"{self.path.name}-wal")
         wal.write_bytes(b"frames")
         self.path.write_bytes(b"")
         self.assertIn("the log was lost", str(self.assertRaises(StoreError, inspect, self.data_dir)))
-        self.assertEqual(wal.read_bytes(), b"frames", "to look changes nothing")
+        self.assertEqual(wal.read_bytes(), b"frames", "inspecting must not change the WAL")
         self.path.unlink()
-        self.refusal("the log was lost", "move the data directory away", "vbcast new-disk", corrupt=True)
+        self.assert_open_fails("the log was lost", "move the data directory away", "vbcast new-disk", corrupt=True)
 
-    async def test_held(self) -> None:
-        """Another program writes to the database or reads it for long."""
+    async def test_database_locked_by_another_process_is_rejected(self) -> None:
         await self.fill(1)
         other = database.connect(self.path, "rwc")
         self.addCleanup(other.close)
         with mock.patch.object(database, "BUSY_TIMEOUT_S", 0.01):
             other.execute("BEGIN IMMEDIATE")
-            self.refusal("another program uses it", "end that program")
+            self.assert_open_fails("another process is using it", "stop that process")
             database.write_meta(other, {"committed": 0})
             other.execute("COMMIT")
             other.execute("BEGIN")
             other.execute("SELECT * FROM log").fetchall()
-            self.refusal("another program uses it", "end that program")
+            self.assert_open_fails("another process is using it", "stop that process")
             other.execute("COMMIT")
             other.execute("PRAGMA locking_mode = EXCLUSIVE")
             database.write_meta(other, {"committed": 1})
-            self.refusal("database is locked", "end the other program")
+            self.assert_open_fails("database is locked", "stop the other process")
 
-    def test_no_shared_memory(self) -> None:
-        """The file system cannot do what the write-ahead log needs."""
-
+    def test_file_system_without_shared_memory_is_rejected(self) -> None:
         def connect(path: Path, mode: str) -> apsw.Connection:
             uri = f"{path.absolute().as_uri()}?mode={mode}&vfs=unix-dotfile"
             return apsw.Connection(uri, apsw.SQLITE_OPEN_URI | apsw.SQLITE_OPEN_READWRITE | apsw.SQLITE_OPEN_CREATE)
 
         with mock.patch.object(database, "connect", connect):
-            self.refusal("cannot share memory", "set another data_dir")
+            self.assert_open_fails("does not support the shared memory", "set another data_dir")
 
-    async def test_no_room_for_lock(self) -> None:
-        """The disk is so full that not even the process id can be written."""
+    async def test_full_disk_while_writing_lock_file_is_reported(self) -> None:
         await self.fill(1)
         with mock.patch.object(os, "pwrite", side_effect=OSError(28, "No space left on device")):
-            self.refusal("No space left on device", "make room on that disk")
+            self.assert_open_fails("No space left on device", "free space on that disk")
 
-    def test_directory_not_durable(self) -> None:
-        """The disk does not take the names of the files."""
+    def test_failed_directory_sync_is_reported(self) -> None:
         with mock.patch.object(database_open, "sync_directory", side_effect=OSError(5, "Input/output error")):
-            self.refusal("Input/output error", "look after that disk")
+            self.assert_open_fails("Input/output error", "check that disk")
 
-    def test_not_reachable(self) -> None:
-        """A directory above is closed to this user."""
+    def test_inaccessible_parent_directory_is_reported(self) -> None:
         with mock.patch.object(Path, "exists", side_effect=PermissionError(13, "Permission denied")):
             text = str(self.assertRaises(StoreError, inspect, self.data_dir))
-        self.assertIn(f"{self.path}: Permission denied; give this user the right", text)
+        self.assertIn(f"{self.path}: Permission denied; give this user permission", text)
 
-    def test_nothing_there(self) -> None:
-        """There is nothing to dump."""
-        for look in (inspect, lambda path: list(dump(path))):
-            self.assertIn("is not there", str(self.assertRaises(StoreError, look, self.data_dir)))
+    def test_missing_store_is_reported_and_not_created(self) -> None:
+        for read in (inspect, lambda path: list(dump(path))):
+            self.assertIn("does not exist", str(self.assertRaises(StoreError, read, self.data_dir)))
         self.assertFalse(self.data_dir.exists())
 
 
@@ -1447,37 +1355,37 @@ class Child:
         self.process = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)
         assert self.process.stdout is not None
         self._stdout = self.process.stdout
-        self.said: list[str] = []
+        self.output: list[str] = []
 
     def listen(self, lines_max: int | None = None) -> None:
-        """Wait for so many more lines, or for its end."""
+        """Read up to ``lines_max`` more lines of output, or all output until the process exits."""
         while lines_max is None or lines_max > 0:
             line = self._stdout.readline()
             if not line:
                 return
-            self.said.append(line.rstrip("\n"))
+            self.output.append(line.rstrip("\n"))
             lines_max = None if lines_max is None else lines_max - 1
 
     def kill(self) -> None:
-        """End it at once, and hear what it had said before."""
+        """Kill the process, and read its remaining output."""
         self.process.kill()
         self.end()
 
     def end(self) -> None:
-        """Wait for its end."""
+        """Read all output, and wait for the process to exit."""
         self.listen()
         self._stdout.close()
         self.process.wait()
 
     @property
     def acked(self) -> list[int]:
-        """The entries that it was told are durable."""
-        return [int(line.removeprefix("acked ")) for line in self.said if line.startswith("acked ")]
+        """The seqs that the store has acknowledged to the process."""
+        return [int(line.removeprefix("acked ")) for line in self.output if line.startswith("acked ")]
 
     @property
-    def said_otherwise(self) -> list[str]:
-        """All but the acknowledgements, one word each."""
-        return [line.split()[0] for line in self.said if not line.startswith("acked ")]
+    def other_output(self) -> list[str]:
+        """The first word of each output line that is not an acknowledgement."""
+        return [line.split()[0] for line in self.output if not line.startswith("acked ")]
 
 
 class SqliteProcessTests(SqliteCase):
@@ -1485,7 +1393,8 @@ class SqliteProcessTests(SqliteCase):
 
     timeout = 300
     level = 1
-    #: The file that entries go to, the call that makes them durable, and the words for a full disk and a failed call.
+    #: The file that entries go to, the call that makes them durable, and the error texts of a full disk and a failed
+    #: sync.
     file, sync, full, failed = database.DATABASE_NAME, "fdatasync", "full", "disk I/O error (SQLITE_IOERR_FSYNC)"
 
     def child(self, *arguments: str, under: tuple[str, ...] = ()) -> Child:
@@ -1495,60 +1404,56 @@ class SqliteProcessTests(SqliteCase):
         return child
 
     async def check_log(self, acked: list[int]) -> int:
-        """What was acknowledged is there, nothing is wrong with the rest; returns the number of entries."""
+        """Assert that the log is valid and has all ``acked`` entries. Return its length."""
         store, state = self.open()
-        found = tuple(item for piece in store.entries(10**6) for item in piece)
+        found = tuple(item for chunk in store.entries(10**6) for item in chunk)
         await store.close()
         self.assertEqual(found, entries(1, state.last_seq))
         self.assertGreaterEqual(state.last_seq, max(acked, default=0))
         return state.last_seq
 
-    async def test_killed(self) -> None:
-        """Killed at any instant, a node comes back with all that was acknowledged, in the right order."""
+    async def test_acknowledged_entries_survive_kill_at_any_time(self) -> None:
         seed = random.randrange(10**6)
         instants = random.Random(seed)
         count = 0
-        for life in range(1, 7):
+        for incarnation in range(1, 7):
             child = self.child(str(instants.choice((1, 4, 32))))
             child.listen(instants.choice((1, instants.randrange(2, 20), instants.randrange(20, 400))))
             child.kill()
-            message = f"seed {seed}, life {life}"
-            self.assertEqual(child.said[0], f"open {count}", message)
+            message = f"seed {seed}, incarnation {incarnation}"
+            self.assertEqual(child.output[0], f"open {count}", message)
             self.assertEqual(child.acked, list(range(count + 1, count + 1 + len(child.acked))), message)
             count = await self.check_log(child.acked)
-            self.assertEqual(inspect(self.data_dir)["incarnation"], 2 * life, message)
+            self.assertEqual(inspect(self.data_dir)["incarnation"], 2 * incarnation, message)
         self.assertGreater(count, 0)
 
-    async def test_second_process(self) -> None:
-        """Another process is refused, is told who has the directory, and changes nothing."""
+    async def test_second_process_is_rejected_and_changes_nothing(self) -> None:
         store, _ = self.open()
         child = self.child("1", "--count", "5")
         child.end()
         await store.close()
-        self.assertEqual(child.said_otherwise, ["refused"])
-        self.assertIn(f"{self.data_dir.absolute()} is in use by process {os.getpid()};", child.said[0])
+        self.assertEqual(child.other_output, ["refused"])
+        self.assertIn(f"{self.data_dir.absolute()} is in use by process {os.getpid()};", child.output[0])
         self.assertEqual(inspect(self.data_dir)["incarnation"], 1)
 
     async def check_failed(self, child: Child, *words: str) -> None:
-        """The child met a failure, told it once, and acknowledged nothing after it."""
+        """Assert that the child reported one failure, and acknowledged nothing after it."""
         child.end()
         self.assertEqual(child.process.returncode, 0)
-        self.assertEqual(child.said_otherwise, ["open", "failed", "closed"])
-        failed = [number for number, line in enumerate(child.said) if line.startswith("failed ")]
+        self.assertEqual(child.other_output, ["open", "failed", "closed"])
+        failed = [number for number, line in enumerate(child.output) if line.startswith("failed ")]
         self.assertEqual(failed, [1 + len(child.acked)], "acknowledged after the failure")
         for word in (self.file, *words):
-            self.assertIn(word, child.said[failed[0]])
+            self.assertIn(word, child.output[failed[0]])
 
-    async def test_file_size_limit(self) -> None:
-        """A file may not grow any more."""
+    async def test_file_size_limit_fails_store(self) -> None:
         child = self.child("8", "--file-bytes-max", "400000")
-        await self.check_failed(child, "look after that disk")
+        await self.check_failed(child, "check that disk")
         self.assertGreater(len(child.acked), 10)
         await self.check_log(child.acked)
 
     @extended
-    async def test_disk_full(self) -> None:
-        """There is no room left; once there is, the node starts with all that was acknowledged."""
+    async def test_full_disk_fails_store_and_acknowledged_entries_survive(self) -> None:
         if not _root_can_mount():
             raise unittest.SkipTest("only root can mount a small file system")
         disk = self.data_dir.parent
@@ -1558,13 +1463,13 @@ class SqliteProcessTests(SqliteCase):
             raise unittest.SkipTest("a small file system cannot be mounted here")
         self.addCleanup(subprocess.run, ["umount", "-l", str(disk)], check=True)
         child = self.child("8")
-        await self.check_failed(child, self.full, "make room on that disk")
+        await self.check_failed(child, self.full, "free space on that disk")
         self.assertGreater(len(child.acked), 10)
         subprocess.run(["mount", "-o", "remount,size=8m", str(disk)], check=True)
         await self.check_log(child.acked)
 
     def traced(self, *injections: str) -> tuple[str, ...]:
-        """The command that traces what a child writes and syncs, and lets some of it fail."""
+        """Return an strace command that traces a child's writes and syncs, and injects the given faults."""
         if not _strace_works():
             raise unittest.SkipTest("strace is not installed or may not trace here")
         self.trace = Path(self.mktemp()).absolute()
@@ -1572,7 +1477,7 @@ class SqliteProcessTests(SqliteCase):
         return ("strace", "-f", "-o", str(self.trace), f"-etrace=write,{SYNCS}", "-s64", *inject)
 
     def events(self) -> list[str]:
-        """``sync``, ``failed sync`` and ``acked``, in the order in which they happened."""
+        """Return the traced ``sync``, ``failed sync`` and ``acked`` events, in order."""
         synced = r"(sync|pwritev2)(\(\d+| resumed>).*\) += "  # two lines, if another thread made a call meanwhile
         names = {"acked": r'write\(1, "acked', "failed sync": f"{synced}-1", "sync": f"{synced}[0-9]"}
         found = []
@@ -1581,22 +1486,20 @@ class SqliteProcessTests(SqliteCase):
         return found
 
     @extended
-    async def test_synced_before_acknowledged(self) -> None:
-        """Between two acknowledgements of one write each the disk was asked, and had answered."""
+    async def test_each_acknowledgement_follows_a_sync(self) -> None:
         child = self.child("1", "--count", "20", under=self.traced())
         child.end()
         self.assertEqual(len(child.acked), 20)
         before = 0
-        for place, event in enumerate(self.events()):
+        for index, event in enumerate(self.events()):
             if event == "acked":
-                self.assertIn("sync", self.events()[before:place])
-                before = place + 1
+                self.assertIn("sync", self.events()[before:index])
+                before = index + 1
 
     @extended
-    async def test_sync_fails(self) -> None:
-        """A failed fsync is the end: no acknowledgement and no other fsync, by closing neither."""
+    async def test_failed_sync_is_never_retried_or_acknowledged(self) -> None:
         await self.fill(1)
-        # strace counts per thread; the one that opens makes fewer, and none copies the write-ahead log yet.
+        # strace counts per thread. The opening thread makes fewer calls than this, and no checkpoint runs yet.
         child = self.child("1", under=self.traced(f"{self.sync}:error=EIO:when=8"))
         await self.check_failed(child, self.failed)
         events = self.events()
@@ -1606,8 +1509,7 @@ class SqliteProcessTests(SqliteCase):
         await self.check_log(child.acked)
 
     @extended
-    async def test_killed_at_each_sync(self) -> None:
-        """Killed at the first, second, ... fsync of its first life, a node can begin anew."""
+    async def test_store_opens_after_kill_at_each_sync_of_first_start(self) -> None:
         reached = 0
         for number in range(1, 10):
             shutil.rmtree(self.data_dir, ignore_errors=True)

@@ -1,4 +1,4 @@
-"""Damage in data directories: whatever a node would rest on is looked at."""
+"""Detection of corruption in data directories."""
 
 from __future__ import annotations
 
@@ -30,23 +30,23 @@ SEED = 311
 
 
 class VerifyCase(unittest.TestCase):
-    """A data directory."""
+    """A base class for tests that verify a data directory."""
 
     data_dir: Path
 
     def check_found(self, *words: str) -> None:
-        """Something is wrong with it, and it is told where."""
+        """Assert that verification fails with a message that has the directory and ``words``."""
         with self.assertRaises(StoreError, msg=str(words)) as caught:
             verify(self.data_dir)
         for word in (str(self.data_dir), *words):
             self.assertIn(word, str(caught.exception))
 
 
-class WriteAheadLog(VerifyCase):
-    """Of a node that was killed, or runs."""
+class WriteAheadLogTests(VerifyCase):
+    """The WAL of a node that is running or was killed."""
 
     async def copy(self, transactions: int) -> None:
-        """What is on disk after so many transactions, before the database has them."""
+        """Switch to a copy of a data directory whose WAL holds ``transactions`` transactions without a checkpoint."""
         self.patch(checkpoints, "COPIED_PAGES", 10**6)
         original = Path(self.mktemp()).absolute()
         store, _ = SqliteStore.open(original, NODE, CLUSTER, reactor, self.fail)
@@ -58,24 +58,23 @@ class WriteAheadLog(VerifyCase):
         shutil.copytree(original, self.data_dir)
         await store.close()
 
-    async def test_damage(self) -> None:
-        """SQLite would take it for the end, and lose what is behind it; the last transaction alone may be cut off."""
+    async def test_corrupt_frame_is_detected_but_torn_last_transaction_is_accepted(self) -> None:
         await self.copy(20)
         wal = self.data_dir / f"{DATABASE_NAME}-wal"
         whole = wal.read_bytes()
         self.assertEqual(verify(self.data_dir).seq, 20)
         random = Random(SEED)
-        places = [random.randrange(len(whole) // 2) for _ in range(40)]
-        for place in (0, 8, 16, 24, 32, 36, 40, 48, *places):
+        offsets = [random.randrange(len(whole) // 2) for _ in range(40)]
+        for offset in (0, 8, 16, 24, 32, 36, 40, 48, *offsets):
             data = bytearray(whole)
-            data[place] ^= 1 << random.randrange(8)
+            data[offset] ^= 1 << random.randrange(8)
             wal.write_bytes(data)
-            self.check_found("-wal was damaged, at byte ")
+            self.check_found("-wal is corrupt at byte ")
         wal.write_bytes(whole[:-100])
         self.assertEqual(verify(self.data_dir).seq, 19)
         wal.write_bytes(bytes([whole[0] ^ 1]) + whole[1:])
-        (self.data_dir / DATABASE_NAME).write_bytes(b"")  # as long as nothing was copied there
-        self.check_found("-wal was damaged, at byte 0")
+        (self.data_dir / DATABASE_NAME).write_bytes(b"")  # the database is empty until the first checkpoint
+        self.check_found("-wal is corrupt at byte 0")
 
     async def test_corrupt_frame_prevents_start(self) -> None:
         """The start fails before SQLite can discard the later transactions, so the next start fails too."""
@@ -86,11 +85,10 @@ class WriteAheadLog(VerifyCase):
         wal.write_bytes(data)
         for _ in range(2):
             error = self.assertRaises(CorruptStore, SqliteStore.open, self.data_dir, NODE, CLUSTER, reactor, self.fail)
-            self.assertIn(f"{wal} was damaged, at byte ", str(error))
+            self.assertIn(f"{wal} is corrupt at byte ", str(error))
         self.assertEqual(wal.read_bytes(), data)
 
-    async def test_running(self) -> None:
-        """A node that writes all the time is in order."""
+    async def test_running_store_passes_verification(self) -> None:
         self.data_dir = Path(self.mktemp()).absolute()
         store, _ = SqliteStore.open(self.data_dir, NODE, CLUSTER, reactor, self.fail)
         for seq in range(1, 2001):
@@ -103,8 +101,8 @@ class WriteAheadLog(VerifyCase):
         self.assertEqual(verify(self.data_dir), Verified(CLUSTER, NODE, 0, 2000))
 
 
-class StateAndLog(VerifyCase):
-    """A state as of 5, and the log up to 8."""
+class SnapshotAndLogTests(VerifyCase):
+    """A snapshot at seq 5, and a log up to seq 8."""
 
     def setUp(self) -> None:
         state = packed([run(0, 3), run(3, 5)])
@@ -115,57 +113,50 @@ class StateAndLog(VerifyCase):
         self.assertEqual(verify(self.data_dir), Verified(config.cluster_id, 1, 5, 8))
 
     def execute(self, statement: str) -> None:
-        """Change the database."""
+        """Execute SQL directly on the database."""
         with contextlib.closing(connect(self.data_dir / DATABASE_NAME, "rw")) as connection:
             connection.execute(statement)
 
     def write(self, name: str, value: int | str) -> None:
-        """Change a value as a node does."""
+        """Change a ``meta`` value with a valid checksum, as a node does."""
         with contextlib.closing(connect(self.data_dir / DATABASE_NAME, "rw")) as connection:
             database.write_meta(connection, {name: value})
 
-    def test_log(self) -> None:
-        """An entry that is missing or damaged."""
+    def test_missing_or_corrupt_entry_is_detected(self) -> None:
         self.execute("DELETE FROM log WHERE seq = 7")
         self.check_found("entry 7 of the log is missing")
         self.execute("UPDATE log SET body = x'00' WHERE seq = 6")
         self.check_found("entry 6 of the log")
 
-    def test_end_of_log(self) -> None:
-        """The state stands for more than there is."""
+    def test_log_that_ends_before_snapshot_is_detected(self) -> None:
         self.write("begin", 3)
         self.execute("DELETE FROM log")
-        self.check_found("the log ends with entry 3, and the state stands for 5")
+        self.check_found("the log ends at entry 3, but the snapshot is at 5")
 
-    def test_begin_of_log(self) -> None:
-        """The state stands for less than the log lacks."""
+    def test_gap_between_snapshot_and_log_is_detected(self) -> None:
         self.write("begin", 6)
-        self.check_found("the log begins behind entry 6, and the state stands for 5")
+        self.check_found("the log begins after entry 6, but the snapshot is at 5")
 
-    def test_log_dropped_meanwhile(self) -> None:
-        """A node at work has made another state since its present one was read."""
-        read_state = verifying._read_state
+    def test_compaction_during_verification_is_accepted(self) -> None:
+        read_snapshot = verifying._read_snapshot
 
         def drop(*arguments: Any) -> int:
-            seq = read_state(*arguments)
+            seq = read_snapshot(*arguments)
             self.write("begin", 7)
             return seq
 
-        self.patch(verifying, "_read_state", drop)
+        self.patch(verifying, "_read_snapshot", drop)
         self.assertEqual(verify(self.data_dir).seq, 8)
 
-    def test_meta(self) -> None:
-        """A value."""
+    def test_altered_meta_value_is_detected(self) -> None:
         self.execute("UPDATE meta SET value = 3 WHERE key = 'committed'")
-        self.check_found("the value of committed was damaged")
+        self.check_found("the value of committed is corrupt")
 
-    def test_absences(self) -> None:
-        """The records that only estimates rest on."""
+    def test_corrupt_absence_record_is_detected(self) -> None:
         self.execute("INSERT INTO absences (record) VALUES ('{')")
-        self.check_found("the record of a past absence was damaged")
+        self.check_found("the record of a past absence is corrupt")
 
-    def test_state(self) -> None:
-        """A file that is missing, or has another one's place."""
+    def test_wrong_or_missing_snapshot_file_is_detected(self) -> None:
         (path,) = (self.data_dir / "states").iterdir()
         path.write_bytes(packed([run(3, 5)]))
         self.check_found(path.name, "lacks a part: what has changed since 0")

@@ -92,7 +92,7 @@ async def reopen(data_dir: Path) -> Contents:
         except StoreError:
             snapshot_seq = 0  # the node replays the log, if it has all of it
         assert stored.begin <= snapshot_seq <= stored.last_seq, f"snapshot at {snapshot_seq} does not fit {stored}"
-        log = tuple(each for piece in store.entries(1 << 20) for each in piece)
+        log = tuple(each for chunk in store.entries(1 << 20) for each in chunk)
     except StoreError as error:
         raise AssertionError("corruption was detected only after the directory had been changed") from error
     finally:
@@ -195,7 +195,7 @@ class Workload:
 
     async def idle(self) -> None:
         """Do what the progress recorder's thread does after an idle period."""
-        self._store._writer.changer.record_progress()
+        self._store._writer.mutator.record_progress()
         self.unrecorded = []
 
     async def restart(self) -> None:

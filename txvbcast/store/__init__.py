@@ -1,5 +1,5 @@
-"""What a node keeps on disk: its log, its promises and its identity.
+"""A node's durable storage: its log, its election promises and its identity.
 
-``sqlite.py`` is the store of a real node, ``memory.py`` the one of a simulated node; both
-stand behind ``base.py``, which holds the rules that they share.
+``sqlite.py`` has the store of a real node, and ``memory.py`` that of a simulated node. Both build on ``base.py``, which
+enforces the rules that they share.
 """

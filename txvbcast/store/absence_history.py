@@ -1,7 +1,7 @@
-"""The records of past absences: a table of its own beside the log, which is worth more.
+"""The absence history: a table of past absences, in the same database as the log.
 
-The log decides what the cluster has promised; a record only makes the next estimate better.  So what is
-wrong with this table alone costs the records and nothing else.
+The history only improves estimates of future absences. An error that affects only this table therefore loses history
+records, but never fails the log.
 """
 
 from __future__ import annotations
@@ -15,35 +15,35 @@ import msgspec
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.node.absence_records import ABSENCES_KEPT
 
-#: Not part of the log's format: programs that do not know the table leave it alone.
+#: This table is not part of the database format: versions that do not know it ignore it.
 SCHEMA = "CREATE TABLE IF NOT EXISTS absences (number INTEGER PRIMARY KEY, record TEXT NOT NULL)"
 
-#: These errors undo their own statement only: the transaction, with the log's part of it, goes on.
-_OWN_FAULTS = (apsw.SQLError, apsw.ConstraintError)
+#: These errors roll back only their own statement. The transaction, including its log writes, continues.
+_STATEMENT_ERRORS = (apsw.SQLError, apsw.ConstraintError)
 
 
-def keep(connection: apsw.Connection, records: Iterable[PastAbsence]) -> str:
-    """Append ``records`` within the transaction under way, and drop what is older than the latest ABSENCES_KEPT.
+def append(connection: apsw.Connection, records: Iterable[PastAbsence]) -> str:
+    """Append ``records`` within the open transaction, and delete all but the latest ABSENCES_KEPT records.
 
-    :returns: why not all of that was done, or empty.
-    :raises apsw.Error: the disk has failed, for the log too.
+    :returns: the error message if this failed, otherwise an empty string.
+    :raises apsw.Error: the disk has failed, which also affects the log.
     """
-    # This encoder takes any text, also one that is not Unicode.
+    # Unlike msgspec, the json module accepts strings with lone surrogates.
     rows = [(json.dumps(msgspec.structs.asdict(record)),) for record in records]
     try:
         connection.executemany("INSERT INTO absences (record) VALUES (?)", rows)
         oldest = "SELECT max(number) - ? FROM absences"
         connection.execute(f"DELETE FROM absences WHERE number <= ({oldest})", (ABSENCES_KEPT,))
-    except _OWN_FAULTS as error:
+    except _STATEMENT_ERRORS as error:
         return str(error)
     return ""
 
 
 def read(connection: apsw.Connection) -> tuple[tuple[PastAbsence, ...], str]:
-    """The records that are kept, oldest first, and what is wrong with others, or empty.
+    """Return the readable records, oldest first, and the last decoding error or an empty string.
 
-    :raises apsw.Error: the table cannot be read.  Then it must not be written either: a transaction that
-        has touched a damaged page cannot be committed, not even the log's part of it.
+    :raises apsw.Error: the table cannot be read. It must then not be written either: a transaction that has touched a
+        corrupt page cannot commit, and would lose its log writes too.
     """
     query = "SELECT CAST(record AS BLOB) FROM absences ORDER BY number DESC LIMIT ?"
     rows = connection.execute(query, (ABSENCES_KEPT,)).fetchall()

@@ -1,11 +1,10 @@
-"""The reactor's side of every store: admission, bounds, answers in order, failure and closing.
+"""The reactor-side logic that all stores share: validation, queue limits, ordered callbacks, failure and closing.
 
-A store is used from the reactor thread only.  What is asked of it during one turn of the
-reactor is handed on together at the end of the turn, so that it can become one
-transaction.  Writes are answered in their order, and so are reads.
+A store is used only from the reactor thread. The operations that are requested during one reactor turn are submitted
+together at the end of that turn, so that they can form one transaction. Writes complete in order, and so do reads.
 
-Once a store has failed, or has been told to close, it takes nothing more: writes and
-reads are dropped and never answered, so nothing can come to rest on them.
+A store that has failed or is closing drops further writes and reads without calling their callbacks, so that nothing
+can come to depend on them.
 """
 
 from __future__ import annotations
@@ -29,23 +28,22 @@ from txvbcast.wire.messages import Entry
 
 log = Logger()
 
-#: How many writes and reads may wait for their answer.  The core bounds what it has under
-#: way far below this; more is a defect.
+#: The maximum number of outstanding writes and reads. The core stays far below this limit, so reaching it is a bug.
 OPERATIONS_MAX = 16384
 
-#: Calls a caller's ``done`` with its result.
-Answer = Callable[[], None]
+#: A caller's ``done`` callback, with its result already bound.
+Completion = Callable[[], None]
 
 
 class QueuedWrite(msgspec.Struct, frozen=True):
-    """A queued :meth:`StoreFront.persist`."""
+    """A queued call of :meth:`BaseStore.persist`."""
 
     persist: Persist
     done: Callable[[int], None]
 
 
 class QueuedRead(msgspec.Struct, frozen=True):
-    """A queued :meth:`StoreFront.read`."""
+    """A queued call of :meth:`BaseStore.read`."""
 
     first: int
     last: int
@@ -54,43 +52,43 @@ class QueuedRead(msgspec.Struct, frozen=True):
     on_corrupt: Callable[[CorruptStore], None] | None = None
 
 
-class Remember(msgspec.Struct, frozen=True):
-    """A :meth:`StoreFront.remember` on its way; it is not answered."""
+class QueuedAbsence(msgspec.Struct, frozen=True):
+    """A queued call of :meth:`BaseStore.remember`. It has no callback."""
 
     record: PastAbsence
 
 
-Operation = Union[QueuedWrite, QueuedRead, Remember]
+Operation = Union[QueuedWrite, QueuedRead, QueuedAbsence]
 
-#: The numbers of a Persist that may only rise.
-RISING = ("promised_epoch", "log_epoch", "committed", "incarnation", "begin")
-#: All of a Persist that is kept beside the log; None leaves the stored value.
-KEPT = (*RISING, "disk_id", "was", "state")
+#: The fields of a Persist that must never decrease.
+MONOTONIC_FIELDS = ("promised_epoch", "log_epoch", "committed", "incarnation", "begin")
+#: The fields of a Persist that are stored as metadata. A value of None leaves the stored value unchanged.
+KEPT = (*MONOTONIC_FIELDS, "disk_id", "was", "state")
 
 
 class LogRules:
-    """What the log will look like once all that was admitted is written, and what may follow it."""
+    """Validates each write against the state that the log will have once all earlier writes are complete."""
 
     def __init__(self, state: StoredState) -> None:
         self._last_seq = state.last_seq
-        self._numbers = {name: getattr(state, name) for name in RISING}
+        self._numbers = {name: getattr(state, name) for name in MONOTONIC_FIELDS}
 
     def admit(self, write: Persist) -> None:
-        """Check ``write`` against what was admitted before, and take note of it.
+        """Validate ``write`` against the earlier writes, and record its effect.
 
-        :raises LocalProtocolError: the entries leave a gap or repeat a seq, a committed entry
-            would be dropped, or a number that may only rise would fall.  Nothing was noted.
+        :raises LocalProtocolError: the entries leave a gap or repeat a seq, a committed entry would be truncated, or a
+            monotonic field would decrease. The write is then not recorded.
         """
         last_seq = max(self._after_truncation(write), write.begin or 0)
         for entry in write.entries:
             if entry.seq != last_seq + 1:
-                raise LocalProtocolError(f"entry {entry.seq} cannot be stored behind entry {last_seq}")
+                raise LocalProtocolError(f"entry {entry.seq} cannot be stored after entry {last_seq}")
             last_seq = entry.seq
         numbers: dict[str, int] = {}
-        for name in RISING:
+        for name in MONOTONIC_FIELDS:
             if (value := getattr(write, name)) is not None:
                 if value < self._numbers[name]:
-                    raise LocalProtocolError(f"{name} cannot fall from {self._numbers[name]} to {value}")
+                    raise LocalProtocolError(f"{name} cannot decrease from {self._numbers[name]} to {value}")
                 numbers[name] = value
         self._last_seq = last_seq
         self._numbers.update(numbers)
@@ -101,46 +99,45 @@ class LogRules:
         committed: int = self._numbers["committed"]
         if write.truncate_from <= committed:
             raise LocalProtocolError(
-                f"entries from {write.truncate_from} on cannot be dropped: they are committed up to {committed}"
+                f"cannot truncate the log from entry {write.truncate_from}: it is committed up to {committed}"
             )
         return write.truncate_from - 1
 
 
 class BaseStore(abc.ABC):
-    """What a driver talks to; the subclasses write.
+    """The store interface that the driver uses. Subclasses implement the I/O.
 
-    :param turn: the turns of the reactor or simulated clock in whose thread this is used.
-    :param state: what the opened store holds.
-    :param on_failure: called at most once, from the reactor: nothing after that is ever
-        answered, and the node has to stop.
+    :param turn: the end-of-turn queue of the reactor or simulated clock that uses this store.
+    :param state: the contents of the store when it was opened.
+    :param on_failure: called at most once, in the reactor thread, if the store fails. No operation completes after
+        that, and the node must stop.
     """
 
     def __init__(self, turn: EndOfTurnQueue, state: StoredState, on_failure: Callable[[Exception], None]) -> None:
         self._turn = turn
         self._rules = LogRules(state)
         self._on_failure = on_failure
-        self._asked: list[Operation] = []
+        self._queued: list[Operation] = []
         self._records: deque[PastAbsence] = deque(maxlen=ABSENCES_KEPT)
-        self._remembers = True
-        self._waiting = 0
-        self._taking = True
-        self._silent = False
+        self._saves_absences = True
+        self._outstanding = 0
+        self._accepting = True
+        self._failed = False
         self._closed = False
         self._close_waiters: list[Deferred[None]] = []
 
     def persist(self, write: Persist, done: Callable[[int], None]) -> None:
-        """Queue ``write``; ``done`` is called with its token once it is durable.
+        """Queue ``write``, and call ``done`` with its token once it is durable.
 
-        All ``done`` calls come in the order of the ``persist`` calls.  A write that breaks
-        the rules of the log, or is one too many, is a failure of the store
-        (``on_failure`` with :class:`~txvbcast.errors.LocalProtocolError`).
+        Writes complete in the order in which they were queued. A write that breaks the rules of the log or exceeds
+        OPERATIONS_MAX fails the store: ``on_failure`` receives a :class:`~txvbcast.errors.LocalProtocolError`.
         """
-        if not self._taking:
+        if not self._accepting:
             return
         try:
             self._rules.admit(write)
         except LocalProtocolError as error:
-            self._refuse(error)
+            self._reject(error)
         else:
             self._queue(QueuedWrite(write, done))
 
@@ -152,105 +149,106 @@ class BaseStore(abc.ABC):
         done: Callable[[tuple[Entry, ...]], None],
         on_corrupt: Callable[[CorruptStore], None] | None = None,
     ) -> None:
-        """Read entries ``first`` to ``last``, as they are after every earlier :meth:`persist`, and perhaps later ones.
+        """Read entries ``first`` to ``last``. The read sees every earlier :meth:`persist`, and possibly later ones.
 
-        :param bytes_max: stop before the encoded entries exceed this; the first one is
-            given whatever its size.
-        :param done: called with a run of entries that begins at ``first`` and has no gap; empty
-            when the log ends before ``first``.
-        :param on_corrupt: called instead of ``done`` if the entries are corrupt.  Without it, the store fails.
+        :param bytes_max: the limit on the total encoded size. The first entry is returned even if it is larger.
+        :param done: called with consecutive entries that begin at ``first``, or with none if the log ends before
+            ``first``.
+        :param on_corrupt: called instead of ``done`` if the entries are corrupt. Without it, the store fails.
         """
-        if self._taking:
+        if self._accepting:
             self._queue(QueuedRead(first, last, bytes_max, done, on_corrupt))
 
     def remember(self, record: PastAbsence) -> None:
-        """Keep the record of an absence for the next lives, among the last ABSENCES_KEPT.
+        """Add ``record`` to the absence history, which keeps the last ABSENCES_KEPT records across restarts.
 
-        It is worth less than the log: it goes with the next write, or when the store is closed, and is lost in a
-        crash before.  When records cannot be kept that is logged, once, and is not a failure of the store.
+        The record is saved with the next write or when the store closes, so a crash before then loses it. A failure to
+        save records is logged once, and does not fail the store.
         """
-        if self._taking and self._remembers:
+        if self._accepting and self._saves_absences:
             self._records.append(record)
 
     def close(self) -> Deferred[None]:
-        """Write and answer everything queued, then let go of the disk; fires when that is done.
+        """Complete all queued operations, then release the disk.
 
-        It never fails, and may be called again.  After a failure nothing more is written.
+        This may be called more than once. A store that has failed writes nothing more.
+
+        :returns: a Deferred that fires when the store is closed. It never fails.
         """
         if self._closed:
             return succeed(None)
         waiter: Deferred[None] = Deferred()
         self._close_waiters.append(waiter)
         if len(self._close_waiters) == 1:
-            self._asked += self._take_records()
-            self._hand_over()
-            self._taking = False
+            self._queued += self._take_records()
+            self._submit()
+            self._accepting = False
             self._stop()
         return waiter
 
     @abc.abstractmethod
     def _begin(self, batch: list[Operation]) -> None:
-        """Take over what one turn asked for; ends in :meth:`_answer` or :meth:`_fail`."""
+        """Start the operations of one reactor turn. The subclass later calls :meth:`_complete` or :meth:`_fail`."""
 
     @abc.abstractmethod
     def _stop(self) -> None:
-        """No more batches follow; ends in :meth:`_stopped`."""
+        """Stop after the batches already submitted. The subclass then calls :meth:`_stopped`."""
 
     def _queue(self, operation: Operation) -> None:
-        if self._waiting == OPERATIONS_MAX:
-            self._refuse(LocalProtocolError(f"more than {OPERATIONS_MAX} writes and reads wait for the disk"))
+        if self._outstanding == OPERATIONS_MAX:
+            self._reject(LocalProtocolError(f"more than {OPERATIONS_MAX} writes and reads are queued"))
             return
-        self._waiting += 1
-        if not self._asked:
-            self._turn.at_end(self._hand_over)
-        self._asked.append(operation)
+        self._outstanding += 1
+        if not self._queued:
+            self._turn.at_end(self._submit)
+        self._queued.append(operation)
 
-    def _hand_over(self) -> None:
-        batch, self._asked = self._asked, []
+    def _submit(self) -> None:
+        batch, self._queued = self._queued, []
         if self._records and any(isinstance(operation, QueuedWrite) for operation in batch):
             batch += self._take_records()
         if batch:
             self._begin(batch)
 
-    def _take_records(self) -> list[Remember]:
-        taken = [Remember(record) for record in self._records]
+    def _take_records(self) -> list[QueuedAbsence]:
+        taken = [QueuedAbsence(record) for record in self._records]
         self._records.clear()
         return taken
 
-    def _forget(self, problem: str) -> None:
-        """No records are kept in this life; the log is as it should be."""
-        if self._remembers:
-            self._remembers = False
-            log.warn("records of past absences cannot be kept: {problem}", problem=problem)
+    def _disable_absence_history(self, problem: str) -> None:
+        """Stop saving absence records for the rest of this incarnation. The log is not affected."""
+        if self._saves_absences:
+            self._saves_absences = False
+            log.warn("cannot save the absence history: {problem}", problem=problem)
 
-    def _answer(self, answers: Sequence[Answer]) -> None:
-        for answer in answers:
-            # Looked at each time: an answer may have consequences that make the store fail.
-            if self._silent:
+    def _complete(self, callbacks: Sequence[Completion]) -> None:
+        for callback in callbacks:
+            # Check before each callback, because the previous one may have made the store fail.
+            if self._failed:
                 return
-            self._waiting -= 1
-            answer()
+            self._outstanding -= 1
+            callback()
 
-    def _tell(self, answers: Sequence[Answer]) -> None:
-        """The same for what was not asked of this queue."""
-        for answer in answers:
-            if not self._silent:
-                answer()
+    def _notify(self, callbacks: Sequence[Completion]) -> None:
+        """Run callbacks of operations that do not count towards OPERATIONS_MAX, unless the store has failed."""
+        for callback in callbacks:
+            if not self._failed:
+                callback()
 
     def _fail(self, error: Exception) -> None:
-        if not self._silent:
-            self._fall_silent()
+        if not self._failed:
+            self._mark_failed()
             self._on_failure(error)
 
-    def _refuse(self, error: LocalProtocolError) -> None:
-        self._fall_silent()
-        # Not at once: the caller is in the middle of a step.
+    def _reject(self, error: LocalProtocolError) -> None:
+        self._mark_failed()
+        # Report the failure at the end of the turn, because the caller is in the middle of a step.
         self._turn.at_end(partial(self._on_failure, error))
 
-    def _fall_silent(self) -> None:
-        self._taking = False
-        self._silent = True
-        self._asked.clear()
+    def _mark_failed(self) -> None:
+        self._accepting = False
+        self._failed = True
+        self._queued.clear()
         self._records.clear()
 
     def _stopped(self) -> None:

@@ -1,12 +1,12 @@
-"""Copies the write-ahead log into the database while transactions go on.
+"""Checkpoint SQLite's write-ahead log (WAL) in the background, while transactions continue.
 
-SQLite writes nothing through a connection that makes a checkpoint, but through others it may.  So the copying is done
-by a thread and a connection of their own, a little at a time.  That never comes to the end of a write-ahead log that
-grows meanwhile.  Now and then the writer copies the last few pages itself, between two transactions; then the
-write-ahead log is used anew from its beginning.
+A connection cannot write while it runs a checkpoint, but other connections can. A dedicated thread with its own
+connection therefore copies the WAL into the database in small steps. That thread never reaches the end of a growing
+WAL, so from time to time the writer copies the last few pages itself, between two transactions. SQLite then reuses the
+WAL from its start.
 
-SQLite makes the database durable only then.  So the thread does it after each copy: otherwise megabytes would gather,
-for which the writer, and whoever shares its disk, would have to wait.
+SQLite syncs the database file only at that point. The thread therefore syncs it after each copy; otherwise megabytes of
+dirty pages would accumulate, and delay the writer and every other user of the disk.
 """
 
 from __future__ import annotations
@@ -21,11 +21,12 @@ import apsw
 
 from txvbcast.runtime.threads import start_thread
 
-#: After about this many further pages in the write-ahead log they are copied.
+#: The approximate number of new WAL pages that triggers a background checkpoint.
 COPIED_PAGES = 64
-#: After about this many pages the writer copies the end of it, with two syncs of the disk for which commits wait.
+#: The approximate number of WAL pages after which the writer finishes the checkpoint, with two syncs that delay
+#: commits.
 LOG_PAGES = 1024
-#: So many nodes of a cluster, which write the same, do that at different times.
+#: All nodes write the same data, so their checkpoints are staggered over this many phases.
 _PHASES = 4
 
 _STATEMENT = "PRAGMA wal_checkpoint(PASSIVE)"
@@ -33,18 +34,18 @@ _STATEMENT = "PRAGMA wal_checkpoint(PASSIVE)"
 
 class _State(enum.Enum):
     IDLE = "idle"
-    COPYING = "copying"  # the thread is at it
-    COPIED = "copied"  # but for what has been written meanwhile
+    COPYING = "copying"  # the thread is running a checkpoint
+    COPIED = "copied"  # except for the pages written in the meantime
 
 
 class Checkpoints:
-    """Used by the thread that writes, and by no other.
+    """Schedules the WAL checkpoints of one database. Only the writer thread may use this object.
 
-    :ivar pages: about how many were written since a copy was begun.
-    :param connection: to the database, for this alone.
-    :param descriptor: of the database file.
-    :param node_id: nodes with ids side by side begin at different times.
-    :param fail: told, in another thread, of a copy that has failed: the disk is not to be trusted from then on.
+    :ivar pages: the approximate number of pages written since the last checkpoint began.
+    :param connection: a database connection that is used only for checkpoints.
+    :param descriptor: a file descriptor of the database file.
+    :param node_id: selects the phase, so that nodes with adjacent IDs checkpoint at different times.
+    :param fail: called in the checkpoint thread if a checkpoint fails. The disk must not be trusted after that.
     """
 
     def __init__(
@@ -56,12 +57,12 @@ class Checkpoints:
         self._descriptor = descriptor
         self._fail = fail
         self._state = _State.IDLE
-        self._wanted: queue.SimpleQueue[bool] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-checkpoints", daemon=True)
         start_thread(self._thread)
 
-    def go_on(self, writing: apsw.Connection) -> None:
-        """Have pages copied, or copy the last ones, if it is time; between two transactions of ``writing``.
+    def run_if_due(self, writing: apsw.Connection) -> None:
+        """Start a background checkpoint, or finish one on ``writing``, if that is due. Call this between transactions.
 
         :raises apsw.Error: the end of the write-ahead log could not be copied.
         """
@@ -74,15 +75,15 @@ class Checkpoints:
             self._log_pages += self.pages
             self.pages = 0
             self._state = _State.COPYING
-            self._wanted.put(True)
+            self._requests.put(True)
 
     def stop(self) -> None:
-        """Wait for a copy under way, and begin no other."""
-        self._wanted.put(False)
+        """Wait for a checkpoint in progress, and stop the thread."""
+        self._requests.put(False)
         self._thread.join()
 
     def _run(self) -> None:
-        while self._wanted.get():
+        while self._requests.get():
             try:
                 self._connection.execute(_STATEMENT)
                 os.fdatasync(self._descriptor)

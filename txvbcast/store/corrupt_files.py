@@ -18,7 +18,7 @@ import attrs
 
 from txvbcast.errors import StoreError
 from txvbcast.store import progress, segments, snapshot_files
-from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, refusals
+from txvbcast.store.database import DATABASE_NAME, UNFINISHED_NAME, store_errors
 from txvbcast.store.directory import DirectoryLock, make_directory, sync_directory, sync_file
 from txvbcast.store.quarantine import QUARANTINE_NAME
 
@@ -65,7 +65,7 @@ class SetAside:
         return cls(path, reason, size)
 
     def to_json(self) -> dict[str, object]:
-        """Return its entry in the status document."""
+        """Return this folder as a JSON object for the node's status."""
         return {"path": str(self.path), "reason": self.reason, "size_bytes": self.size_bytes}
 
 
@@ -105,11 +105,11 @@ def check_repairable(data_dir: Path) -> None:
 def set_aside(data_dir: Path, reason: str) -> SetAside:
     """Durably move the store's files to a new folder.  The caller holds the directory's lock.
 
-    :raises StoreError: they cannot be moved; :func:`finish_interrupted` continues from there.
+    :raises StoreError: the files cannot be moved; :func:`finish_interrupted` continues from there.
     """
     folder = data_dir / DIRECTORY_NAME / INCOMPLETE_NAME
     make_directory(folder)
-    with refusals(folder):
+    with store_errors(folder):
         (folder / REASON_NAME).touch(mode=0o600)
         (folder / REASON_NAME).write_text(f"{reason}\n", "utf-8", "backslashreplace")
         sync_file(folder / REASON_NAME)
@@ -125,9 +125,9 @@ def finish_interrupted(data_dir: Path) -> SetAside | None:
     folder = data_dir / DIRECTORY_NAME / INCOMPLETE_NAME
     if not os.path.isdir(folder):
         return None
-    with contextlib.ExitStack() as at_end, refusals(folder):
+    with contextlib.ExitStack() as at_end, store_errors(folder):
         at_end.callback(DirectoryLock.take(data_dir).release)
-        # A database that is still here has not been given up; it may even be a new one, made by an earlier version.
+        # A database that is still here was not set aside; it may even be a new one, created by an earlier version.
         if not os.path.lexists(data_dir / DATABASE_NAME):
             _move(data_dir, folder)
         elif set(os.listdir(folder)) <= {REASON_NAME}:

@@ -3,7 +3,7 @@
 :mod:`txvbcast.store.database_open` opens and checks it, and :mod:`txvbcast.store.disk_identity` manages its disk ID.
 
 Nothing here depends on threads or a reactor.  Every function that takes a connection may raise :class:`apsw.Error`;
-:func:`refusals` converts it to a :class:`~txvbcast.errors.StoreError`.
+:func:`store_errors` converts it to a :class:`~txvbcast.errors.StoreError`.
 
 SQLite is the copy that apsw bundles.  Python's ``sqlite3`` module must never open a store as well: when one of two
 libraries in a process closes a file, the kernel drops the other's locks on it.
@@ -26,7 +26,7 @@ from zlib_ng.zlib_ng import crc32
 from txvbcast.core.effects import Persist
 from txvbcast.errors import CorruptStore, DiskFull, StoreError
 from txvbcast.store import absence_history, segments
-from txvbcast.store.directory import START_ANEW, OpenFiles, sync_directory
+from txvbcast.store.directory import REPAIR_HINT, OpenFiles, sync_directory
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import (
@@ -80,13 +80,13 @@ HEADER_BYTES = 100
 #: The remedy, by the second word of SQLite's name for the error.
 _ADVICE = {
     "NOTADB": "move it away, or set another data_dir",
-    "CORRUPT": START_ANEW,
-    "FULL": "make room on that disk and start again",
-    "BUSY": "end the other program that uses it and start again",
-    "CANTOPEN": "give this user the right to read and write it and its directory",
-    "READONLY": "give this user the right to read and write it and its directory",
+    "CORRUPT": REPAIR_HINT,
+    "FULL": "free space on that disk and restart",
+    "BUSY": "stop the other process that is using it and restart",
+    "CANTOPEN": "give this user permission to read and write it and its directory",
+    "READONLY": "give this user permission to read and write it and its directory",
 }
-_ADVICE_OTHERWISE = "look after that disk, then start again"
+_ADVICE_OTHERWISE = "check that disk, then restart"
 _ERROR_CLASSES = {"FULL": DiskFull, "CORRUPT": CorruptStore, "NOTADB": CorruptStore}
 #: The equivalent word for each errno.
 _KINDS = {errno.ENOSPC: "FULL", errno.ENOENT: "CORRUPT", errno.EACCES: "CANTOPEN", errno.EPERM: "CANTOPEN"}
@@ -141,15 +141,15 @@ def explain(path: Path, error: apsw.Error | OSError) -> StoreError:
     """Convert an error of the database at ``path`` to a StoreError that includes a remedy."""
     if isinstance(error, OSError):
         path = Path(error.filename or path)
-        said, kind = error.strerror, _KINDS.get(error.errno or 0, "")
+        message, kind = error.strerror, _KINDS.get(error.errno or 0, "")
     else:
         name = name_of(error)
-        said, kind = f"{error} ({name})", name.removeprefix("SQLITE_").partition("_")[0]
-    return _ERROR_CLASSES.get(kind, StoreError)(f"{path}: {said}; {_ADVICE.get(kind, _ADVICE_OTHERWISE)}")
+        message, kind = f"{error} ({name})", name.removeprefix("SQLITE_").partition("_")[0]
+    return _ERROR_CLASSES.get(kind, StoreError)(f"{path}: {message}; {_ADVICE.get(kind, _ADVICE_OTHERWISE)}")
 
 
 @contextlib.contextmanager
-def refusals(path: Path) -> Iterator[None]:
+def store_errors(path: Path) -> Iterator[None]:
     """Convert SQLite and OS errors in the block to a :class:`~txvbcast.errors.StoreError` that names ``path``."""
     try:
         yield
@@ -159,12 +159,12 @@ def refusals(path: Path) -> Iterator[None]:
 
 @contextlib.contextmanager
 def corruption_errors(path: Path) -> Iterator[None]:
-    """Like :func:`refusals`, for reads of a database that has not been checked: a rejected query means corruption."""
-    with refusals(path):
+    """Like :func:`store_errors`, for reads of an unchecked database, where a rejected query means corruption."""
+    with store_errors(path):
         try:
             yield
         except (UnicodeDecodeError, apsw.SQLError) as error:
-            raise CorruptStore(f"{path}: its header or schema is corrupt: {error}; {START_ANEW}") from error
+            raise CorruptStore(f"{path}: its header or schema is corrupt: {error}; {REPAIR_HINT}") from error
 
 
 def connect(path: Path, mode: str) -> apsw.Connection:
@@ -182,9 +182,9 @@ def connect(path: Path, mode: str) -> apsw.Connection:
 def rewriting(path: Path) -> Iterator[apsw.Connection]:
     """Open the database of a stopped node for changes, which are durable after the block.
 
-    :raises StoreError: it cannot be written.
+    :raises StoreError: the database cannot be written.
     """
-    with refusals(path), contextlib.closing(connect(path, "rw")) as connection:
+    with store_errors(path), contextlib.closing(connect(path, "rw")) as connection:
         set_durable(connection, path)
         yield connection
         sync_directory(path.parent)
@@ -204,30 +204,30 @@ def with_end(meta: Meta, path: Path, find: Callable[[Path, segments.Segment], se
     named = list(segments.named(meta.segments))
     if not named or named[-1].last is not None:
         return meta
-    head = find(path.parent, named[-1])
-    named[-1] = attrs.evolve(named[-1], last=head.seq)
-    return attrs.evolve(meta, segments=segments.text_of(named), committed=max(meta.committed, head.committed))
+    header = find(path.parent, named[-1])
+    named[-1] = attrs.evolve(named[-1], last=header.seq)
+    return attrs.evolve(meta, segments=segments.text_of(named), committed=max(meta.committed, header.committed))
 
 
-def at_one_moment(connection: apsw.Connection, path: Path, look: Callable[[Meta], T]) -> T:
-    """Call ``look`` on a consistent view of the database and its segments; retry if a node deletes one meanwhile."""
+def read_consistently(connection: apsw.Connection, path: Path, read: Callable[[Meta], T]) -> T:
+    """Call ``read`` on a consistent view of the database and its segments; retry if a segment is deleted meanwhile."""
     while True:
         with connection:
             meta = read_meta(connection, path)
             try:
-                return look(meta)
+                return read(meta)
             except (FileNotFoundError, StoreError) as error:
                 problem = error
         if read_meta(connection, path).segments == meta.segments:
             raise problem
 
 
-def open_beside(path: Path) -> apsw.Connection:
+def open_additional(path: Path) -> apsw.Connection:
     """Open another connection to a database that is already open for writing.
 
-    :raises StoreError: it cannot be opened.
+    :raises StoreError: the database cannot be opened.
     """
-    with refusals(path):
+    with store_errors(path):
         connection = connect(path, "rw")
         _sync_all(connection)
     return connection
@@ -238,23 +238,23 @@ def files_of(path: Path) -> OpenFiles:
 
     :raises StoreError: one of them is missing.
     """
-    with refusals(path):
+    with store_errors(path):
         return OpenFiles(path.with_name(path.name + end) for end in ("", "-wal", "-shm"))
 
 
 def open_file(path: Path) -> int:
     """Return a file descriptor with which to sync the database file at ``path``.
 
-    :raises StoreError: it cannot be opened.
+    :raises StoreError: the file cannot be opened.
     """
-    with refusals(path):
+    with store_errors(path):
         return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
 
 
 def read_meta(connection: apsw.Connection, path: Path) -> Meta:
     """Read the ``meta`` table.
 
-    :raises StoreError: its format is too new, or a row is missing or corrupt.
+    :raises StoreError: the database format is too new, or a row is missing or corrupt.
     """
     values = _read_values(connection, path)
     return Meta(**{field.name: values[field.name] for field in attrs.fields(Meta) if field.name in values})
@@ -265,23 +265,23 @@ def _read_values(connection: apsw.Connection, path: Path) -> dict[str, Any]:
     try:
         rows: list[Any] = connection.execute("SELECT key, value, crc FROM meta").fetchall()
     except UnicodeDecodeError as error:
-        raise CorruptStore(f"{path}: a text in its table meta was damaged: {error}; {START_ANEW}") from error
+        raise CorruptStore(f"{path}: a string in table meta is corrupt: {error}; {REPAIR_HINT}") from error
     for key, value, crc in rows:
         if crc != _meta_crc(key, value):
-            raise CorruptStore(f"{path}: the value of {key} was damaged; {START_ANEW}")
+            raise CorruptStore(f"{path}: the value of {key} is corrupt; {REPAIR_HINT}")
         values[key] = value
     if values.get("format", FORMAT) > FORMAT:
         raise StoreError(
-            f"{path} has format {values['format']}, this program reads up to {FORMAT}; "
-            "use the newer program, or set another data_dir"
+            f"{path} has format {values['format']}, but this version supports formats up to {FORMAT}; "
+            "use a newer version, or set another data_dir"
         )
     fields = attrs.fields(Meta)
     missing = [field.name for field in fields if field.default is attrs.NOTHING and field.name not in values]
     if missing:
-        raise CorruptStore(f"{path}: the value of {', '.join(missing)} is missing; {START_ANEW}")
+        raise CorruptStore(f"{path}: the value of {', '.join(missing)} is missing; {REPAIR_HINT}")
     checksum = values.pop(_CHECKSUM_KEY, None)
     if values["format"] >= FORMAT_WITH_INTEGRITY_CHECKS and checksum != _table_checksum(values):
-        raise CorruptStore(f"{path}: a row of table meta is missing or outdated; {START_ANEW}")
+        raise CorruptStore(f"{path}: a row of table meta is missing or outdated; {REPAIR_HINT}")
     return values
 
 
@@ -382,7 +382,7 @@ def needed_format(write: Persist) -> int:
     return FORMAT_WITH_MEMBERS if any(entry.members is not UNSET for entry in write.entries) else 1
 
 
-def drop_some(connection: apsw.Connection, upto: int, count: int) -> None:
+def delete_oldest(connection: apsw.Connection, upto: int, count: int) -> None:
     """Delete the first ``count`` rows of the log up to ``upto``, within the open transaction."""
     oldest = "SELECT seq FROM log WHERE seq <= ? ORDER BY seq LIMIT ?"
     connection.execute(f"DELETE FROM log WHERE seq IN ({oldest})", (upto, count))
@@ -403,13 +403,15 @@ def set_durable(connection: apsw.Connection, path: Path) -> None:
     """
     journal_mode = connection.execute("PRAGMA journal_mode = WAL").get
     if journal_mode != "wal":
-        raise StoreError(f"{path}: this file system cannot share memory, which the store needs; set another data_dir")
+        raise StoreError(
+            f"{path}: this file system does not support the shared memory that SQLite needs; set another data_dir"
+        )
     _sync_all(connection)
     # The previous incarnation may have ended with a failed fsync, leaving the end of the write-ahead log readable but
     # only in the page cache.  Checkpoint and truncate it, so that no later write depends on that data.
     busy, _, _ = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").get
     if busy:
-        raise StoreError(f"{path}: another program uses it; end that program and start again")
+        raise StoreError(f"{path}: another process is using it; stop that process and restart")
 
 
 def _sync_all(connection: apsw.Connection) -> None:

@@ -14,7 +14,7 @@ from txvbcast.core.inputs import StoredState
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.store import absence_history, database, disk_identity, segments
 from txvbcast.store.database import DATABASE_NAME, HEADER_BYTES, PAGE_BYTES, UNFINISHED_NAME, Meta
-from txvbcast.store.directory import START_ANEW, signs_of, sync_directory
+from txvbcast.store.directory import REPAIR_HINT, file_fingerprint, sync_directory
 from txvbcast.store.progress import FILE_NAME as PROGRESS_NAME
 from txvbcast.wire.messages import (
     U64_MAX,
@@ -29,15 +29,15 @@ def open_for_writing(
     This overwrites the evidence of corruption, so :func:`txvbcast.store.verify.check_store` must have passed.
 
     :param machine: the fingerprint of this machine.
-    :raises StoreError: it cannot be written.
+    :raises StoreError: the database cannot be written.
     """
     path = directory / DATABASE_NAME
-    with database.refusals(path), contextlib.ExitStack() as undo:
-        refuse_incomplete(path)  # a new database would hide the loss
+    with database.store_errors(path), contextlib.ExitStack() as undo:
+        reject_incomplete(path)  # a new database would hide the loss
         _make_private(path)
         connection = database.connect(path, "rw")
         undo.callback(connection.close)
-        file = signs_of(path)
+        file = file_fingerprint(path)
         is_new = not has_tables(connection, path)
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")  # has no effect on an existing database
         database.set_durable(connection, path)
@@ -86,77 +86,77 @@ def _begin_incarnation(
 def open_for_reading(directory: Path) -> tuple[apsw.Connection, Path]:
     """Open the database of a running or stopped node read-only, and check that it is a txvbcast database.
 
-    :raises StoreError: it does not exist, or cannot be read.
+    :raises StoreError: the database does not exist, or cannot be read.
     """
     path = directory / DATABASE_NAME
     with database.corruption_errors(path), contextlib.ExitStack() as undo:
-        refuse_incomplete(path)
+        reject_incomplete(path)
         if not path.exists():
             raise StoreError(
-                f"{path} is not there: no node has used {directory} as its data_dir; look that up in its configuration"
+                f"{path} does not exist: no node has used {directory}; check data_dir in the node's configuration"
             )
         connection = database.connect(path, "ro")
         undo.callback(connection.close)
         if not has_tables(connection, path):
-            raise StoreError(f"{path} is empty: the node that made it has not got further; start that node")
+            raise StoreError(f"{path} is empty: its node stopped before initializing it; start that node")
         database.read_meta(connection, path)
         undo.pop_all()
     return connection, path
 
 
-def facts(data_dir: Path) -> tuple[Meta, int]:
+def read_summary(data_dir: Path) -> tuple[Meta, int]:
     """Return the ``meta`` table and the last seq of a running or stopped node's store.
 
     :raises StoreError: there is no store, or it cannot be read.
     """
 
-    def look(meta: Meta) -> tuple[Meta, int]:
+    def read(meta: Meta) -> tuple[Meta, int]:
         meta = database.with_end(meta, path, segments.last_record)
         return meta, database.last_seq(connection, meta)
 
     connection, path = open_for_reading(data_dir)
-    with contextlib.closing(connection), database.refusals(path):
-        return database.at_one_moment(connection, path, look)
+    with contextlib.closing(connection), database.store_errors(path):
+        return database.read_consistently(connection, path, read)
 
 
-def refuse_incomplete(path: Path) -> None:
+def reject_incomplete(path: Path) -> None:
     """Check that the database file at ``path`` exists, or that the directory is new.  Call this before connecting.
 
     :raises StoreError: a restore was interrupted.
     :raises CorruptStore: the database file was lost.
     """
     if not path.exists() and path.with_name(UNFINISHED_NAME).exists():
-        raise StoreError(f"{path.parent} is not complete: 'vbcast restore' was interrupted; run it again")
+        raise StoreError(f"{path.parent} is incomplete: 'vbcast restore' was interrupted; run it again")
     if path.exists() and path.stat().st_size >= HEADER_BYTES:
         return
     # SQLite would treat the database as new and discard the write-ahead log, even when opening it read-only.
     wal = path.with_name(f"{path.name}-wal")
     if wal.exists() and wal.stat().st_size > 0:
-        raise CorruptStore(f"{path} is missing or empty, but {wal} is there: the log was lost; {START_ANEW}")
-    _refuse_orphans(path, "is missing or empty")
+        raise CorruptStore(f"{path} is missing or empty, but {wal} exists: the log was lost; {REPAIR_HINT}")
+    _reject_orphans(path, "is missing or empty")
 
 
-def _refuse_orphans(path: Path, problem: str) -> None:
+def _reject_orphans(path: Path, problem: str) -> None:
     for other in (path.with_name(segments.DIRECTORY_NAME), path.with_name(PROGRESS_NAME)):
         if other.exists():
-            raise CorruptStore(f"{path} {problem}, but {other} is there: the log was lost; {START_ANEW}")
+            raise CorruptStore(f"{path} {problem}, but {other} exists: the log was lost; {REPAIR_HINT}")
 
 
 def has_tables(connection: apsw.Connection, path: Path) -> bool:
     """Return whether the database has its tables; False means that it is new.
 
-    :raises StoreError: it belongs to another program, or has lost its tables.
+    :raises StoreError: the database belongs to another program, or has lost its tables.
     """
     names = {name for (name,) in connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'")}
     if {"meta", "log"} <= names:
         return True
-    _refuse_orphans(path, "lacks its tables")
+    _reject_orphans(path, "lacks its tables")
     if names:
         raise StoreError(f"{path} is the database of another program; move it away, or set another data_dir")
     return False
 
 
-def refuse_foreign(path: Path, meta: Meta, node_id: int, cluster_id: str) -> None:
+def reject_foreign(path: Path, meta: Meta, node_id: int, cluster_id: str) -> None:
     """Raise StoreError if the database belongs to another node or cluster."""
     for name, found, wanted in (("cluster", meta.cluster_id, cluster_id), ("node", meta.node_id, node_id)):
         if found != wanted:

@@ -1,6 +1,7 @@
-"""Deletes files a little at a time, on a thread of its own.
+"""Delete files gradually, in a dedicated thread.
 
-A file system that tells its disk what has become free (``discard``) keeps it busy for that long, and commits wait.
+A file system that is mounted with ``discard`` reports freed blocks to the disk. Freeing a large file at once would keep
+the disk busy and delay commits.
 """
 
 from __future__ import annotations
@@ -15,17 +16,17 @@ from typing import Final
 
 from txvbcast.runtime.threads import start_thread
 
-#: So much is freed at a time, and then the disk is everybody else's for so long.
+#: The number of bytes freed per step, and the pause between steps.
 CHUNK_BYTES: Final = 1 << 20
 PAUSE_S: Final = 0.008
-#: So many files may wait; further ones go at once.
+#: The maximum number of queued files. Further files are deleted in one step.
 WAITING_MAX: Final = 16
 
 
 class Deleter:
-    """For any thread.
+    """Deletes files and frees their space gradually. Any thread may use this object.
 
-    :param fail: told, in another thread, of an error of the disk.
+    :param fail: called in the deleter's thread with a disk error.
     """
 
     def __init__(self, fail: Callable[[Exception], object]) -> None:
@@ -36,18 +37,18 @@ class Deleter:
         start_thread(self._thread)
 
     def delete(self, path: Path) -> None:
-        """Its name is gone at once, its space soon, or with this process.
+        """Unlink ``path`` now, and free its space gradually, or at the latest when the process exits.
 
-        :raises OSError: it cannot be deleted.
+        :raises OSError: the file cannot be deleted.
         """
         with contextlib.ExitStack() as afterwards:
             if self._waiting.qsize() < WAITING_MAX:
-                with contextlib.suppress(OSError):  # then all of it goes with its name
+                with contextlib.suppress(OSError):  # unlinking then frees all of the space at once
                     afterwards.callback(self._waiting.put, os.open(path, os.O_WRONLY | os.O_NOFOLLOW))
             path.unlink(missing_ok=True)
 
     def stop(self) -> None:
-        """Free all that is left."""
+        """Free the remaining space at once, and stop the thread."""
         self._stopping.set()
         self._waiting.put(None)
         self._thread.join()
@@ -63,16 +64,16 @@ class Deleter:
 
     def _shorten(self, descriptor: int) -> None:
         found = os.fstat(descriptor)
-        size = 0 if found.st_nlink else found.st_size  # under another name it is somebody else's, too
+        size = 0 if found.st_nlink else found.st_size  # do not truncate a file that has another hard link
         while size > CHUNK_BYTES and not self._stopping.wait(PAUSE_S):
             size -= CHUNK_BYTES
             os.ftruncate(descriptor, size)
 
 
-def others(directory: Path, names: Collection[str]) -> list[Path]:
-    """All files in ``directory`` but these.
+def files_except(directory: Path, names: Collection[str]) -> list[Path]:
+    """Return the files in ``directory`` whose names are not in ``names``.
 
-    :raises OSError: it cannot be read.
+    :raises OSError: the directory cannot be read.
     """
     found = os.listdir(directory) if directory.is_dir() else ()
     return [directory / name for name in sorted(set(found).difference(names))]

@@ -1,7 +1,7 @@
-"""Files that are written in whole blocks, past the kernel's cache where their file system allows that.
+"""Write files in whole blocks, bypassing the page cache where the file system allows it.
 
-What goes past the cache must begin and end with a block, in the file and in memory: see O_DIRECT in open(2).
-Everything here may raise :class:`OSError`.
+Direct I/O must be block-aligned, both in the file and in memory: see O_DIRECT in open(2). Everything here may raise
+:class:`OSError`.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from pathlib import Path
 from typing import Final
 
 BLOCK_BYTES: Final = 4096
-#: So much is written at a time, at most.
+#: The maximum size of one append.
 BUFFER_BYTES: Final = 4 << 20
-#: A write that makes its file longer costs the file system further ones.  So small writes put zeros behind themselves,
-#: which the next ones replace: as many as the file has bytes, up to AHEAD_BYTES.
+#: A write that extends a file costs extra metadata writes. Writes of up to SMALL_BYTES therefore preallocate zeros,
+#: which later writes overwrite: as many as the file has bytes, up to AHEAD_BYTES.
 SMALL_BYTES: Final = 64 << 10
 AHEAD_BYTES: Final = 256 << 10
-#: So much is written at a time to a file for which no commit waits.
+#: The size of each write to a file that no commit waits for.
 CHUNK_BYTES: Final = 256 << 10
-#: So much is read at a time, at least.
+#: The minimum size of a read.
 READ_BYTES: Final = 32 << 10
 
 
-def _pass_cache(descriptor: int) -> None:
-    with contextlib.suppress(OSError):  # this file system has no way past the cache
+def _bypass_cache(descriptor: int) -> None:
+    with contextlib.suppress(OSError):  # this file system does not support direct I/O
         if BLOCK_BYTES % os.fstat(descriptor).st_blksize == 0:
             fcntl.fcntl(descriptor, fcntl.F_SETFL, fcntl.fcntl(descriptor, fcntl.F_GETFL) | getattr(os, "O_DIRECT", 0))
 
@@ -40,25 +40,27 @@ def write_fully(descriptor: int, data: memoryview, offset: int) -> None:
 
 
 class Writer:
-    """Writes anywhere in files; only whole blocks go past the cache."""
+    """Writes at any offset of a file. Only block-aligned writes bypass the page cache."""
 
     def __init__(self) -> None:
         self._buffer = memoryview(mmap.mmap(-1, CHUNK_BYTES))
 
     def write(self, descriptor: int, data: bytes | bytearray, offset: int) -> None:
-        """Write to a file that is opened for this alone."""
+        """Write ``data`` at ``offset``. The descriptor may be switched to O_DIRECT, so use it for nothing else."""
         if offset % BLOCK_BYTES == len(data) % BLOCK_BYTES == 0:
-            _pass_cache(descriptor)
+            _bypass_cache(descriptor)
         for begin in range(0, len(data), CHUNK_BYTES):
-            piece = memoryview(data)[begin : begin + CHUNK_BYTES]
-            self._buffer[: len(piece)] = piece
-            write_fully(descriptor, self._buffer[: len(piece)], offset + begin)
+            chunk = memoryview(data)[begin : begin + CHUNK_BYTES]
+            self._buffer[: len(chunk)] = chunk
+            write_fully(descriptor, self._buffer[: len(chunk)], offset + begin)
 
 
 class Appender:
-    """Writes a file from its beginning, over what it holds; the last block is written again with what is added to it.
+    """Writes a file sequentially from its start, overwriting any old contents.
 
-    :ivar size: how much was added.
+    Each append rewrites the last, partial block.
+
+    :ivar size: the number of bytes appended so far.
     """
 
     def __init__(self, path: Path) -> None:
@@ -66,7 +68,7 @@ class Appender:
         self._path = path
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES + AHEAD_BYTES))  # begins with the last block
         self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC, 0o600)
-        _pass_cache(self._descriptor)
+        _bypass_cache(self._descriptor)
         found = os.fstat(self._descriptor)
         self._file_bytes = min(found.st_size, found.st_blocks * 512)  # a hole costs as much to fill as a new block
 
@@ -81,12 +83,12 @@ class Appender:
             raise
 
     def append(self, data: bytes) -> None:
-        """Add ``data``, durably."""
+        """Durably append ``data``."""
         rest = memoryview(data)
         while rest:
-            room = BUFFER_BYTES - self.size % BLOCK_BYTES
-            self._append(rest[:room])
-            rest = rest[room:]
+            available = BUFFER_BYTES - self.size % BLOCK_BYTES
+            self._append(rest[:available])
+            rest = rest[available:]
 
     def _append(self, data: memoryview) -> None:
         buffer, begun = self._buffer, self.size % BLOCK_BYTES
@@ -110,14 +112,14 @@ class Appender:
             raise
 
     def close(self) -> None:
-        """Nothing more is added."""
+        """Close the file."""
         os.close(self._descriptor)
 
 
 class FileWindow:
-    """Reads a file, to which somebody may be adding.
+    """A buffered reader of a file to which another thread or process may be appending.
 
-    :ivar size: of the file when it was opened.
+    :ivar size: the size of the file when it was opened.
     """
 
     def __init__(self, path: Path) -> None:
@@ -127,22 +129,22 @@ class FileWindow:
         self._offset, self._data = 0, b""
 
     def read(self, offset: int, count: int) -> bytes:
-        """Fewer where the file ends."""
+        """Return ``count`` bytes from ``offset``, or fewer at the end of the file."""
         if not self._offset <= offset <= self._offset + len(self._data) - count:
             self._move(offset, count)
         begin = offset - self._offset
         return self._data[begin : begin + count]
 
     def find(self, wanted: bytes, begin: int, end: int) -> int:
-        """Where ``wanted`` begins for the first time from ``begin`` to before ``end``; -1: nowhere."""
+        """Return the first offset in ``[begin, end)`` at which ``wanted`` starts, or -1 if there is none."""
         for offset in range(begin, end, READ_BYTES):
             found = self.read(offset, min(READ_BYTES, end - offset) + len(wanted) - 1).find(wanted)
             if found >= 0:
                 return offset + found
         return -1
 
-    def forget(self, offset: int) -> None:
-        """From there on the disk is asked again: the kernel's cache may have missed a write."""
+    def invalidate(self, offset: int) -> None:
+        """Drop cached data from ``offset`` on, because the page cache may have missed a direct write."""
         self._data = b""
         if hasattr(os, "posix_fadvise"):
             os.posix_fadvise(self._descriptor, offset - offset % mmap.PAGESIZE, 0, os.POSIX_FADV_DONTNEED)
@@ -155,5 +157,5 @@ class FileWindow:
             raise
 
     def close(self) -> None:
-        """Nothing more is read."""
+        """Close the file."""
         os.close(self._descriptor)

@@ -1,4 +1,4 @@
-"""The data directory of a node: made so that it lasts, held by one process at a time, and told from its copies."""
+"""A node's data directory: create it durably, lock it, and detect that it is a copy."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ LOCK_NAME = "lock"
 #: Longer than any process id in decimal.
 _PID_BYTES_MAX = 32
 
-#: What to do about data that were damaged.
-START_ANEW = (
-    "move the data directory away, then the node gets everything anew from the others; "
+#: The remedy that is appended to every corruption error.
+REPAIR_HINT = (
+    "move the data directory away, so that the node recovers from the other members; "
     "or restore a backup and run 'vbcast new-disk' on it"
 )
 _AFTER_LOSS = (
-    "put the whole data directory back as it was and start the node again; if it is lost, move away what is left of it "
-    "and start the node: it gets everything from the others"
+    "restore the whole data directory as it was and restart the node; if the directory is lost, move what is left "
+    "of it away and start the node, which then recovers from the other members"
 )
 
-#: FS_IOC_GETVERSION of Linux.
+#: The Linux ioctl FS_IOC_GETVERSION.
 _GET_GENERATION = 0x80087601
 
 
 def sync_directory(directory: Path) -> None:
-    """Make the names in ``directory`` durable.
+    """Make the directory entries of ``directory`` durable.
 
-    :raises OSError: the disk did not take them.
+    :raises OSError: the sync failed.
     """
     _sync(directory, os.O_DIRECTORY)
 
 
 def sync_file(path: Path) -> None:
-    """Make what was written to the file at ``path`` durable.
+    """Make the contents of the file at ``path`` durable.
 
-    :raises OSError: the disk did not take it.
+    :raises OSError: the sync failed.
     """
     _sync(path, 0)
 
@@ -56,17 +56,17 @@ def _sync(path: Path, flags: int) -> None:
         os.close(descriptor)
 
 
-def _refusal(what: str, error: OSError) -> StoreError:
-    said = f"data_dir {what}: {error.strerror}: {error.filename}"
+def _directory_error(problem: str, error: OSError) -> StoreError:
+    message = f"data_dir {problem}: {error.strerror}: {error.filename}"
     if error.errno == errno.ENOSPC:
-        return DiskFull(f"{said}; make room on that disk and start again")
-    return StoreError(f"{said}; give this user the right to write there, or set another data_dir")
+        return DiskFull(f"{message}; free space on that disk and restart")
+    return StoreError(f"{message}; give this user permission to write there, or set another data_dir")
 
 
 def make_directory(directory: Path) -> None:
-    """Make ``directory`` and what is missing above it, durably and for this user only.
+    """Durably create ``directory`` and any missing parents, accessible only to this user.
 
-    :raises StoreError: something else has that name, or it cannot be made.
+    :raises StoreError: the path is not a directory, or cannot be created.
     """
     try:
         missing = [path for path in (directory, *directory.parents) if not path.exists()]
@@ -74,65 +74,67 @@ def make_directory(directory: Path) -> None:
             path.mkdir(mode=0o700, exist_ok=True)
             sync_directory(path.parent)
     except OSError as error:
-        raise _refusal(f"{directory} cannot be made", error) from error
+        raise _directory_error(f"{directory} cannot be created", error) from error
     if not directory.is_dir():
         raise StoreError(f"data_dir {directory} is not a directory; move that file away, or set another data_dir")
 
 
-def signs_of(path: Path) -> dict[str, str]:
-    """What tells the file at ``path`` from others: its inode and, as inodes are used again, which use of it this is.
+def file_fingerprint(path: Path) -> dict[str, str]:
+    """Return the fingerprint of a file: its inode number and, because inodes are reused, its inode generation.
 
-    Closing the file gives up every lock of this process on it: ask before SQLite has one.
+    Closing a file releases all of this process's locks on it, so call this before SQLite locks the file.
 
     :raises OSError: the file cannot be read.
     """
     descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
-        signs = {"inode": str(os.fstat(descriptor).st_ino)}
-        with contextlib.suppress(OSError):  # not every file system tells
+        fingerprint = {"inode": str(os.fstat(descriptor).st_ino)}
+        with contextlib.suppress(OSError):  # not every file system supports this
             generation = fcntl.ioctl(descriptor, _GET_GENERATION, bytes(8))
-            signs["inode generation"] = str(int.from_bytes(generation, sys.byteorder))
+            fingerprint["inode generation"] = str(int.from_bytes(generation, sys.byteorder))
     finally:
         os.close(descriptor)
-    return signs
+    return fingerprint
 
 
-def doubt_about(known: Mapping[str, str], file: Mapping[str, str], machine: Mapping[str, str]) -> str:
-    """Why a store may not be the one that has made its promises, as a sentence; empty if nothing says so.
+def untrusted_reason(known: Mapping[str, str], file: Mapping[str, str], machine: Mapping[str, str]) -> str:
+    """Return why this disk may not be the one that made the node's promises, or an empty string if it is trusted.
 
-    It is noticed when the database file was made anew since the last start (copied, unpacked, restored), and when it
-    is in another machine.  It is not noticed when an older state was written into the same file (``cp`` over it,
-    ``rsync --inplace``), or when a whole disk or machine was set back to a snapshot: then an operator has to run
+    This detects a database file that was recreated since the last start (copied, unpacked or restored), and a move to
+    another machine. It cannot detect older contents that were written into the same file (``cp`` over it, ``rsync
+    --inplace``), or a whole disk or machine that was rolled back to a VM snapshot. In those cases an operator must run
     ``vbcast new-disk``.
 
-    A restart, an upgrade, a reboot, another name for the directory and SQLite's VACUUM change nothing.  Where files
-    get new inodes at each mount (FAT, some file systems in user space) every reboot looks like a copy.
+    A restart, an upgrade, a reboot, renaming the directory and SQLite's VACUUM have no effect. On file systems that
+    assign new inodes at each mount (FAT, some FUSE file systems), every reboot looks like a copy.
 
-    :param known: the signs of the file and of the machine at the last start, or none.
+    :param known: the fingerprints of the file and the machine at the last start; empty at the first start.
+    :param file: the current fingerprint of the database file.
+    :param machine: the current fingerprint of the machine.
     """
     if changed := difference(known, file):
-        return f"the database file is another one than at the last start: its {changed}: it is a copy, or was restored"
+        return f"the database file was copied or restored since the last start: its {changed}"
     if changed := difference(known, machine):
-        return f"the machine is another one than at the last start: {changed}"
+        return f"the machine has changed since the last start: {changed}"
     return ""
 
 
 class OpenFiles:
-    """The files of an open database, by which it is noticed that somebody deletes, moves or replaces them.
+    """Detects that the files of an open database are deleted, moved or replaced.
 
-    The kernel lets a process go on with files that have no name any more; they are gone when it ends.
+    A process can keep writing to an unlinked file, but the data is lost when the process exits.
 
-    :param paths: of files that are there.
-    :raises OSError: one of them is not.
+    :param paths: the files to watch.
+    :raises OSError: one of the files does not exist.
     """
 
     def __init__(self, paths: Iterable[Path]) -> None:
         self._found = {path: os.stat(path) for path in paths}
 
     def lost(self) -> str:
-        """Which file is another one by now, or none, and what to do; empty if all are as they were.
+        """Return an error message if a file was deleted, moved or replaced, otherwise an empty string.
 
-        They are only looked at: to open and close one would give up every lock of this process on it.
+        This uses only stat(2), because closing a file would release all of this process's locks on it.
         """
         for path, found in self._found.items():
             try:
@@ -140,17 +142,17 @@ class OpenFiles:
             except (FileNotFoundError, NotADirectoryError):
                 return f"{path} was deleted or moved while the node was running; {_AFTER_LOSS}"
             except OSError:
-                continue  # whether the disk works is for those to say who use it
+                continue  # disk errors are reported by the code that reads and writes
             if not os.path.samestat(found, now):
                 return f"{path} was replaced while the node was running; {_AFTER_LOSS}"
         return ""
 
 
 class DirectoryLock:
-    """The right to be the only process that uses a data directory.
+    """An exclusive lock on a data directory.
 
-    The kernel lets go of it when the process ends, however it ends, so there are no stale
-    locks.  The lock file holds the process id of the last holder and stays.
+    The kernel releases the lock when the process exits for any reason, so there are no stale locks. The lock file is
+    never deleted, and contains the process ID of the last holder.
     """
 
     def __init__(self, descriptor: int) -> None:
@@ -158,9 +160,9 @@ class DirectoryLock:
 
     @classmethod
     def take(cls, directory: Path) -> DirectoryLock:
-        """Take the lock of ``directory``.
+        """Acquire the lock on ``directory``.
 
-        :raises StoreError: somebody holds it, or the lock file cannot be written.
+        :raises StoreError: the lock is already held, or the lock file cannot be written.
         """
         path = directory / LOCK_NAME
         with contextlib.ExitStack() as undo:
@@ -177,11 +179,11 @@ class DirectoryLock:
                     "stop that process, or set another data_dir"
                 ) from error
             except OSError as error:
-                error.filename = path  # to write to it does not name it
-                raise _refusal(f"{directory} cannot be used", error) from error
+                error.filename = path  # errors from a descriptor have no file name
+                raise _directory_error(f"{directory} cannot be used", error) from error
             undo.pop_all()
         return cls(descriptor)
 
     def release(self) -> None:
-        """Let the next process have it."""
+        """Release the lock."""
         os.close(self._descriptor)

@@ -11,7 +11,7 @@ import attrs
 
 from txvbcast.core.membership_table import renamed
 from txvbcast.store.database import FORMAT_WITH_MEMBERS, Meta, read_meta, replace_meta, rewriting
-from txvbcast.store.directory import doubt_about, signs_of
+from txvbcast.store.directory import file_fingerprint, untrusted_reason
 from txvbcast.wire.messages import (
     NEW_DISK,
 )
@@ -25,7 +25,7 @@ def identify(meta: Meta, file: Mapping[str, str], machine: Mapping[str, str]) ->
     :returns: the updated ``meta``, and why the disk is untrusted, or an empty string if it is trusted.
     """
     known = json.loads(meta.signs)
-    doubt = doubt_about(known, file, machine)
+    doubt = untrusted_reason(known, file, machine)
     if doubt:
         return _with_fresh_disk_id(meta, {**file, **machine}), doubt
     return attrs.evolve(_distinct_from_backups(meta), signs=json.dumps({**known, **file, **machine})), ""
@@ -35,10 +35,10 @@ def draw_disk_id(path: Path, machine: Mapping[str, str]) -> Meta:
     """Durably give the database at ``path`` a new disk ID.  Its log and its promises are kept.
 
     :param machine: the fingerprint of this machine.
-    :raises StoreError: it is corrupt, has a newer format, or cannot be written.
+    :raises StoreError: the database is corrupt, has a newer format, or cannot be written.
     """
     with rewriting(path) as connection:
-        meta = _with_fresh_disk_id(read_meta(connection, path), {**signs_of(path), **machine})
+        meta = _with_fresh_disk_id(read_meta(connection, path), {**file_fingerprint(path), **machine})
         replace_meta(connection, meta)
     return meta
 

@@ -1,8 +1,8 @@
-"""Watches the disk of a running node: whether it answers, what space is left, and whether the files are still there.
+"""Monitor a running node's disk for stalled writes, low free space and deleted files.
 
-A write that stands still raises no error.  Who waits for every member's disk waits on, and a master whose own disk does
-that cannot hand over, which takes a durable promise.  So the node announces its absence, as for any other change of its
-storage: nobody waits for it, and if it was master the others choose another.
+A stalled write raises no error. Commits that wait for every member's disk would wait indefinitely, and a master with a
+stalled disk cannot hand over, because that needs a durable promise. The node therefore announces an absence, as for any
+other storage change. The others stop waiting for it and, if it was the master, elect a new one.
 """
 
 from __future__ import annotations
@@ -23,38 +23,38 @@ from txvbcast.node.driver import Driver
 from txvbcast.runtime.clock import Clock, Timer
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store.corrupt_files import list_set_aside
-from txvbcast.store.space import Filling, Space
+from txvbcast.store.space import DiskUsage, Space
 
 log = Logger()
 
-#: Between two looks at the files and the space.
+#: The interval between checks of the files and the free space.
 POLL_INTERVAL_S = 1.0
-#: For so many heartbeat timeouts a node waits for its disk before it leaves.  People are told after one.
-LEAVES_AFTER_TIMEOUTS = 3
+#: A node announces an absence when a write has stalled for this many heartbeat timeouts. It logs a warning after one.
+ANNOUNCE_AFTER_TIMEOUTS = 3
 
 
 class MonitorReactor(Clock, Protocol):
-    """What is needed of a Twisted reactor."""
+    """The part of a Twisted reactor that the disk monitor uses."""
 
     def callFromThread(self, call: Callable[..., object], /, *args: object) -> object:
-        """Call in the thread of the reactor; may be called from any thread."""
+        """Schedule a call in the reactor thread. Any thread may call this."""
 
 
 class WatchedStore(Protocol):
-    """What is needed of a store."""
+    """The part of a store that the disk monitor uses."""
 
     @property
     def work(self) -> int:
-        """The number of the transaction that the disk is at, 0 for none."""
+        """The number of the transaction that is being written, or 0 if the store is idle."""
 
     def lost(self) -> str:
-        """Which of its files is another one by now, or none, and what to do; empty if all are there."""
+        """Return an error message if a file was deleted, moved or replaced, otherwise an empty string."""
 
 
 class DiskMonitor:
-    """Looks from the thread of the reactor at what the disk is at, and from one of its own at what is on it.
+    """Checks for stalled writes in the reactor thread, and for free space and lost files in a dedicated thread.
 
-    :param driver: the node, which works on ``store``.
+    :param driver: the driver of the node that uses ``store``.
     """
 
     def __init__(self, data_dir: Path, store: WatchedStore, driver: Driver, reactor: MonitorReactor) -> None:
@@ -63,84 +63,85 @@ class DiskMonitor:
         self._driver = driver
         self._reactor = reactor
         self._heartbeat = driver.config.heartbeat
-        self._filling = Filling()
+        self._usage = DiskUsage()
         self._set_aside = list_set_aside(data_dir)
-        self._told_bytes = math.inf
+        self._warned_at_bytes = math.inf
         self._work = 0
-        self._beats = 0
-        self._leaves_at_s = LEAVES_AFTER_TIMEOUTS * self._heartbeat.timeout_s
+        self._ticks = 0
+        self._announce_at_s = ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s
         self._absence: DeferrableChange | None = None
         self._stopped = threading.Event()
         self._timer: Timer | None = None
 
     def start(self) -> None:
         """Start the timer and the thread that poll the disk."""
-        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_beat)
+        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_tick)
         start_thread(threading.Thread(target=self._run, name="txvbcast-disk-watch", daemon=True))
 
     def stop(self) -> None:
-        """Look no more."""
+        """Stop polling the disk."""
         self._stopped.set()
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
     def to_json(self) -> dict[str, object]:
-        """What ``status`` says of the disk: bytes, and milliseconds."""
-        full_in_s = self._filling.full_in_s
+        """Return the ``disk`` object of the node's status."""
+        full_in_s = self._usage.full_in_s
         return {
             "sqlite": apsw.sqlite_lib_version(),
-            "free_bytes": self._filling.space.free,
-            "size_bytes": self._filling.space.size,
-            "filled_bytes_per_s": round(self._filling.bytes_per_s),
+            "free_bytes": self._usage.space.free,
+            "size_bytes": self._usage.space.size,
+            "filled_bytes_per_s": round(self._usage.bytes_per_s),
             "full_in_ms": None if full_in_s is None else round(full_in_s * 1000),
-            "shortage": self._filling.shortage,
-            "standing_ms": round(self._stands_s * 1000) if self._stands else 0,
+            "shortage": self._usage.shortage,
+            "standing_ms": round(self._stalled_s * 1000) if self._is_stalled else 0,
             "set_aside": [folder.to_json() for folder in self._set_aside],
         }
 
-    # --- whether it answers -------------------------------------------------------------------
+    # --- stalled writes -----------------------------------------------------------------------
 
     @property
-    def _stands_s(self) -> float:
-        # Counted in beats: while the whole node is stopped its disk is not to blame.
-        return self._beats * self._heartbeat.interval_s
+    def _stalled_s(self) -> float:
+        # Count timer ticks instead of elapsed time, so that a pause of the whole node is not blamed on the disk.
+        return self._ticks * self._heartbeat.interval_s
 
     @property
-    def _stands(self) -> bool:
-        return self._stands_s > self._heartbeat.timeout_s
+    def _is_stalled(self) -> bool:
+        return self._stalled_s > self._heartbeat.timeout_s
 
-    def _on_beat(self) -> None:
-        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_beat)
-        stood, work = self._stands, self._store.work
+    def _on_tick(self) -> None:
+        self._timer = self._reactor.callLater(self._heartbeat.interval_s, self._on_tick)
+        was_stalled, work = self._is_stalled, self._store.work
         if work and work == self._work:
-            self._beats += 1
-            if self._stands and not stood:
-                text = "the disk of {data_dir} stands still: a write has taken longer than a heartbeat timeout"
+            self._ticks += 1
+            if self._is_stalled and not was_stalled:
+                text = "the disk of {data_dir} has stalled: a write has taken longer than a heartbeat timeout"
                 log.warn(text, data_dir=str(self._data_dir))
-            if self._stands_s > self._leaves_at_s:
-                self._leave()
+            if self._stalled_s > self._announce_at_s:
+                self._announce_absence()
             return
-        if stood:
-            log.warn("the disk of {data_dir} goes on, after {s:.1f} s", data_dir=str(self._data_dir), s=self._stands_s)
-        self._work, self._beats = work, 0
-        self._leaves_at_s = LEAVES_AFTER_TIMEOUTS * self._heartbeat.timeout_s
+        if was_stalled:
+            text = "the disk of {data_dir} resumed after stalling for {s:.1f} s"
+            log.warn(text, data_dir=str(self._data_dir), s=self._stalled_s)
+        self._work, self._ticks = work, 0
+        self._announce_at_s = ANNOUNCE_AFTER_TIMEOUTS * self._heartbeat.timeout_s
         absence, self._absence = self._absence, None
         if absence is not None:
             absence.end("done")
 
-    def _leave(self) -> None:
-        """Announce that this node is absent; nothing tells for how long, so for as long again as it has been."""
-        absence, stands_s = self._absence, self._stands_s
+    def _announce_absence(self) -> None:
+        """Announce or extend an absence. The stall is expected to last as long again as it has so far."""
+        absence, stalled_s = self._absence, self._stalled_s
         if absence is None:
             if self._driver.replica.own.state != "normal":
                 return
-            notice = Notice("storage", {}, source="disk", holdable=False, expected_s=stands_s)
+            notice = Notice("storage", {}, source="disk", holdable=False, expected_s=stalled_s)
             self._absence = self._driver.absences.hold(notice)
         elif absence.change_id is not None and not absence.over:
-            self._driver.absences.update(absence.change_id, stands_s)
-        self._leaves_at_s = 2 * stands_s
+            self._driver.absences.update(absence.change_id, stalled_s)
+        self._announce_at_s = 2 * stalled_s
 
-    # --- what is on it ------------------------------------------------------------------------
+    # --- free space and lost files ------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._stopped.is_set():
@@ -148,7 +149,7 @@ class DiskMonitor:
             if lost:
                 self._reactor.callFromThread(self._on_lost, lost)
                 return
-            with contextlib.suppress(OSError):  # whether the disk works is for the store to say, which uses it
+            with contextlib.suppress(OSError):  # disk errors are reported by the store
                 space = Space.at(self._data_dir)
                 self._reactor.callFromThread(self._on_space, time.monotonic(), space)
             self._set_aside = list_set_aside(self._data_dir, self._set_aside)
@@ -159,10 +160,10 @@ class DiskMonitor:
             self._driver.stop_for(lost)
 
     def _on_space(self, now_s: float, space: Space) -> None:
-        self._filling.saw(now_s, space)
-        if space.free > 2 * self._told_bytes:
-            self._told_bytes = math.inf
-        if self._filling.shortage and space.free <= self._told_bytes / 2:
-            self._told_bytes = space.free
-            text = "the disk of {data_dir} is running full: {shortage}; make room on it, or this node will have to stop"
-            log.warn(text, data_dir=str(self._data_dir), shortage=self._filling.shortage)
+        self._usage.add_sample(now_s, space)
+        if space.free > 2 * self._warned_at_bytes:
+            self._warned_at_bytes = math.inf
+        if self._usage.shortage and space.free <= self._warned_at_bytes / 2:
+            self._warned_at_bytes = space.free
+            text = "the disk of {data_dir} is filling up: {shortage}; free some space, or this node will have to stop"
+            log.warn(text, data_dir=str(self._data_dir), shortage=self._usage.shortage)

@@ -1,4 +1,4 @@
-"""Reads the log of a node that runs or not: the rows of its database, and the segments behind them.
+"""Read the log of a running or stopped node: first the rows in its database, then the segments.
 
 Every function takes a connection to the database at ``path``, and may raise :class:`apsw.Error` and :class:`OSError`.
 """
@@ -13,60 +13,64 @@ import apsw
 
 from txvbcast.errors import CorruptStore
 from txvbcast.store import database, segments
-from txvbcast.store.directory import START_ANEW
+from txvbcast.store.directory import REPAIR_HINT
 from txvbcast.wire.codec import CorruptEntry, decode_entry
 from txvbcast.wire.messages import U64_MAX, Entry
 
-#: Seq, epoch (which only rows have beside the entry), and the entry as it is on disk.
-_Found = tuple[int, int | None, bytes]
+#: The seq, the epoch column (None for an entry in a segment), and the encoded entry.
+_RawEntry = tuple[int, int | None, bytes]
 
 
 def read_log(connection: apsw.Connection, path: Path, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-    """Entries from ``first`` on, up to ``last`` and ``bytes_max`` encoded bytes, but at least one if there is one.
+    """Return the entries from ``first`` to ``last``, limited to ``bytes_max`` encoded bytes.
 
-    None if ``first`` is kept no longer.
+    The first entry is returned even if it is larger. The result is empty if ``first`` is compacted or after the end of
+    the log.
 
-    :raises StoreError: an entry was damaged or is missing in the middle; the text names its seq.
+    :raises StoreError: an entry is corrupt or missing; the message gives its seq.
     """
 
-    def look(meta: database.Meta) -> tuple[Entry, ...]:
+    def read(meta: database.Meta) -> tuple[Entry, ...]:
         if first <= meta.begin:
             return ()
-        with contextlib.closing(_from(connection, path, meta, first)) as found:
-            return tuple(_decode(path, *each) for each in _some(path, found, first, last, bytes_max))
+        with contextlib.closing(_iterate_from(connection, path, meta, first)) as found:
+            return tuple(_decode(path, *each) for each in _limited(path, found, first, last, bytes_max))
 
-    return database.at_one_moment(connection, path, look)
-
-
-def read_lent(connection: apsw.Connection, path: Path, first: int, last: int, bytes_max: int) -> tuple[bytes, ...]:
-    """The same as they are on disk, even if the node keeps them no longer."""
-
-    def look(meta: database.Meta) -> tuple[bytes, ...]:
-        with contextlib.closing(_from(connection, path, meta, first)) as found:
-            return tuple(body for _, _, body in _some(path, found, first, last, bytes_max))
-
-    return database.at_one_moment(connection, path, look)
+    return database.read_consistently(connection, path, read)
 
 
-def read_log_in_pieces(
+def read_pinned(connection: apsw.Connection, path: Path, first: int, last: int, bytes_max: int) -> tuple[bytes, ...]:
+    """Like :func:`read_log`, but return encoded entries, including compacted entries that are pinned."""
+
+    def read(meta: database.Meta) -> tuple[bytes, ...]:
+        with contextlib.closing(_iterate_from(connection, path, meta, first)) as found:
+            return tuple(body for _, _, body in _limited(path, found, first, last, bytes_max))
+
+    return database.read_consistently(connection, path, read)
+
+
+def read_log_in_chunks(
     connection: apsw.Connection, path: Path, bytes_max: int, after: int = 0
 ) -> Iterator[tuple[Entry, ...]]:
-    """The log, or what follows ``after``, each piece read on its own, so that a slow reader holds nothing up.
+    """Yield the log after seq ``after`` in chunks, each read in its own transaction so that a slow reader blocks
+    nothing.
 
-    :raises StoreError: as :func:`read_log`, and in place of the other errors.
+    :raises StoreError: an entry is corrupt or missing, or the disk cannot be read.
     """
-    with database.refusals(path):
+    with database.store_errors(path):
         first = max(after, database.read_meta(connection, path).begin) + 1
     while True:
-        with database.refusals(path):
-            piece = read_log(connection, path, first, U64_MAX, bytes_max)
-        if not piece:
+        with database.store_errors(path):
+            chunk = read_log(connection, path, first, U64_MAX, bytes_max)
+        if not chunk:
             return
-        yield piece
-        first = piece[-1].seq + 1
+        yield chunk
+        first = chunk[-1].seq + 1
 
 
-def _from(connection: apsw.Connection, path: Path, meta: database.Meta, first: int) -> Generator[_Found, None, None]:
+def _iterate_from(
+    connection: apsw.Connection, path: Path, meta: database.Meta, first: int
+) -> Generator[_RawEntry, None, None]:
     query = "SELECT seq, epoch, body FROM log WHERE seq >= ? ORDER BY seq"
     # A cursor left open would keep the database from reusing the space of its write-ahead log.
     with contextlib.closing(connection.execute(query, (first,))) as rows:
@@ -74,16 +78,16 @@ def _from(connection: apsw.Connection, path: Path, meta: database.Meta, first: i
     for segment in segments.named(meta.segments):
         if segment.last is None or first <= segment.last:
             with contextlib.closing(segments.read(path.parent, segment, first)) as records:
-                yield from ((head.seq, None, body) for head, body in records)
+                yield from ((header.seq, None, body) for header, body in records)
 
 
-def _some(path: Path, found: Iterator[_Found], first: int, last: int, bytes_max: int) -> Iterator[_Found]:
+def _limited(path: Path, found: Iterator[_RawEntry], first: int, last: int, bytes_max: int) -> Iterator[_RawEntry]:
     bytes_read = 0
     for expected, (seq, epoch, body) in zip(range(first, last + 1), found, strict=False):
         if seq != expected:
-            raise CorruptStore(f"{path}: entry {expected} of the log is missing; {START_ANEW}")
+            raise CorruptStore(f"{path}: entry {expected} of the log is missing; {REPAIR_HINT}")
         if not isinstance(body, bytes):
-            raise CorruptStore(f"{path}: entry {seq} of the log was damaged: it holds no bytes; {START_ANEW}")
+            raise CorruptStore(f"{path}: entry {seq} of the log is corrupt: it is not a BLOB; {REPAIR_HINT}")
         bytes_read += len(body)
         if bytes_read <= bytes_max or seq == first:
             yield seq, epoch, body
@@ -95,10 +99,10 @@ def _decode(path: Path, seq: int, epoch: int | None, body: bytes) -> Entry:
     try:
         entry = decode_entry(body)
     except CorruptEntry as error:
-        raise CorruptStore(f"{path}: entry {seq} of the log: {error}; {START_ANEW}") from error
+        raise CorruptStore(f"{path}: entry {seq} of the log: {error}; {REPAIR_HINT}") from error
     if epoch is not None and (entry.seq, entry.epoch) != (seq, epoch):
         raise CorruptStore(
-            f"{path}: entry {seq} of the log was damaged: in place of epoch {epoch} "
-            f"it holds entry {entry.seq} of epoch {entry.epoch}; {START_ANEW}"
+            f"{path}: entry {seq} of the log is corrupt: expected epoch {epoch}, "
+            f"found entry {entry.seq} of epoch {entry.epoch}; {REPAIR_HINT}"
         )
     return entry

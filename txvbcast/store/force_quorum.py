@@ -1,4 +1,4 @@
-"""A cluster whose quorum is gone for good: one survivor begins another one, with all that it has."""
+"""Recover from a permanent loss of quorum by starting a new cluster from one surviving node's data."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ from txvbcast.wire.messages import LEVEL, Entry, MemberRow, MembersEntry, Role, 
 
 @attrs.frozen
 class Survivor:
-    """What a node that does not run has.
+    """A summary of a stopped node's data.
 
-    :ivar cluster_id: of its data; seq: of the last entry of its log; epoch: whose log that is.
+    :ivar cluster_id: the cluster that the data belongs to.
+    :ivar seq: the seq of the last log entry.
+    :ivar epoch: the epoch of the master whose log this node holds.
     """
 
     cluster_id: str
@@ -33,12 +35,12 @@ class Survivor:
 
 
 def look(config: Config) -> Survivor:
-    """What there is to go on from.
+    """Return a summary of the data from which a new cluster would start.
 
-    :raises StoreError: the node runs, or has nothing.
+    :raises StoreError: the node is running, or has no data.
     """
     with _locked(config):
-        meta, seq = database_open.facts(config.data_dir)
+        meta, seq = database_open.read_summary(config.data_dir)
     return Survivor(meta.cluster_id, seq, meta.log_epoch)
 
 
@@ -47,8 +49,8 @@ def force_quorum(config: Config, reason: str) -> None:
 
     Acknowledged writes may be lost, so the new cluster begins with a revision jump.
 
-    :param reason: stays in the log of that cluster for ever.
-    :raises StoreError: the node runs, has nothing, or has the data of another one; nothing is changed then.
+    :param reason: the operator's explanation, which is recorded permanently in the new cluster's log.
+    :raises StoreError: the node is running, has no data, or has another node's data. Nothing is changed in that case.
     """
     path = config.data_dir / DATABASE_NAME
     own = next(member for member in config.members if member.id == config.node_id)
@@ -59,7 +61,7 @@ def force_quorum(config: Config, reason: str) -> None:
         if meta.node_id != own.id:
             raise StoreError(f"{path} belongs to node {meta.node_id}, this node is configured as node {own.id}")
         if not seq:
-            raise StoreError(f"{path}: the log is empty: there is nothing to go on from; take another node")
+            raise StoreError(f"{path}: the log is empty, so there is nothing to recover; use another node")
         epoch = epochs.pair(epochs.number_of(max(meta.promised_epoch, meta.log_epoch)) + 1, own.id)
         known = (own.id, meta.disk_id, True, Standing.NORMAL, meta.incarnation, 0, LEVEL)
         row = MemberRow(*known, name=own.name, peer=str(own.peer), role=Role.MEMBER)
@@ -69,17 +71,17 @@ def force_quorum(config: Config, reason: str) -> None:
         )
         entries = (Entry(seq + 1, epoch, members=members),)
         database.replace_meta(connection, meta)
-        with contextlib.closing(StoreMutator(connection, path)) as changer:
-            step = WriteBatch(values={"cluster_id": config.cluster_id})
-            changer.add(step, Persist(0, entries=entries, promised_epoch=epoch, log_epoch=epoch, level=LEVEL))
-            changer.take(step)
+        with contextlib.closing(StoreMutator(connection, path)) as mutator:
+            batch = WriteBatch(values={"cluster_id": config.cluster_id})
+            mutator.add(batch, Persist(0, entries=entries, promised_epoch=epoch, log_epoch=epoch, level=LEVEL))
+            mutator.commit(batch)
 
 
 @contextlib.contextmanager
 def _locked(config: Config) -> Iterator[None]:
     path = config.data_dir / DATABASE_NAME
     if not path.exists():
-        raise StoreError(f"{path} is not there: this node has no data")
+        raise StoreError(f"{path} does not exist: this node has no data")
     lock = DirectoryLock.take(config.data_dir)
     try:
         check_store(config.data_dir)

@@ -1,6 +1,6 @@
-"""A store without a disk, for simulated nodes: deterministic, driven by a clock, no threads.
+"""An in-memory store for simulated nodes: deterministic, driven by a clock, and without threads.
 
-A :class:`Disk` outlives the node: it holds what was synced, and nothing else.
+A :class:`Disk` outlives its node, and holds only the data that was synced.
 """
 
 from __future__ import annotations
@@ -17,26 +17,30 @@ from txvbcast.core.membership_table import renamed
 from txvbcast.errors import StoreError
 from txvbcast.node.absence_records import ABSENCES_KEPT
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue, Timer
-from txvbcast.store.base import KEPT, Answer, BaseStore, Operation, QueuedRead, QueuedWrite, Remember
+from txvbcast.store.base import KEPT, BaseStore, Completion, Operation, QueuedAbsence, QueuedRead, QueuedWrite
 from txvbcast.wire.codec import encode_entry
 from txvbcast.wire.messages import Entry
 
-#: A write that has one of these leaves its mark as a whole or not at all.
-_ONE_STEP = ("truncate_from", "promised_epoch", "log_epoch", "incarnation", "disk_id", "was", "begin", "state")
+#: A write that sets any of these fields is atomic: a crash cannot tear it.
+_ATOMIC_FIELDS = ("truncate_from", "promised_epoch", "log_epoch", "incarnation", "disk_id", "was", "begin", "state")
 
 
 @attrs.define
 class Disk:
-    """What survives a crash of a simulated node.
+    """The durable data of a simulated node, which survives a crash.
 
-    :ivar disk_id, was, doubt: as a store on a real disk has them; as random as the simulation wants it.
-    :ivar entries: the log; ``entries[k]`` has seq ``k + 1``. Up to ``begin`` they are on record, and no node gets them.
-    :ivar begin, state: as a store on a real disk has them; files: those of the state.
-    :ivar record: the committed log of the cluster, for what a state stands for that another node has sent.
-    :ivar absences: the records of absences that are over.
-    :ivar held: an open store uses this disk.
-    :ivar error: when set, the next transaction fails with it and leaves no trace.
-    :ivar transactions: how many were synced so far.
+    :ivar disk_id: the disk ID, which the simulation chooses.
+    :ivar was: the space-separated earlier IDs of this disk.
+    :ivar doubt: why the next start will not trust this disk; empty if it will.
+    :ivar entries: the log; ``entries[k]`` has seq ``k + 1``. Compacted entries stay in the list, but cannot be read.
+    :ivar begin: the last compacted seq.
+    :ivar state: the space-separated names of the current snapshot's files.
+    :ivar files: the contents of the snapshot files, by name.
+    :ivar record: the cluster's committed log, which supplies the entries that a received snapshot covers.
+    :ivar absences: the absence history.
+    :ivar held: whether an open store is using this disk.
+    :ivar error: if set, transactions fail with this error and change nothing.
+    :ivar transactions: the number of transactions synced so far.
     """
 
     disk_id: str
@@ -57,7 +61,7 @@ class Disk:
     transactions: int = 0
 
     def stored(self) -> StoredState:
-        """What a store that is opened now would find."""
+        """Return the state that a store would find if it were opened now."""
         return StoredState(
             incarnation=self.incarnation,
             disk_id=self.disk_id,
@@ -74,8 +78,8 @@ class Disk:
         )
 
     def copy(self, disk_id: str) -> Disk:
-        """Another disk with the same content, as it is when a store is opened on it and finds that it is a copy."""
-        doubt = "the disk is another one than at the last start"
+        """Return a copy with a new disk ID, like a real disk that a store has recognized as a copy."""
+        doubt = "the disk was replaced since the last start"
         return attrs.evolve(self.backup(), disk_id=disk_id, was=renamed(self.was, self.disk_id), doubt=doubt)
 
     def backup(self) -> Disk:
@@ -90,7 +94,7 @@ class Disk:
         )
 
     def write(self, write: Persist) -> None:
-        """Do what ``write`` says, at once."""
+        """Apply ``write`` to the disk immediately."""
         if write.truncate_from is not None:
             del self.entries[write.truncate_from - 1 :]
         if write.begin is not None:
@@ -102,19 +106,19 @@ class Disk:
                 setattr(self, name, value)
 
     def remember(self, record: PastAbsence) -> None:
-        """Keep a record, among the latest."""
+        """Add ``record`` to the absence history, and keep only the last ABSENCES_KEPT records."""
         self.absences.append(record)
         del self.absences[:-ABSENCES_KEPT]
 
     def append_torn(self, write: Persist, part: float) -> None:
-        """The first entries of an append; what has to be one step (a truncation, an epoch) leaves no trace."""
-        if all(getattr(write, name) is None for name in _ONE_STEP):
+        """Simulate a torn write: append the fraction ``part`` of the entries, or nothing if ``write`` is atomic."""
+        if all(getattr(write, name) is None for name in _ATOMIC_FIELDS):
             self.entries.extend(write.entries[: int(part * len(write.entries))])
 
     def read(self, first: int, last: int, bytes_max: int) -> tuple[Entry, ...]:
-        """Entries from ``first`` on, up to ``last`` and ``bytes_max``, but at least one if there is one.
+        """Return the entries from ``first`` to ``last``, limited to ``bytes_max`` encoded bytes.
 
-        None if ``first`` is kept no longer.
+        The first entry is returned even if it is larger. The result is empty if ``first`` is compacted.
         """
         if first <= self.begin:
             return ()
@@ -136,59 +140,59 @@ def _is_writing(batch: list[Operation]) -> bool:
 
 
 class MemoryFiles:
-    """The files of a simulated node's state; what is asked for is done in order, each after its delay."""
+    """The snapshot files of a simulated node. Operations complete in order, each after a simulated delay."""
 
     def __init__(self, files: dict[str, bytes], clock: Clock, delay: Callable[[], float]) -> None:
         self._files = files
         self._clock = clock
         self._delay = delay
-        self._asked: deque[Callable[[], None]] = deque()
+        self._queued: deque[Callable[[], None]] = deque()
         self._timer: Timer | None = None
 
     def write(
         self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
     ) -> None:
-        """Write at ``offset``; what comes at 0 begins the file anew."""
+        """Write ``data`` at ``offset``, then call ``done``. A write at offset 0 replaces the file."""
 
-        def act() -> None:
-            before, behind = self._files[name][:offset] if offset else b"", b"" if ends else b"what was there"
-            self._files[name] = before + bytes(data) + behind
+        def operation() -> None:
+            before, stale = self._files[name][:offset] if offset else b"", b"" if ends else b"what was there"
+            self._files[name] = before + bytes(data) + stale
             done()
 
-        self._ask(act)
+        self._enqueue(operation)
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        """Read up to ``count`` bytes."""
-        self._ask(lambda: done(self._files[name][offset : offset + count]))
+        """Read up to ``count`` bytes from ``offset``, and pass them to ``done``."""
+        self._enqueue(lambda: done(self._files[name][offset : offset + count]))
 
     def keep(self, names: Collection[str]) -> None:
-        """Delete all files but these."""
+        """Delete all files that are not in ``names``."""
 
-        def act() -> None:
+        def operation() -> None:
             for name in self._files.keys() - set(names):
                 del self._files[name]
 
-        self._ask(act)
+        self._enqueue(operation)
 
-    def _ask(self, act: Callable[[], None]) -> None:
-        self._asked.append(act)
+    def _enqueue(self, operation: Callable[[], None]) -> None:
+        self._queued.append(operation)
         if self._timer is None:
             self._timer = self._clock.callLater(self._delay(), self._next)
 
     def _next(self) -> None:
-        act = self._asked.popleft()
-        self._timer = self._clock.callLater(self._delay(), self._next) if self._asked else None
-        act()
+        operation = self._queued.popleft()
+        self._timer = self._clock.callLater(self._delay(), self._next) if self._queued else None
+        operation()
 
     def crash(self) -> None:
-        """Nothing more is done."""
-        self._asked.clear()
+        """Discard all queued operations."""
+        self._queued.clear()
         if self._timer is not None:
             self._timer.cancel()
 
 
 class MemoryStore(BaseStore):
-    """The Store of a simulated node; made by :meth:`open`."""
+    """The store of a simulated node. Create it with :meth:`open`."""
 
     @classmethod
     def open(
@@ -199,12 +203,13 @@ class MemoryStore(BaseStore):
         on_failure: Callable[[Exception], None] = _raise,
         turn: EndOfTurnQueue | None = None,
     ) -> tuple[MemoryStore, StoredState]:
-        """Begin another life of the node whose disk this is.
+        """Open a store on ``disk``, and start a new incarnation.
 
-        :param delay: asked before each transaction how long it takes, in seconds.
-        :param on_failure: as for every store; by default the error comes out of the clock.
-        :param turn: the clock's turns, which others may share.
-        :raises StoreError: another open store uses the disk.
+        :param delay: returns the duration of the next transaction, in seconds.
+        :param on_failure: called if the store fails. By default, the error is raised from the call that advances the
+            clock.
+        :param turn: the clock's end-of-turn queue, if it is shared with other components.
+        :raises StoreError: another open store is using the disk.
         """
         if disk.held:
             raise StoreError(f"disk {disk.disk_id}: in use by an open store; close it or let it crash first")
@@ -233,21 +238,21 @@ class MemoryStore(BaseStore):
         self.states = MemoryFiles(disk.files, clock, delay)
 
     def state(self) -> Iterator[tuple[str, Iterator[bytes]]]:
-        """The files that make up the state, each with what it holds."""
+        """Yield the name and the chunks of each snapshot file."""
         return ((name, iter((self._disk.files[name],))) for name in self._disk.state.split())
 
     def entries(self, bytes_max: int, after: int = 0) -> Iterator[tuple[Entry, ...]]:
-        """The log behind ``after``, in pieces of about ``bytes_max`` encoded bytes."""
+        """Yield the log after seq ``after``, in chunks of about ``bytes_max`` encoded bytes."""
         first = max(after, self._disk.begin) + 1
-        while piece := self._disk.read(first, len(self._disk.entries), bytes_max):
-            yield piece
-            first = piece[-1].seq + 1
+        while chunk := self._disk.read(first, len(self._disk.entries), bytes_max):
+            yield chunk
+            first = chunk[-1].seq + 1
 
     def crash(self, keep: float = 0.0) -> None:
-        """End this life at once: what is not synced is lost, and nobody hears of anything more.
+        """Simulate a crash: unsynced data is lost, and no further callback is called.
 
-        :param keep: how much of the writes under way reaches the disk all the same, in their order, from
-            0 (nothing) to 1 (everything); where the line falls within an append, its first entries do.
+        :param keep: the fraction, from 0 to 1, of the writes in progress that still reach the disk, in order. If the
+            cutoff falls within an append, only its first entries are kept.
         """
         if self._closed:
             return
@@ -256,7 +261,7 @@ class MemoryStore(BaseStore):
             self._timer = None
         self.states.crash()
         self._tear(keep)
-        self._fall_silent()
+        self._mark_failed()
         self._backlog.clear()
         self._stopping = False
         self._closed = True
@@ -286,37 +291,37 @@ class MemoryStore(BaseStore):
             self._backlog.clear()
             self._fail(self._disk.error)
         else:
-            self._answer(self._perform(batch))
+            self._complete(self._execute(batch))
         if self._backlog:
             self._sync()
         elif self._stopping:
-            self._let_go()
+            self._release_disk()
 
-    def _perform(self, batch: list[Operation]) -> list[Answer]:
-        answers: list[Answer] = []
+    def _execute(self, batch: list[Operation]) -> list[Completion]:
+        callbacks: list[Completion] = []
         for item in batch:
             if isinstance(item, QueuedWrite):
-                answers.append(self._write(item))
-            elif isinstance(item, Remember):
+                callbacks.append(self._write(item))
+            elif isinstance(item, QueuedAbsence):
                 self._disk.remember(item.record)
-        # As with a real disk, a read may see what was written behind it.
-        answers += [self._read(item) for item in batch if isinstance(item, QueuedRead)]
+        # As with a real disk, a read may see writes that were queued after it.
+        callbacks += [self._read(item) for item in batch if isinstance(item, QueuedRead)]
         if _is_writing(batch):
             self._disk.transactions += 1
-        return answers
+        return callbacks
 
-    def _write(self, item: QueuedWrite) -> Answer:
+    def _write(self, item: QueuedWrite) -> Completion:
         self._disk.write(item.persist)
         return partial(item.done, item.persist.token)
 
-    def _read(self, item: QueuedRead) -> Answer:
+    def _read(self, item: QueuedRead) -> Completion:
         return partial(item.done, self._disk.read(item.first, item.last, item.bytes_max))
 
     def _stop(self) -> None:
         self._stopping = True
         if self._timer is None:
-            self._let_go()
+            self._release_disk()
 
-    def _let_go(self) -> None:
+    def _release_disk(self) -> None:
         self._disk.held = False
         self._stopped()

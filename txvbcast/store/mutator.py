@@ -1,8 +1,8 @@
-"""Changes what a data directory holds, in steps of which a crash leaves all or nothing.
+"""Write to a data directory in batches that are atomic with respect to crashes.
 
-Entries that only follow the others are added to the open segment.  Every other step is a transaction of the database:
-its entries go to a new segment first, which that transaction names.  As long as a program that knows no segments may be
-put back, they are rows of the database instead.
+A batch that only appends entries goes to the open segment. Any other batch is a database transaction: its entries are
+first written to a new segment, which the transaction then registers. While a downgrade to a version without segments is
+still possible, entries are stored as database rows instead.
 
 From format 8 on, a transaction that a promise or an entry depends on is also recorded in the progress file.
 """
@@ -22,33 +22,33 @@ from txvbcast.core.effects import Persist
 from txvbcast.core.inputs import PastAbsence
 from txvbcast.store import absence_history, database, segments
 from txvbcast.store.base import KEPT
-from txvbcast.store.deleter import others
+from txvbcast.store.deleter import files_except
 from txvbcast.store.progress import Progress, ProgressFile
 from txvbcast.store.segments import OpenSegment, Segment
 from txvbcast.wire.messages import Entry
 
-#: So many files of segments that count no longer are kept for the next ones: to write over a file takes less than to
-#: make one, and to delete one may hold up the disk.
+#: The maximum number of obsolete segment files that are kept for reuse. Overwriting a file is cheaper than creating
+#: one, and deleting one can stall the disk.
 SPARES_MAX: Final = 10
-#: With each transaction so many rows are deleted that are kept no longer, and so many more for each that it adds.
+#: Each transaction deletes up to DROPPED_MIN compacted rows, plus DROPPED_FOR_EACH for every row that it adds.
 DROPPED_MIN: Final = 8
 DROPPED_FOR_EACH: Final = 4
-#: What a transaction takes besides the bodies of its entries: the pages of the tables that it touches.
+#: The number of table pages that a transaction writes in addition to its entries.
 _TRANSACTION_PAGES: Final = 3
-#: The same of the table of records; about ten records fill a page.
+#: The additional pages for the absence history. About ten records fill a page.
 _RECORDS_PAGES: Final = 3
 
-#: Somebody rests on these.  If ``committed`` comes back lower after a crash, that costs a question to the master.
+#: The fields that safety depends on. A ``committed`` that is too low after a crash only costs a request to the master.
 _BINDING: Final = tuple(name for name in KEPT if name != "committed")
 _binding = attrgetter(*_BINDING)
 _NONE_BINDING: Final = _binding(Persist(0))
 
 
 class WriteBatch(msgspec.Struct):
-    """What is written together.
+    """The changes that are written together, atomically.
 
-    :ivar truncate_from: entries on disk from this one on go, before ``entries`` are added.
-    :ivar values: of the table ``meta``, those that change.
+    :ivar truncate_from: the first seq to remove from the log on disk before ``entries`` are appended.
+    :ivar values: the changed values of the ``meta`` table.
     """
 
     truncate_from: int | None = None
@@ -58,14 +58,14 @@ class WriteBatch(msgspec.Struct):
 
 
 class StoreMutator:
-    """The one that writes to a data directory, from one thread.  After an error it must only be closed.
+    """The single writer of a data directory, for use by one thread. After an error, it may only be closed.
 
-    :param connection: to the database at ``path``, which names no open segment.
-    :param delete: is given each file that is needed no longer.
-    :param forget: told why records of absences cannot be kept.
-    :ivar lent: entries behind these are read by somebody, and not deleted.
-    :ivar open: the segment that is added to.
-    :ivar progress_file: None before format 8.
+    :param connection: a connection to the database at ``path``, which must not list an open segment.
+    :param delete: called with each file that is no longer needed.
+    :param on_history_error: called with the error message if the absence history cannot be saved.
+    :ivar pinned: for each reader that has pinned the log, the seq after which no entry may be deleted.
+    :ivar open: the segment that entries are appended to, if any.
+    :ivar progress_file: the progress file, or None before format 8.
     """
 
     def __init__(
@@ -73,26 +73,28 @@ class StoreMutator:
         connection: apsw.Connection,
         path: Path,
         delete: Callable[[Path], object] = Path.unlink,
-        forget: Callable[[str], object] = lambda problem: None,
+        on_history_error: Callable[[str], object] = lambda problem: None,
     ) -> None:
         self._spares: list[Path] = []
-        self.lent: list[int] = []
+        self.pinned: list[int] = []
         self.open: OpenSegment | None = None
         self.progress_file: ProgressFile | None = None
         self._connection = connection
         self._path = path
         self._delete = delete
-        self._forget = forget
+        self._on_history_error = on_history_error
         self._meta = database.read_meta(connection, path)
         self._committed = self._meta.committed
         self._closed = list(segments.named(self._meta.segments))
         self._log_end = database.last_seq(connection, self._meta)
         self._durable = Progress(0, 0)  # replaced as a whole, because another thread reads it
 
-    def tidy(self) -> None:
-        """Before the first step, give up the files of segments that the database does not name."""
-        for path in others(self._path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in self._closed]):
-            self._give_up(path)
+    def clean_up(self) -> None:
+        """Recycle or delete the segment files that the database does not list. Call this before the first batch."""
+        for path in files_except(
+            self._path.with_name(segments.DIRECTORY_NAME), [segment.name for segment in self._closed]
+        ):
+            self._recycle(path)
         self._open_progress_file()
 
     def _open_progress_file(self) -> None:
@@ -104,99 +106,100 @@ class StoreMutator:
         if self.progress_file is not None:
             self.progress_file.record(self._durable)
 
-    def add(self, step: WriteBatch, write: Persist) -> None:
-        """Let the next step do what ``write`` says, too."""
+    def add(self, batch: WriteBatch, write: Persist) -> None:
+        """Merge ``write`` into ``batch``."""
         if write.truncate_from is not None:
-            step.entries = [entry for entry in step.entries if entry.seq < write.truncate_from]
-            step.truncate_from = min(write.truncate_from, step.truncate_from or write.truncate_from)
-        if write.begin is not None and step.entries and step.entries[-1].seq < write.begin:
-            step.entries = []  # a state stands for them, and for the gap behind them
-        step.entries += write.entries
+            batch.entries = [entry for entry in batch.entries if entry.seq < write.truncate_from]
+            batch.truncate_from = min(write.truncate_from, batch.truncate_from or write.truncate_from)
+        if write.begin is not None and batch.entries and batch.entries[-1].seq < write.begin:
+            batch.entries = []  # a snapshot covers these entries and the gap after them
+        batch.entries += write.entries
         self._committed = write.committed or self._committed
         if (values := _binding(write)) != _NONE_BINDING:
-            self._note(step, zip(_BINDING, values, strict=True))
+            self._set_values(batch, zip(_BINDING, values, strict=True))
         if self._meta.format < database.FORMAT:
-            self._note(step, [("format", max(self._meta.format, database.needed_format(write)))])
+            self._set_values(batch, [("format", max(self._meta.format, database.needed_format(write)))])
 
-    def _note(self, step: WriteBatch, values: Iterable[tuple[str, int | str | None]]) -> None:
+    def _set_values(self, batch: WriteBatch, values: Iterable[tuple[str, int | str | None]]) -> None:
         for name, value in values:
             if value is not None and value != getattr(self._meta, name):
-                step.values[name] = value
+                batch.values[name] = value
                 setattr(self._meta, name, value)
 
-    def take(self, step: WriteBatch) -> int:
-        """Make a step durable; returns about how many pages of the database that has written.
+    def commit(self, batch: WriteBatch) -> int:
+        """Make ``batch`` durable, and return the approximate number of database pages written.
 
-        :raises apsw.Error, OSError: the disk has failed.
+        :raises apsw.Error: the database cannot be written.
+        :raises OSError: a segment or the progress file cannot be written.
         :raises LocalProtocolError: an entry cannot be encoded.
         """
         self._open_progress_file()
-        if step.truncate_from is not None:
-            self._log_end = min(self._log_end, step.truncate_from - 1)
-        self._log_end = step.entries[-1].seq if step.entries else max(self._log_end, self._meta.begin)
-        only_adds = step.entries and step.truncate_from is None and not step.values
-        if only_adds and self.open is not None and self.open.takes(step.entries[0].seq):
-            self.open.append(step.entries, self._committed)
+        if batch.truncate_from is not None:
+            self._log_end = min(self._log_end, batch.truncate_from - 1)
+        self._log_end = batch.entries[-1].seq if batch.entries else max(self._log_end, self._meta.begin)
+        only_adds = batch.entries and batch.truncate_from is None and not batch.values
+        if only_adds and self.open is not None and self.open.can_append(batch.entries[0].seq):
+            self.open.append(batch.entries, self._committed)
             self._durable = Progress(self._durable.transaction, self._log_end)
-            return self._transact(step) if step.absences else 0
+            return self._transact(batch) if batch.absences else 0
         if self._meta.format < database.FORMAT_WITH_SEGMENTS:
-            return self._transact(step, rows=step.entries)
-        if step.entries or step.truncate_from is not None or "format" in step.values:
+            return self._transact(batch, rows=batch.entries)
+        if batch.entries or batch.truncate_from is not None or "format" in batch.values:
             self._close_segment()
-        if step.entries:
+        if batch.entries:
             spare = self._spares.pop() if self._spares else None
-            self.open = OpenSegment(self._path.parent, step.entries[0].seq, spare)
-            self.open.append(step.entries, self._committed)
+            self.open = OpenSegment(self._path.parent, batch.entries[0].seq, spare)
+            self.open.append(batch.entries, self._committed)
             if self.progress_file is not None:
-                self._note(step, [("segment_bytes", self.open.extend())])
+                self._set_values(batch, [("segment_bytes", self.open.extend())])
             self.open.sync_name()
-        return self._name_segments(step)
+        return self._register_segments(batch)
 
-    def _name_segments(self, step: WriteBatch) -> int:
+    def _register_segments(self, batch: WriteBatch) -> int:
         before = {segment.name for segment in self._closed}
-        self._closed = list(_between(self._closed, self._unneeded, step.truncate_from))
+        self._closed = list(_between(self._closed, self._deletable_seq, batch.truncate_from))
         named = self._closed if self.open is None else [*self._closed, self.open.segment]
         text = segments.text_of(named)
-        self._note(step, [("segments", text)])
-        pages = self._transact(step) + len(text) // database.PAGE_BYTES
+        self._set_values(batch, [("segments", text)])
+        pages = self._transact(batch) + len(text) // database.PAGE_BYTES
         for name in before.difference(segment.name for segment in named):
-            self._give_up(self._path.parent / segments.DIRECTORY_NAME / name)
+            self._recycle(self._path.parent / segments.DIRECTORY_NAME / name)
         return pages
 
-    def _give_up(self, path: Path) -> None:
-        if len(self._spares) < SPARES_MAX and path.exists() and path.stat().st_nlink == 1:  # no copy shares it
+    def _recycle(self, path: Path) -> None:
+        if len(self._spares) < SPARES_MAX and path.exists() and path.stat().st_nlink == 1:  # no hard link shares it
             self._spares.append(path)
         else:
             self._delete(path)
 
     @property
-    def _unneeded(self) -> int:
-        """Nobody reads the entries up to this one any more."""
-        return min([self._meta.begin, *self.lent])
+    def _deletable_seq(self) -> int:
+        """The last seq that is compacted and not pinned."""
+        return min([self._meta.begin, *self.pinned])
 
-    def _transact(self, step: WriteBatch, rows: Sequence[Entry] = ()) -> int:
+    def _transact(self, batch: WriteBatch, rows: Sequence[Entry] = ()) -> int:
         connection = self._connection
         connection.execute("BEGIN IMMEDIATE")
-        size = database.write_log(connection, Persist(0, step.truncate_from, tuple(rows)))
-        if rows and self._meta.begin:  # a few at a time: their space is used again, and no transaction takes long
-            database.drop_some(connection, self._unneeded, DROPPED_MIN + DROPPED_FOR_EACH * len(rows))
-        if step.absences and (problem := absence_history.keep(connection, step.absences)):
-            self._forget(f"{self._path}: {problem}")
-        is_binding = step.values or step.truncate_from is not None
+        size = database.write_log(connection, Persist(0, batch.truncate_from, tuple(rows)))
+        if rows and self._meta.begin:  # delete gradually: the space is reused, and transactions stay short
+            database.delete_oldest(connection, self._deletable_seq, DROPPED_MIN + DROPPED_FOR_EACH * len(rows))
+        if batch.absences and (problem := absence_history.append(connection, batch.absences)):
+            self._on_history_error(f"{self._path}: {problem}")
+        is_binding = batch.values or batch.truncate_from is not None
         progress_file = self.progress_file if is_binding else None
-        database.commit(connection, {**step.values, "committed": self._committed}, progress_file, self._log_end)
+        database.commit(connection, {**batch.values, "committed": self._committed}, progress_file, self._log_end)
         if progress_file is not None:
             self._durable = progress_file.recorded
-        return _TRANSACTION_PAGES + size // database.PAGE_BYTES + (_RECORDS_PAGES if step.absences else 0)
+        return _TRANSACTION_PAGES + size // database.PAGE_BYTES + (_RECORDS_PAGES if batch.absences else 0)
 
     def finish(self) -> None:
-        """Have the database say where the log ends, so that no damage there is taken for the traces of a crash.
+        """Record the end of the log in the database, so that corruption there is not mistaken for a torn write.
 
         :raises apsw.Error: the disk has failed.
         """
         if self.open is not None:
             self._close_segment()
-            self._name_segments(WriteBatch())
+            self._register_segments(WriteBatch())
 
     def close(self) -> None:
         """Close the files without writing anything."""
@@ -212,7 +215,7 @@ class StoreMutator:
 
 
 def _between(closed: Iterable[Segment], after: int, before: int | None) -> Iterable[Segment]:
-    """Those that have entries between the two, without what comes from ``before`` on."""
+    """Yield the segments that have entries after ``after`` and before ``before``, truncated at ``before``."""
     for segment in closed:
         assert segment.last is not None
         last = segment.last if before is None else min(segment.last, before - 1)

@@ -1,7 +1,7 @@
-"""What one thread hands to another, through a pipe.
+"""A queue between threads that wakes its receiver through a pipe.
 
-The sender lets go of the interpreter while it wakes the receiver.  With a lock, as in a queue, the receiver wakes only
-to wait for the interpreter.
+The sender releases the GIL while it writes to the pipe. With a lock-based queue, the receiver would wake up only to
+wait for the GIL.
 """
 
 from __future__ import annotations
@@ -21,23 +21,26 @@ _READ_BYTES: Final = 256
 
 
 class PipeQueue(Generic[T]):
-    """Any thread puts in, one takes out.  Its users bound what waits."""
+    """A queue with any number of sending threads and one receiver.
+
+    It is unbounded, so callers must limit its length.
+    """
 
     def __init__(self) -> None:
         self._waiting: deque[T] = deque()
         self._out, self._in = os.pipe()
         os.set_blocking(self._in, False)
 
-    def put(self, thing: T) -> None:
-        """Behind all that were put in before; this never waits."""
-        self._waiting.append(thing)
+    def put(self, item: T) -> None:
+        """Append ``item`` to the queue without blocking."""
+        self._waiting.append(item)
         try:
             os.write(self._in, b"\0")
         except BlockingIOError:
             return  # there is enough in the pipe to wake the receiver
 
     def take(self) -> list[T]:
-        """Wait until something is put in; all that waits, which may have been taken already."""
+        """Block until woken, then return all queued items. The list is empty if an earlier call already took them."""
         os.read(self._out, _READ_BYTES)
         taken = []
         while self._waiting:
@@ -45,15 +48,15 @@ class PipeQueue(Generic[T]):
         return taken
 
     def close(self) -> None:
-        """Nothing more is put in."""
+        """Close the pipe. The queue must not be used afterwards."""
         os.close(self._in)
         os.close(self._out)
 
 
 class ReactorPipeQueue(PipeQueue[Callable[[], object]]):
-    """Calls that the reactor makes in their order, in the turn in which it reads its sockets.
+    """A queue of calls that the reactor runs in order, in the reactor turn in which it reads its sockets.
 
-    :param reactor: provides IReactorFDSet.
+    :param reactor: an ``IReactorFDSet`` provider.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -62,25 +65,25 @@ class ReactorPipeQueue(PipeQueue[Callable[[], object]]):
         reactor.addReader(self)
 
     def close(self) -> None:
-        """Nothing more is put in."""
+        """Remove the queue from the reactor, and close the pipe."""
         self._reactor.removeReader(self)
         super().close()
 
     def fileno(self) -> int:
-        """Twisted's: what to look at."""
+        """Return the read end of the pipe, for the reactor to poll."""
         return self._out
 
     def doRead(self) -> None:
-        """Twisted's: something was put in."""
+        """Run the queued calls. The reactor calls this when the pipe is readable."""
         for call in self.take():
             try:
                 call()
-            except Exception:  # noqa: BLE001 - or the reactor would look here no more
-                log.failure("what the disk has answered could not be taken in")
+            except Exception:  # noqa: BLE001 - the reactor would otherwise stop polling the pipe
+                log.failure("unexpected error in the callback of a disk operation")
 
     def logPrefix(self) -> str:
-        """Twisted's: for its log."""
+        """Return the prefix for Twisted's log messages."""
         return "-"
 
     def connectionLost(self, reason: object) -> None:
-        """Twisted's: the reactor stops, and calls nothing more."""
+        """Ignore the reactor's shutdown."""

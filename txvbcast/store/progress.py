@@ -1,8 +1,8 @@
-"""The progress file: a record, outside the database and the segments, of how far both have durably come.
+"""The progress file: a separate record of the last durable database transaction and log entry.
 
-A truncated WAL or an older copy of a file is valid in itself.  Only a second file can show that it went back in time.
-The progress file never runs ahead of what is durable, so a crash can leave it behind but cannot make it accuse the
-other files.  Everything here may raise :class:`OSError`.
+A truncated WAL or an older copy of a file is valid in itself, so only a second file can reveal the rollback. The
+progress file is never ahead of the durable data: a crash can make it lag, but cannot cause a false report of
+corruption. Everything here may raise :class:`OSError`.
 """
 
 from __future__ import annotations

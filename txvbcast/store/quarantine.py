@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 from txvbcast.errors import StoreError
-from txvbcast.store.database import refusals
+from txvbcast.store.database import store_errors
 from txvbcast.store.directory import sync_directory, sync_file
 
 #: The marker file in a quarantined data directory.  It holds the reason.
 QUARANTINE_NAME = "condemned"
 
-_AFTER_QUARANTINE = "move the data directory away and keep it, then start the node: it gets everything from the others"
+_AFTER_QUARANTINE = "move the data directory away and keep it, then start the node to recover from the other members"
 
 
 def quarantine(directory: Path, reason: str) -> None:
@@ -20,17 +20,17 @@ def quarantine(directory: Path, reason: str) -> None:
     :raises StoreError: the marker cannot be written.
     """
     path = directory / QUARANTINE_NAME
-    with refusals(path):
+    with store_errors(path):
         path.touch(mode=0o600)
         path.write_text(f"{reason}\n", "utf-8")
         sync_file(path)
         sync_directory(directory)
 
 
-def refuse_quarantined(directory: Path) -> None:
+def reject_quarantined(directory: Path) -> None:
     """Raise StoreError if :func:`quarantine` has quarantined ``directory``."""
     path = directory / QUARANTINE_NAME
     if path.exists():
-        with refusals(path):
+        with store_errors(path):
             reason = path.read_text("utf-8", "replace").strip()
-        raise StoreError(f"{directory} must not be used any more: {reason}; {_AFTER_QUARANTINE}")
+        raise StoreError(f"{directory} is quarantined: {reason}; {_AFTER_QUARANTINE}")

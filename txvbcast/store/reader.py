@@ -1,4 +1,4 @@
-"""Reads parts of the log for members that lack them, on a thread of its own: no transaction waits for that."""
+"""Read log entries for lagging members in a dedicated thread, so that reads never delay a transaction."""
 
 from __future__ import annotations
 
@@ -12,51 +12,52 @@ import apsw
 
 from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.runtime.threads import start_thread
-from txvbcast.store.base import Answer, QueuedRead
-from txvbcast.store.database import refusals
+from txvbcast.store.base import Completion, QueuedRead
+from txvbcast.store.database import store_errors
 from txvbcast.store.entries import read_log
 
 
 class Reader:
-    """Answers reads one after the other.
+    """A thread that serves log reads in order.
 
-    :param connection: to the database at ``path``, for this alone.
-    :param answer, fail: told, in another thread, what was found, or why nothing can be.
+    :param connection: a connection to the database at ``path`` that is used only by this reader.
+    :param deliver: called in the reader's thread with the callback of each completed read.
+    :param fail: called in the reader's thread with an error that fails the store.
     """
 
     def __init__(
         self,
         path: Path,
         connection: apsw.Connection,
-        answer: Callable[[list[Answer]], object],
+        deliver: Callable[[list[Completion]], object],
         fail: Callable[[Exception], object],
     ) -> None:
         self._path = path
         self._connection = connection
-        self._answer = answer
+        self._deliver = deliver
         self._fail = fail
-        self._asked: queue.SimpleQueue[QueuedRead | None] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[QueuedRead | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-reader", daemon=True)
         start_thread(self._thread)
 
-    def read(self, wanted: QueuedRead) -> None:
-        """Answer ``wanted`` when what was asked before is answered, from what is committed by then."""
-        self._asked.put(wanted)
+    def read(self, request: QueuedRead) -> None:
+        """Queue ``request``. It sees all transactions that have committed by the time it runs."""
+        self._requests.put(request)
 
     def stop(self) -> None:
-        """Wait until everything is answered."""
-        self._asked.put(None)
+        """Finish all queued reads, and stop the thread."""
+        self._requests.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        while (wanted := self._asked.get()) is not None:
+        while (request := self._requests.get()) is not None:
             try:
-                with refusals(self._path):
-                    entries = read_log(self._connection, self._path, wanted.first, wanted.last, wanted.bytes_max)
+                with store_errors(self._path):
+                    entries = read_log(self._connection, self._path, request.first, request.last, request.bytes_max)
             except StoreError as error:
-                if isinstance(error, CorruptStore) and wanted.on_corrupt is not None:
-                    self._answer([partial(wanted.on_corrupt, error)])
+                if isinstance(error, CorruptStore) and request.on_corrupt is not None:
+                    self._deliver([partial(request.on_corrupt, error)])
                 else:
                     self._fail(error)
             else:
-                self._answer([partial(wanted.done, entries)])
+                self._deliver([partial(request.done, entries)])

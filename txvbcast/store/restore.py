@@ -1,6 +1,7 @@
-"""Makes the data directory of a new cluster's node of a backup.
+"""Restore a backup into the data directory of a new cluster's node.
 
-Everything is written beside its place.  The database comes there last, and without it the rest counts for nothing.
+All files are written to a staging directory and then moved into place. The database moves last, and the other files are
+ignored without it.
 """
 
 from __future__ import annotations
@@ -29,102 +30,103 @@ from txvbcast.store.private_files import open_private
 from txvbcast.store.snapshot_files import DIRECTORY_NAME
 from txvbcast.wire.messages import Entry
 
-#: Entries are written in transactions of so many.
+#: The maximum number of entries, and of payload bytes, per transaction.
 BATCH_ENTRIES: Final = 1000
 BATCH_BYTES: Final = 4 << 20
 
 
 def refuse_used(config: Config) -> None:
-    """Refuse a data directory in which there is something, but for what an interrupted :func:`restore` has left.
+    """Check that the data directory is empty, apart from the remains of an interrupted :func:`restore`.
 
-    :raises StoreError: there is.
+    :raises StoreError: the directory contains other files.
     """
     data_dir = config.data_dir
-    with database.refusals(data_dir):
+    with database.store_errors(data_dir):
         found = set(os.listdir(data_dir)) if data_dir.exists() else set()
     if UNFINISHED_NAME in found and DATABASE_NAME not in found:
         return
     if any(data_dir / name != config.bootstrap_permit for name in found - {LOCK_NAME}):
         raise StoreError(
-            f"{data_dir} is not empty: its node has run, or was restored; "
-            "make a new cluster with 'vbcast init' in another directory, and restore to that"
+            f"{data_dir} is not empty: its node has already run or been restored; "
+            "create a new cluster with 'vbcast init' in another directory, and restore into it"
         )
 
 
-def restore(pieces: Iterable[bytes], config: Config) -> BackupHeader:
-    """Write what a backup holds into the data directory of the node that ``config`` describes.
+def restore(chunks: Iterable[bytes], config: Config) -> BackupHeader:
+    """Restore a backup into the data directory of the node that ``config`` describes.
 
-    :param pieces: the backup.
-    :returns: what it is.
-    :raises StoreError: it was damaged, or the directory is in use or cannot be written; no data are there then.
+    :param chunks: the contents of the backup file.
+    :returns: the backup's header.
+    :raises StoreError: the backup is corrupt, or the directory is in use or cannot be written. No restored data is left
+        behind in that case.
     """
     data_dir = config.data_dir
     make_directory(data_dir)
-    with contextlib.ExitStack() as at_end, database.refusals(data_dir):
+    with contextlib.ExitStack() as at_end, database.store_errors(data_dir):
         at_end.callback(DirectoryLock.take(data_dir).release)
         refuse_used(config)
         _clear(data_dir)
-        draft = data_dir / UNFINISHED_NAME
-        draft.mkdir(mode=0o700)
+        staging = data_dir / UNFINISHED_NAME
+        staging.mkdir(mode=0o700)
         sync_directory(data_dir)
         try:
-            title = _write(unpack(pieces), draft, config)
+            header = _write(unpack(chunks), staging, config)
         except BaseException:
             _clear(data_dir)
             raise
-        _put_in_place(draft, data_dir)
-    return title
+        _move_into_place(staging, data_dir)
+    return header
 
 
 def _clear(data_dir: Path) -> None:
-    """Take away what is not finished; the sign that it is not goes last."""
+    """Remove an unfinished restore. The staging directory goes last, because it marks the restore as unfinished."""
     for name in (DIRECTORY_NAME, UNFINISHED_NAME):
         if (data_dir / name).exists():
             shutil.rmtree(data_dir / name)
 
 
-def _put_in_place(draft: Path, data_dir: Path) -> None:
+def _move_into_place(staging: Path, data_dir: Path) -> None:
     for name in (DIRECTORY_NAME, DATABASE_NAME):
-        if (draft / name).exists():
-            (draft / name).rename(data_dir / name)
+        if (staging / name).exists():
+            (staging / name).rename(data_dir / name)
             sync_directory(data_dir)
-    shutil.rmtree(draft)
+    shutil.rmtree(staging)
     sync_directory(data_dir)
 
 
-def _write(contents: Iterator[Content], draft: Path, config: Config) -> BackupHeader:
-    title = next(contents)
-    assert isinstance(title, BackupHeader)
-    if title.cluster_id == config.cluster_id:
+def _write(contents: Iterator[Content], staging: Path, config: Config) -> BackupHeader:
+    header = next(contents)
+    assert isinstance(header, BackupHeader)
+    if header.cluster_id == config.cluster_id:
         raise StoreError(
-            f"the backup is of this very cluster, {config.cluster_name}: restore it to a new one, which 'vbcast init' "
-            "makes; a single node that has lost its disk needs no backup, start it with an empty data directory"
+            f"cannot restore a backup into the cluster that it was taken from, {config.cluster_name}: create a new "
+            "one with 'vbcast init'; a single node that has lost its disk needs no backup, only an empty data directory"
         )
-    connection, _ = database_open.open_for_writing(draft, config.node_id, config.cluster_id, {})
-    path = draft / DATABASE_NAME
-    with contextlib.closing(connection), database.refusals(path):
-        restoring = _Restoring(title, draft, config, connection)
+    connection, _ = database_open.open_for_writing(staging, config.node_id, config.cluster_id, {})
+    path = staging / DATABASE_NAME
+    with contextlib.closing(connection), database.store_errors(path):
+        restorer = _Restorer(header, staging, config, connection)
         for content in contents:
-            restoring.take(content)
-    return title
+            restorer.take(content)
+    return header
 
 
-class _Restoring:
-    """One backup on its way into ``draft``."""
+class _Restorer:
+    """Writes the contents of one backup into the staging directory."""
 
-    def __init__(self, title: BackupHeader, draft: Path, config: Config, connection: apsw.Connection) -> None:
+    def __init__(self, header: BackupHeader, staging: Path, config: Config, connection: apsw.Connection) -> None:
         self._connection = connection
-        self._log = RestoredLog(title, [member.id for member in config.members])
-        self._seq = title.seq
-        self._states = draft / DIRECTORY_NAME
-        self._state = f"0-{title.seq}-{title.made_unix_s:.0f}-restored" if title.state_bytes else ""
+        self._log = RestoredLog(header, [member.id for member in config.members])
+        self._seq = header.seq
+        self._snapshot_dir = staging / DIRECTORY_NAME
+        self._snapshot_name = f"0-{header.seq}-{header.made_unix_s:.0f}-restored" if header.state_bytes else ""
         self._begin = 0
         self._packer = Packer()
         self._entries: list[Entry] = []
         self._bytes = 0
 
     def take(self, content: Content) -> None:
-        """The next thing that is in the backup."""
+        """Write the next item of the backup."""
         if isinstance(content, Entry):
             self._add(self._log.follow(content))
         elif isinstance(content, Complete):
@@ -138,8 +140,8 @@ class _Restoring:
             frame = msgspec.structs.replace(frame, prefix=self._log.begin_with(frame.prefix))
             self._begin = frame.prefix.seq
         data = self._packer.end() if isinstance(frame, End) else self._packer.pack(frame)
-        self._states.mkdir(mode=0o700, exist_ok=True)
-        with open(self._states / self._state, "ab", opener=open_private) as file:
+        self._snapshot_dir.mkdir(mode=0o700, exist_ok=True)
+        with open(self._snapshot_dir / self._snapshot_name, "ab", opener=open_private) as file:
             file.write(data)
 
     def _add(self, entry: Entry) -> None:
@@ -158,10 +160,10 @@ class _Restoring:
         self._entries, self._bytes = [], 0
 
     def _finish(self) -> None:
-        """Everything is there: make it durable, with what the node has to know of it."""
-        if self._state:
-            sync_file(self._states / self._state)
-            sync_directory(self._states)
+        """Make the restored data durable, and write the metadata that the node needs to start from it."""
+        if self._snapshot_name:
+            sync_file(self._snapshot_dir / self._snapshot_name)
+            sync_directory(self._snapshot_dir)
         last = self._log.end()
         self._entries.append(last)
         values: dict[str, int | str] = {
@@ -170,7 +172,7 @@ class _Restoring:
             "log_epoch": last.epoch,
             "committed": self._seq,
             "begin": self._begin,
-            "state": self._state,
-            "signs": "{}",  # until its first start it may be moved to any machine
+            "state": self._snapshot_name,
+            "signs": "{}",  # the directory may move to any machine until its first start
         }
         self._write_entries(values)

@@ -1,8 +1,8 @@
-"""The files that hold the log's entries: they are only added to.  ``docs/operations/disk-space.md`` has the format.
+"""Segments: the append-only files that hold log entries. See ``docs/operations/disk-space.md`` for the format.
 
-The database names the segments that count, and the entries that count in each.  Only the last one may be **open**: it
-counts as far as its writes are whole.  So to add entries takes one write of the disk, and none of the database.
-Everything here may raise :class:`OSError`.
+The database lists the valid segments, and the valid entries in each. Only the last segment may be **open**, which means
+that it is valid up to its last complete write. Appending entries therefore takes one disk write and no database
+transaction. Everything here may raise :class:`OSError`.
 """
 
 from __future__ import annotations
@@ -23,27 +23,28 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.errors import CorruptStore
 from txvbcast.store import direct_io
-from txvbcast.store.directory import START_ANEW, OpenFiles, sync_directory
-from txvbcast.wire.codec import encode_entry, is_whole_entry
+from txvbcast.store.directory import REPAIR_HINT, OpenFiles, sync_directory
+from txvbcast.wire.codec import encode_entry, is_intact_entry
 from txvbcast.wire.messages import Entry
 
-#: Of the data directory.
+#: The subdirectory of the data directory that holds the segments.
 DIRECTORY_NAME: Final = "segments"
-#: A segment is full with so much in it, or up to a sixteenth less: nodes write the same, and begin another one at
-#: different times.
+#: The size at which a segment is full. Each segment is randomly up to a sixteenth smaller, so that nodes, which all
+#: write the same data, start new segments at different times.
 SEGMENT_BYTES: Final = 8 << 20
 
 _MARK_BYTES: Final = 8
 _FIELDS = struct.Struct(f"!{_MARK_BYTES}sQIIQI")
-_HEAD_BYTES: Final = _FIELDS.size + 4
+_HEADER_BYTES: Final = _FIELDS.size + 4
 
 
 @attrs.frozen
 class Segment:
-    """One as the database names it.
+    """A segment, as the database lists it.
 
-    :ivar mark: drawn for this segment; each record in it begins with that.
-    :ivar first, last: the entries that count; ``last`` is None while it is open.
+    :ivar first: the seq of the first entry.
+    :ivar mark: random bytes that identify this segment, and begin each of its records.
+    :ivar last: the seq of the last valid entry, or None while the segment is open.
     """
 
     first: int
@@ -52,32 +53,32 @@ class Segment:
 
     @property
     def name(self) -> str:
-        """Of its file."""
+        """The name of the segment's file."""
         return f"{self.first}-{self.mark.hex()}"
 
     def path(self, data_dir: Path) -> Path:
-        """Of its file."""
+        """Return the path of the segment's file."""
         return data_dir / DIRECTORY_NAME / self.name
 
 
 def text_of(segments: Iterable[Segment]) -> str:
-    """As the database has them."""
+    """Serialize a list of segments for the ``meta`` table."""
     return " ".join(f"{segment.name}-{segment.last or ''}" for segment in segments)
 
 
 @lru_cache(1)
 def named(text: str) -> tuple[Segment, ...]:
-    """Those of which :func:`text_of` made that."""
+    """Parse a list of segments that :func:`text_of` has serialized."""
     words = (word.split("-") for word in text.split())
     return tuple(Segment(int(first), bytes.fromhex(mark), int(last) if last else None) for first, mark, last in words)
 
 
 class OpenSegment:
-    """A new one, which counts once the database names it.
+    """A new segment that is being appended to. It becomes valid once the database lists it.
 
-    :param spare: a file to use for it.  What that holds has another mark, and counts for nothing.
-    :ivar last: the last entry in it.
-    :ivar files: notices that somebody deletes it.
+    :param spare: an obsolete segment file to reuse. Its old records have another mark, so they are ignored.
+    :ivar last: the seq of the last entry in the segment.
+    :ivar files: detects that the file is deleted or replaced.
     """
 
     def __init__(self, data_dir: Path, first: int, spare: Path | None) -> None:
@@ -93,22 +94,22 @@ class OpenSegment:
         self._file = direct_io.Appender(self.path)
         self.files = OpenFiles([self.path])
 
-    def takes(self, seq: int) -> bool:
-        """Whether that entry may come next."""
+    def can_append(self, seq: int) -> bool:
+        """Return whether ``seq`` is the next entry of this segment, and the segment is not full."""
         return seq == self.last + 1 and self._file.size < self._full_bytes
 
     def append(self, entries: Sequence[Entry], committed: int) -> None:
-        """Add entries, durably: after a crash all of them are there, or none.
+        """Durably append ``entries``. After a crash, either all of them are in the log or none is.
 
-        :raises LocalProtocolError: one cannot be encoded.
+        :raises LocalProtocolError: an entry cannot be encoded.
         """
         parts: list[bytes] = []
         offset = self._file.size
-        for place, entry in enumerate(entries):
+        for index, entry in enumerate(entries):
             body = encode_entry(entry)
-            fields = _FIELDS.pack(self.segment.mark, entry.seq, place, len(entries), committed, len(body))
+            fields = _FIELDS.pack(self.segment.mark, entry.seq, index, len(entries), committed, len(body))
             parts += fields, _checksum(fields, offset), body
-            offset += _HEAD_BYTES + len(body)
+            offset += _HEADER_BYTES + len(body)
         self._file.append(b"".join(parts))
         self.last += len(entries)
 
@@ -121,78 +122,80 @@ class OpenSegment:
         return SEGMENT_BYTES
 
     def sync_name(self) -> None:
-        """Have the file found after a crash."""
+        """Make the file's directory entry durable."""
         sync_directory(self.path.parent)
 
     def close(self) -> None:
-        """Nothing more is added."""
+        """Close the file."""
         self._file.close()
 
 
 def _checksum(fields: bytes, offset: int) -> bytes:
-    """It holds in one place only: a copy of a record in somebody's payload is not taken for one."""
+    """Return a header checksum that depends on ``offset``, so that a copy of a record in a payload is not valid."""
     return crc32(fields, offset & 0xFFFFFFFF).to_bytes(4, "big")
 
 
 class RecordHeader(msgspec.Struct, frozen=True):
-    """What stands before an entry.
+    """The header that precedes each entry in a segment.
 
-    :ivar offset: in the file; length: of the entry.
-    :ivar place, count: it is one of so many that were written together.
-    :ivar committed: as far as the node knew then.
+    :ivar offset: the position of the header in the file.
+    :ivar index: the position of this entry among those that were written together, from 0.
+    :ivar count: the number of entries that were written together.
+    :ivar committed: the node's committed seq at the time of the write.
+    :ivar length: the size of the encoded entry in bytes.
     """
 
     offset: int
     seq: int
-    place: int
+    index: int
     count: int
     committed: int
     length: int
 
     @property
     def end(self) -> int:
-        """Where the next one begins."""
-        return self.offset + _HEAD_BYTES + self.length
+        """The file offset of the next record."""
+        return self.offset + _HEADER_BYTES + self.length
 
 
 def read(data_dir: Path, segment: Segment, first: int) -> Generator[tuple[RecordHeader, bytes], None, None]:
-    """The encoded entries from ``first`` on.
+    """Yield the header and the encoded entry of each record, starting at seq ``first``.
 
-    :raises CorruptStore: one was damaged, or is missing.
+    :raises CorruptStore: a record is corrupt or missing.
     """
     path = segment.path(data_dir)
     with contextlib.closing(direct_io.FileWindow(path)) as file:
-        yield from _Reading(segment, path, file).records(first)
+        yield from _SegmentReader(segment, path, file).records(first)
 
 
 def last_record(data_dir: Path, segment: Segment) -> RecordHeader:
-    """The last one that counts of an open segment.
+    """Return the header of the last valid record of an open segment.
 
-    :raises CorruptStore: the segment was damaged.
+    :raises CorruptStore: the segment is corrupt.
     """
     return _last_write(data_dir, segment)[1]
 
 
 def _last_write(data_dir: Path, segment: Segment) -> tuple[RecordHeader, RecordHeader]:
-    """The first and the last record of the last write that is whole."""
+    """Return the headers of the first and the last record of the last complete write."""
     found = None
-    for head, _ in read(data_dir, segment, segment.first):
-        if not head.place:
-            first = head
-        if head.place + 1 == head.count:
-            found = first, head
-    if found is None:  # the first write was durable before the segment was named
-        raise CorruptStore(f"{segment.path(data_dir)}: the log was damaged from entry {segment.first} on; {START_ANEW}")
+    for header, _ in read(data_dir, segment, segment.first):
+        if not header.index:
+            first = header
+        if header.index + 1 == header.count:
+            found = first, header
+    if found is None:  # the first write was durable before the database listed the segment
+        raise CorruptStore(f"{segment.path(data_dir)}: the log is corrupt from entry {segment.first} on; {REPAIR_HINT}")
     return found
 
 
 def recover(data_dir: Path, segment: Segment) -> RecordHeader:
-    """The last record that counts of a segment that was left open; it is durable afterwards.
+    """Make a segment that was left open durable, and return the header of its last valid record.
 
-    :raises CorruptStore: the segment was damaged.
+    :raises CorruptStore: the segment is corrupt.
     """
     first, last = _last_write(data_dir, segment)
-    # The last life may have ended with a write that failed: what can be read of it may be in a cache only.
+    # The previous incarnation may have ended with a failed write, whose data is readable but only in a cache.
     with segment.path(data_dir).open("r+b") as file:
         file.seek(first.offset)
         data = file.read(last.end - first.offset)
@@ -204,25 +207,25 @@ def recover(data_dir: Path, segment: Segment) -> RecordHeader:
 
 
 @lru_cache(16)
-def _read_last(mark: bytes) -> deque[RecordHeader]:
-    """In the segment with that mark.  Most readers go on where they were, and need not search."""
+def _recent_headers(mark: bytes) -> deque[RecordHeader]:
+    """Return the last headers read from the segment with ``mark``, so that sequential readers need not search."""
     return deque(maxlen=2)
 
 
 @attrs.frozen
-class _Reading:
-    """One segment, which a node may be adding to."""
+class _SegmentReader:
+    """A reader of one segment, to which a running node may be appending."""
 
     segment: Segment
     path: Path
     file: direct_io.FileWindow
 
     def records(self, first: int) -> Iterator[tuple[RecordHeader, bytes]]:
-        """From that entry on."""
-        offset, seq = self._before(first)
-        last, latest = self.segment.last, _read_last(self.segment.mark)
+        """Yield the records from seq ``first`` on."""
+        offset, seq = self._seek(first)
+        last, latest = self.segment.last, _recent_headers(self.segment.mark)
         while last is None or seq <= last:
-            record = self._record(offset, seq) or self._look_again(offset, seq)
+            record = self._record(offset, seq) or self._reread(offset, seq)
             if record is None:
                 return
             if seq >= first:
@@ -230,52 +233,52 @@ class _Reading:
                 yield record
             offset, seq = record[0].end, seq + 1
 
-    def _look_again(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
-        """For a record that may just have been on its way; None: the segment ends before it.
+    def _reread(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
+        """Reread an invalid record, whose write may have been in progress. Return None if the segment ends before it.
 
-        :raises CorruptStore: it was whole once, since the database says so, or another write was begun behind it.
+        :raises CorruptStore: the record was once complete, because the database lists it or a later write follows it.
         """
-        later = (head.seq - head.place > seq for head in self._heads(offset, self.file.size))
-        was_whole = self.segment.last is not None or any(later)
-        self.file.forget(offset)
+        later = (header.seq - header.index > seq for header in self._headers(offset, self.file.size))
+        was_complete = self.segment.last is not None or any(later)
+        self.file.invalidate(offset)
         record = self._record(offset, seq)
-        if record is None and was_whole:
-            raise CorruptStore(f"{self.path}: entry {seq} of the log was damaged, at byte {offset}; {START_ANEW}")
+        if record is None and was_complete:
+            raise CorruptStore(f"{self.path}: entry {seq} of the log is corrupt at byte {offset}; {REPAIR_HINT}")
         return record
 
-    def _before(self, wanted: int) -> tuple[int, int]:
-        """Offset and seq of that entry, or of the first one before it that is not found."""
-        for known in tuple(_read_last(self.segment.mark)):
+    def _seek(self, wanted: int) -> tuple[int, int]:
+        """Return the offset and seq of entry ``wanted``, or of the first unreadable entry before it."""
+        for known in tuple(_recent_headers(self.segment.mark)):
             if known.seq + 1 == wanted:
                 return known.end, wanted
         low, high, seq = 0, self.file.size, self.segment.first
         while seq < wanted and high - low > direct_io.READ_BYTES:
             middle = (low + high) // 2
-            head = next(self._heads(middle, min(high, middle + direct_io.READ_BYTES)), None)
-            if head is not None and head.seq <= wanted:
-                low, seq = head.offset, head.seq
+            header = next(self._headers(middle, min(high, middle + direct_io.READ_BYTES)), None)
+            if header is not None and header.seq <= wanted:
+                low, seq = header.offset, header.seq
             else:
                 high = middle
-        while seq < wanted and (head := self._head(low)) is not None:
-            low, seq = head.end, seq + 1
+        while seq < wanted and (header := self._header(low)) is not None:
+            low, seq = header.end, seq + 1
         return low, seq
 
     def _record(self, offset: int, seq: int) -> tuple[RecordHeader, bytes] | None:
-        head = self._head(offset)
-        if head is None or head.seq != seq:
+        header = self._header(offset)
+        if header is None or header.seq != seq:
             return None
-        body = self.file.read(offset + _HEAD_BYTES, head.length)
-        return (head, body) if is_whole_entry(body) else None
+        body = self.file.read(offset + _HEADER_BYTES, header.length)
+        return (header, body) if is_intact_entry(body) else None
 
-    def _heads(self, begin: int, end: int) -> Iterator[RecordHeader]:
-        """Those that begin between the two, whatever else is there."""
+    def _headers(self, begin: int, end: int) -> Iterator[RecordHeader]:
+        """Yield every valid header that starts in ``[begin, end)``, skipping any other bytes."""
         while (offset := self.file.find(self.segment.mark, begin, end)) >= 0:
-            if (head := self._head(offset)) is not None:
-                yield head
+            if (header := self._header(offset)) is not None:
+                yield header
             begin = offset + 1
 
-    def _head(self, offset: int) -> RecordHeader | None:
-        data = self.file.read(offset, _HEAD_BYTES)
+    def _header(self, offset: int) -> RecordHeader | None:
+        data = self.file.read(offset, _HEADER_BYTES)
         fields = data[: _FIELDS.size]
         if not data.startswith(self.segment.mark) or data[_FIELDS.size :] != _checksum(fields, offset):
             return None

@@ -1,7 +1,7 @@
-"""The files that hold the state on disk, in a directory of their own beside the log.
+"""The snapshot files, which are kept in a subdirectory of the data directory.
 
-Which of them count is said in the database, in one transaction: a file that it does not name is not finished, or needed
-no longer.  A thread writes and reads them, so that neither the reactor nor a transaction waits for that.
+The database lists the current files, and changes that list atomically. An unlisted file is either unfinished or
+obsolete. A dedicated thread reads and writes the files, so that neither the reactor nor a transaction waits for them.
 """
 
 from __future__ import annotations
@@ -19,80 +19,82 @@ from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshot_storage import StoredSnapshot
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import direct_io
-from txvbcast.store.base import Answer
-from txvbcast.store.database import explain, refusals
-from txvbcast.store.deleter import others
+from txvbcast.store.base import Completion
+from txvbcast.store.database import explain, store_errors
+from txvbcast.store.deleter import files_except
 from txvbcast.store.directory import sync_directory
 
-#: Of the data directory.
+#: The subdirectory of the data directory that holds the snapshot files.
 DIRECTORY_NAME = "states"
-#: How much is read at once at start.
-_PIECE_BYTES = 1 << 20
-#: One file of such a size that is needed no longer is written over by the next large run: to free its space and to take
-#: other space keeps a disk busy, and commits wait.  None is kept while a large run is written: that leaves one over.
+#: The size of each read when a snapshot is loaded at startup.
+_CHUNK_BYTES = 1 << 20
+#: One obsolete file in this size range is kept for the next large delta to overwrite, because freeing and allocating
+#: space keeps the disk busy and delays commits. None is kept while a large delta is being written, which will itself
+#: leave a spare file.
 SPARE_BYTES = range(1 << 20, 64 << 20)
 #: Errors of a read which mean that the data is gone.
 _DATA_LOST = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 
 
 class SnapshotFiles:
-    """Does what it is asked for one after the other.
+    """Reads, writes and deletes snapshot files in a dedicated thread, in the order of the requests.
 
-    :param directory: where they are; made when it is needed.
-    :param delete: is given each that is needed no longer.
-    :param answer, fail: told, in another thread, that something is done, or why nothing can be.
+    :param directory: the directory of the files, which is created when needed.
+    :param delete: called with each file that is no longer needed.
+    :param deliver: called in that thread with the callback of each completed operation.
+    :param fail: called in that thread with an error that fails the store.
     """
 
     def __init__(
         self,
         directory: Path,
         delete: Callable[[Path], object],
-        answer: Callable[[list[Answer]], object],
+        deliver: Callable[[list[Completion]], object],
         fail: Callable[[Exception], object],
     ) -> None:
         self._directory = directory
         self._delete = delete
-        self._answer = answer
+        self._deliver = deliver
         self._fail = fail
         self._spare: Path | None = None
         self._growing: set[str] = set()
         self._writer = direct_io.Writer()
-        self._asked: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._requests: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="txvbcast-states", daemon=True)
         start_thread(self._thread)
 
     def write(
         self, name: str, offset: int, data: bytes | bytearray, done: Callable[[], None], ends: bool = True
     ) -> None:
-        """Write ``data`` at ``offset``; what comes at 0 begins the file anew.  ``done`` once it is durable.
+        """Write ``data`` at ``offset``, and call ``done`` once it is durable. A write at offset 0 starts a new file.
 
-        :param ends: False: more is to follow, and until then anything may stand behind ``data``.
+        :param ends: whether this is the file's last write. Until then, stale bytes may follow ``data``.
         """
-        self._asked.put(partial(self._write, name, offset, data, done, ends))
+        self._requests.put(partial(self._write, name, offset, data, done, ends))
 
     def read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        """Read up to ``count`` bytes; none if the file is missing or the disk cannot read them."""
-        self._asked.put(partial(self._read, name, offset, count, done))
+        """Read up to ``count`` bytes, and pass them to ``done``. A missing or unreadable file gives empty bytes."""
+        self._requests.put(partial(self._read, name, offset, count, done))
 
     def keep(self, names: Collection[str]) -> None:
-        """Give up all files but these."""
-        self._asked.put(partial(self._keep, frozenset(names)))
+        """Delete or recycle all files that are not in ``names``."""
+        self._requests.put(partial(self._keep, frozenset(names)))
 
     def stop(self) -> None:
-        """Wait until everything is done."""
-        self._asked.put(None)
+        """Finish all queued operations, and stop the thread."""
+        self._requests.put(None)
         self._thread.join()
 
     def _run(self) -> None:
-        while (act := self._asked.get()) is not None:
+        while (operation := self._requests.get()) is not None:
             try:
-                act()
+                operation()
             except OSError as error:
                 self._fail(explain(self._directory, error))
 
     def _keep(self, names: Collection[str]) -> None:
         self._growing.intersection_update(names)
-        for path in others(self._directory, names):
+        for path in files_except(self._directory, names):
             if self._spare is None and not self._growing and _may_be_spare(path):
                 self._spare = path
             elif path != self._spare:
@@ -116,24 +118,24 @@ class SnapshotFiles:
             os.close(descriptor)
         if not offset:
             sync_directory(self._directory)
-        self._answer([done])
+        self._deliver([done])
 
     def _begin(self, path: Path, is_large: bool) -> None:
         self._directory.mkdir(mode=0o700, exist_ok=True)
         sync_directory(self._directory.parent)
         if self._spare is not None and (is_large or self._spare == path):
             spare, self._spare = self._spare, None
-            if _may_be_spare(spare):  # by now, too
+            if _may_be_spare(spare):  # it may have been hard-linked since
                 spare.rename(path)
             else:
                 self._delete(spare)
 
     def _read(self, name: str, offset: int, count: int, done: Callable[[bytes], None]) -> None:
-        self._answer([partial(done, _read_part(self._directory / name, offset, count))])
+        self._deliver([partial(done, _read_part(self._directory / name, offset, count))])
 
 
 def _read_part(path: Path, offset: int, count: int) -> bytes:
-    """Read up to ``count`` bytes.  Lost data gives none, which the caller's checksums report as corruption."""
+    """Read up to ``count`` bytes. If the data is lost, return empty bytes, which then fail the caller's checksum."""
     try:
         with open(path, "rb", buffering=0) as file:
             return os.pread(file.fileno(), count, offset)
@@ -144,7 +146,7 @@ def _read_part(path: Path, offset: int, count: int) -> bytes:
 
 
 def _may_be_spare(path: Path) -> bool:
-    """Whether it is worth keeping, and no copy of the directory shares it."""
+    """Return whether a file is worth reusing, and is not hard-linked from a copy of the directory."""
     with suppress(FileNotFoundError):
         found = path.lstat()
         return found.st_size in SPARE_BYTES and found.st_nlink == 1
@@ -152,11 +154,11 @@ def _may_be_spare(path: Path) -> bool:
 
 
 def read_all(directory: Path, names: Collection[str]) -> Iterator[tuple[str, Iterator[bytes]]]:
-    """The files of these names, each with what it holds in pieces.
+    """Yield the name and the chunks of each file in ``names``.
 
-    :raises StoreError: one cannot be read.
+    :raises StoreError: a file cannot be read.
     """
-    return ((name, _pieces(directory / name)) for name in names)
+    return ((name, _chunks(directory / name)) for name in names)
 
 
 def read_verified(directory: Path, snapshot: StoredSnapshot, chunk_bytes: int) -> Iterator[bytes]:
@@ -169,17 +171,17 @@ def read_verified(directory: Path, snapshot: StoredSnapshot, chunk_bytes: int) -
     while offset < snapshot.size:
         name, begin, left = snapshot.find(offset)
         checksums, count = snapshot.checksums[name], min(left, chunk_bytes)
-        with refusals(directory / name):
+        with store_errors(directory / name):
             data = _read_part(directory / name, *checksums.blocks(begin, count))
         yield checksums.verified(begin, count, data)
         offset += count
 
 
-def _pieces(path: Path) -> Iterator[bytes]:
+def _chunks(path: Path) -> Iterator[bytes]:
     try:
         with open(path, "rb") as file:
-            while piece := file.read(_PIECE_BYTES):
-                yield piece
+            while chunk := file.read(_CHUNK_BYTES):
+                yield chunk
     except OSError as error:
         kind = CorruptStore if error.errno == errno.ENOENT else StoreError
         raise kind(f"{path}: {error.strerror}") from error

@@ -1,4 +1,4 @@
-"""What is left of the disk under a data directory, and when it will be full."""
+"""Measure the free space of a data directory's disk, and predict when the disk will be full."""
 
 from __future__ import annotations
 
@@ -11,84 +11,86 @@ import attrs
 
 from txvbcast.config.units import format_duration
 
-#: A disk with less than this is short of space, however slowly it fills.
+#: A disk with less free space than this is reported as low on space, however slowly it fills.
 FREE_BYTES_MIN = 1 << 30
-#: A node that a full disk has stopped goes on when so much is free, or a tenth of a disk that is small.
+#: The free space that a node needs to resume after a full disk. For a small disk, a tenth of its size is enough.
 BUDGET_BYTES: Final = 64 << 20
-#: How fast it fills is seen from so long ago on.
-SEEN_S = 3600.0
-#: And counts for so many times as long ahead: what an hour has shown, for a day.
-AHEAD = 24
-#: Between two of the figures that are kept.
+#: The period over which the fill rate is measured.
+WINDOW_S = 3600.0
+#: A prediction reaches at most this many times the measured period ahead: one day for an hour of samples.
+HORIZON_FACTOR = 24
+#: The minimum interval between stored samples.
 _STEP_S = 10.0
 
 
 @attrs.frozen
 class Space:
-    """Of a file system, in bytes: what this user may still write, and how large it is."""
+    """The bytes that this user may still write to a file system, and the file system's total size."""
 
     free: int
     size: int
 
     @classmethod
     def at(cls, path: Path) -> Self:
-        """As it is now; a disk that stands still may keep the caller waiting.
+        """Measure the file system of ``path``. This may block if the disk has stalled.
 
-        :raises OSError: it cannot be had.
+        :raises OSError: the file system cannot be queried.
         """
         found = os.statvfs(path)
         return cls(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
 
     @property
     def missing(self) -> int:
-        """How much more must be free before a node that a full disk has stopped may go on."""
+        """The number of bytes that must be freed before a node that was stopped by a full disk can resume."""
         return max(0, min(BUDGET_BYTES, self.size // 10) - self.free)
 
 
-class Filling:
-    """How a disk fills."""
+class DiskUsage:
+    """Tracks a disk's free space over time, to estimate its fill rate."""
 
     def __init__(self) -> None:
-        self._seen: deque[tuple[float, int]] = deque(maxlen=round(SEEN_S / _STEP_S))
+        self._samples: deque[tuple[float, int]] = deque(maxlen=round(WINDOW_S / _STEP_S))
         self._now_s = 0.0
         self.space = Space(0, 0)
 
-    def saw(self, now_s: float, space: Space) -> None:
-        """Take note of what there is at a time of the monotonic clock."""
+    def add_sample(self, now_s: float, space: Space) -> None:
+        """Record a measurement that was taken at monotonic time ``now_s``."""
         self._now_s, self.space = now_s, space
-        if not self._seen or now_s - self._seen[-1][0] >= _STEP_S:
-            self._seen.append((now_s, space.free))
+        if not self._samples or now_s - self._samples[-1][0] >= _STEP_S:
+            self._samples.append((now_s, space.free))
 
     @property
-    def _for_s(self) -> float:
-        return self._now_s - self._seen[0][0] if self._seen else 0.0
+    def _measured_s(self) -> float:
+        return self._now_s - self._samples[0][0] if self._samples else 0.0
 
     @property
     def bytes_per_s(self) -> float:
-        """How much less there has been each second."""
-        return max(0.0, (self._seen[0][1] - self.space.free) / self._for_s) if self._for_s else 0.0
+        """The average rate at which the free space has decreased, or 0 if it has not."""
+        return max(0.0, (self._samples[0][1] - self.space.free) / self._measured_s) if self._measured_s else 0.0
 
     @property
     def full_in_s(self) -> float | None:
-        """When it is full if that goes on; None if it does not fill, or that is too far ahead to be foretold."""
+        """The seconds until the disk is full at the current rate; None if it is not filling, or too slowly to
+        predict.
+        """
         if not self.bytes_per_s:
             return None
         left_s = self.space.free / self.bytes_per_s
-        return left_s if left_s <= AHEAD * self._for_s else None
+        return left_s if left_s <= HORIZON_FACTOR * self._measured_s else None
 
     @property
     def shortage(self) -> str:
-        """Why there is too little, for people; empty if there is enough."""
-        if not self._seen:
+        """A human-readable description of a shortage of space, or an empty string if there is enough."""
+        if not self._samples:
             return ""
         left, left_s = about_size(self.space.free), self.full_in_s
         if left_s is not None:
-            return f"{left} are left, which last for {format_duration(round(left_s))} if it fills on as it does"
-        return f"{left} are left" if self.space.free < FREE_BYTES_MIN else ""
+            return f"{left} free, full in {format_duration(round(left_s))} at the current rate"
+        return f"{left} free" if self.space.free < FREE_BYTES_MIN else ""
 
 
 def about_size(size_bytes: float) -> str:
-    """A size to about two digits, in the unit that makes it short."""
+    """Format a size with at most one decimal place, in the largest unit up to GiB that fits."""
     for unit in ("B", "KiB", "MiB"):
         if size_bytes < 1024:
             return f"{size_bytes:.1f}".removesuffix(".0") + unit

@@ -1,8 +1,7 @@
-"""The store of a real node: SQLite, and the segments that it names, behind one thread that writes.
+"""The store of a real node: an SQLite database and its segment files, with a single writer thread.
 
-All that waits when the thread is free becomes one transaction and so one fsync (group
-commit).  The first error ends the writing for good: after a failed fsync nobody knows what the disk
-holds, and asking it again may bring a false yes.
+All writes that are queued when the thread becomes idle form one transaction with one fsync (group commit). The first
+error stops all writing: after a failed fsync the contents of the disk are unknown, and a retry may falsely succeed.
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ from txvbcast.runtime import machine_id
 from txvbcast.runtime.clock import Clock, EndOfTurnQueue
 from txvbcast.runtime.threads import start_thread
 from txvbcast.store import absence_history, database, database_open, disk_identity, quarantine
-from txvbcast.store.base import Answer, BaseStore, Operation, QueuedRead, QueuedWrite
+from txvbcast.store.base import BaseStore, Completion, Operation, QueuedRead, QueuedWrite
 from txvbcast.store.checkpoints import Checkpoints
 from txvbcast.store.deleter import Deleter
 from txvbcast.store.directory import DirectoryLock, OpenFiles, make_directory
-from txvbcast.store.entries import read_log_in_pieces
+from txvbcast.store.entries import read_log_in_chunks
 from txvbcast.store.mutator import StoreMutator, WriteBatch
 from txvbcast.store.pipe_queue import PipeQueue, ReactorPipeQueue
 from txvbcast.store.progress import ProgressRecorder
@@ -42,7 +41,7 @@ log = Logger()
 
 T = TypeVar("T")
 
-#: Whoever closes the store waits no longer for a disk that stands still: a process that has to end ends.
+#: How long closing the store waits for a stalled disk, so that the process can always exit.
 CLOSE_S_MAX = 30.0
 
 #: How much of the log :func:`dump` reads at a time.
@@ -50,24 +49,25 @@ _DUMP_BYTES = 1024 * 1024
 
 
 class StoreReactor(Clock, Protocol):
-    """What the store needs of a Twisted reactor."""
+    """The part of a Twisted reactor that the store uses."""
 
     def callFromThread(self, call: Callable[..., object], /, *args: object) -> object:
-        """Call in the thread of the reactor; may be called from any thread."""
+        """Schedule a call in the reactor thread. Any thread may call this."""
 
     def addReader(self, reader: Any, /) -> object:
-        """Have it read when it has something."""
+        """Start polling ``reader`` for input."""
 
     def removeReader(self, reader: Any, /) -> object:
-        """No more."""
+        """Stop polling ``reader``."""
 
 
 @attrs.frozen(eq=False)
 class _Connections:
-    """To one database, each for a thread of its own.
+    """The connections to one database, one for each thread.
 
-    :ivar descriptor: of its file.  It is closed last: to close one gives up every lock of this process on that file.
-    :ivar files: what they have open.
+    :ivar descriptor: a descriptor of the database file. It is closed last, because closing any descriptor releases all
+        of this process's locks on the file.
+    :ivar files: detects that the database files are deleted or replaced.
     """
 
     writing: apsw.Connection
@@ -78,9 +78,9 @@ class _Connections:
 
 
 class SqliteStore(BaseStore):
-    """The Store of a real node; made by :meth:`open`.
+    """The store of a real node. Create it with :meth:`open`.
 
-    :ivar states: writes and reads the files that hold the state on disk.
+    :ivar states: reads and writes the snapshot files.
     """
 
     @classmethod
@@ -94,37 +94,37 @@ class SqliteStore(BaseStore):
         turn: EndOfTurnQueue | None = None,
         signs: Callable[[], Mapping[str, str]] = machine_id.signs,
     ) -> tuple[SqliteStore, StoredState]:
-        """Open the store in ``data_dir``, or make it, and begin a new incarnation.
+        """Open or create the store in ``data_dir``, and start a new incarnation.
 
-        A store that may be a copy takes a fresh disk_id, and says so in the state's ``doubt``.
+        A store that may be a copy gets a new disk ID, and ``doubt`` in the returned state gives the reason.
 
-        :param turn: the reactor's turns, which others may share.
-        :param signs: what tells this machine from others.
-        :param on_failure: called at most once, in the reactor thread: nothing after that is
-            ever answered, and the node has to stop.
+        :param on_failure: called at most once, in the reactor thread, if the store fails. No operation completes after
+            that, and the node must stop.
+        :param turn: the reactor's end-of-turn queue, if it is shared with other components.
+        :param signs: returns the fingerprint of this machine.
         :raises CorruptStore: a file is corrupt, missing or outdated; the files are left as they are.
-        :raises StoreError: the directory cannot be used, is in use, or holds something else.
+        :raises StoreError: the directory is unusable, is in use, or holds other data.
         """
         make_directory(data_dir)
         with contextlib.ExitStack() as undo:
             lock = DirectoryLock.take(data_dir)
             undo.callback(lock.release)
-            quarantine.refuse_quarantined(data_dir)
+            quarantine.reject_quarantined(data_dir)
             check_store(data_dir, owner=(node_id, cluster_id))
             writing, state = database_open.open_for_writing(data_dir, node_id, cluster_id, signs())
             undo.callback(writing.close)
             reading, path = database_open.open_for_reading(data_dir)
             undo.callback(reading.close)
-            copying = database.open_beside(path)
+            copying = database.open_additional(path)
             undo.callback(copying.close)
-            with database.refusals(path):
+            with database.store_errors(path):
                 database.shrink(writing, database.read_meta(writing, path))
             files = database.files_of(path)
             connections = _Connections(writing, reading, copying, database.open_file(path), files)
             undo.pop_all()
-        log.info("{path} is open, with SQLite {version}", path=str(path), version=apsw.sqlite_lib_version())
+        log.info("opened {path} with SQLite {version}", path=str(path), version=apsw.sqlite_lib_version())
         store = cls(reactor, turn or EndOfTurnQueue(reactor), state, on_failure, lock, connections, path, node_id)
-        return store, msgspec.structs.replace(state, absences=store._recall())
+        return store, msgspec.structs.replace(state, absences=store._read_absence_history())
 
     def __init__(
         self,
@@ -143,106 +143,115 @@ class SqliteStore(BaseStore):
         self._reading = connections.reading
         self._path = path
         self._files = connections.files
-        self._answers = ReactorPipeQueue(reactor)
+        self._callbacks = ReactorPipeQueue(reactor)
         self._writer = _Writer(
             path,
             connections,
             node_id,
-            answer=partial(self._call_from_thread, self._answer),
+            deliver=partial(self._call_from_thread, self._complete),
             fail=partial(self._call_from_thread, self._fail),
-            tell=partial(self._call_from_thread, self._tell),
-            forget=partial(self._call_from_thread, self._forget),
-            stopped=partial(self._answers.put, self._join),
+            notify=partial(self._call_from_thread, self._notify),
+            on_history_error=partial(self._call_from_thread, self._disable_absence_history),
+            stopped=partial(self._callbacks.put, self._join),
         )
         self.states = self._writer.states
-        self._state_names = state.state.split()
-        self.states.keep(self._state_names)  # others were not finished, or are needed no longer
+        self._snapshot_names = state.state.split()
+        self.states.keep(self._snapshot_names)  # other files are unfinished or obsolete
         self._thread = threading.Thread(target=self._writer.run, name="txvbcast-store", daemon=True)
         start_thread(self._thread)
 
     @property
     def transactions(self) -> int:
-        """How many transactions this life has written."""
+        """The number of transactions that this incarnation has written."""
         return self._writer.transactions
 
     @property
     def work(self) -> int:
-        """The number of the transaction that the disk is at, 0 for none."""
+        """The number of the transaction that is being written, or 0 if the store is idle."""
         return self._writer.work
 
     def lost(self) -> str:
-        """Which file that is written to is another one by now, or none, and what to do; from any thread."""
-        segment, progress_file = self._writer.changer.open, self._writer.changer.progress_file
+        """Return an error message if an open file was deleted, moved or replaced, otherwise an empty string.
+
+        Any thread may call this.
+        """
+        segment, progress_file = self._writer.mutator.open, self._writer.mutator.progress_file
         lost = "" if segment is None else segment.files.lost()
-        lost = self._files.lost() or (lost if segment is self._writer.changer.open else "")
+        lost = self._files.lost() or (lost if segment is self._writer.mutator.open else "")
         return lost or ("" if progress_file is None else progress_file.files.lost())
 
     def entries(self, bytes_max: int, after: int = 0) -> Iterator[tuple[Entry, ...]]:
-        """What the disk holds of the log, behind ``after``, in pieces of about ``bytes_max`` encoded bytes.
+        """Yield the log after seq ``after``, in chunks of about ``bytes_max`` encoded bytes.
 
-        It reads in the calling thread, and is meant for the start.
+        This blocks the calling thread, and is meant for startup.
 
-        :raises StoreError: an entry was damaged; the text names its seq.
+        :raises StoreError: an entry is corrupt; the message gives its seq.
         """
-        return read_log_in_pieces(self._reading, self._path, bytes_max, after)
+        return read_log_in_chunks(self._reading, self._path, bytes_max, after)
 
     def state(self) -> Iterator[tuple[str, Iterator[bytes]]]:
-        """The files that made up the state when the store was opened, each with what it holds; for the start, too.
+        """Yield the name and the chunks of each file of the snapshot that was current when the store was opened.
 
-        :raises StoreError: one cannot be read; the text names it.
+        This blocks the calling thread, and is meant for startup.
+
+        :raises StoreError: a file cannot be read; the message names it.
         """
-        return read_all(self._path.parent / DIRECTORY_NAME, self._state_names)
+        return read_all(self._path.parent / DIRECTORY_NAME, self._snapshot_names)
 
-    def lend_log(self, after: int) -> None:
-        """Leave the entries behind ``after`` on disk, also those that are kept no longer, until they are given back."""
-        self._writer.changer.lent.append(after)
+    def pin_log(self, after: int) -> None:
+        """Keep the entries after seq ``after`` on disk, even if they are compacted, until :meth:`unpin_log` is
+        called.
+        """
+        self._writer.mutator.pinned.append(after)
 
-    def take_back_log(self, after: int) -> None:
-        """Whoever has read the entries behind ``after`` needs them no longer."""
-        self._writer.changer.lent.remove(after)
+    def unpin_log(self, after: int) -> None:
+        """Undo one call of :meth:`pin_log` with the same ``after``."""
+        self._writer.mutator.pinned.remove(after)
 
-    def _recall(self) -> tuple[PastAbsence, ...]:
+    def _read_absence_history(self) -> tuple[PastAbsence, ...]:
         try:
             absences, problem = absence_history.read(self._reading)
         except apsw.Error as error:
-            self._forget(f"{self._path}: {error}")
+            self._disable_absence_history(f"{self._path}: {error}")
             return ()
         if problem:
-            log.warn("{path}: some records of past absences are damaged: {problem}", path=self._path, problem=problem)
+            log.warn(
+                "{path}: skipped corrupt records in the absence history: {problem}", path=self._path, problem=problem
+            )
         return absences
 
     def _call_from_thread(self, call: Callable[[T], None], argument: T) -> None:
-        self._answers.put(partial(call, argument))
+        self._callbacks.put(partial(call, argument))
 
     def _begin(self, batch: list[Operation]) -> None:
         self._writer.batches.put(batch)
 
     def _stop(self) -> None:
         self._writer.batches.put(None)
-        self._giving_up = self._reactor.callLater(CLOSE_S_MAX, self._give_up)
+        self._close_timeout = self._reactor.callLater(CLOSE_S_MAX, self._on_close_timeout)
 
-    def _give_up(self) -> None:
-        log.warn("{path} is left as after a crash: its disk stands still", path=str(self._path))
+    def _on_close_timeout(self) -> None:
+        log.warn("gave up closing {path} cleanly, because its disk has stalled", path=str(self._path))
         self._stopped()
 
     def _join(self) -> None:
-        if self._giving_up.active():
-            self._giving_up.cancel()
-        # The thread has made this call as its last act, so there is nothing to wait for.
+        if self._close_timeout.active():
+            self._close_timeout.cancel()
+        # Queueing this call was the thread's last action, so the join does not block.
         self._thread.join()
         self._writer.batches.close()
-        self._answers.close()
+        self._callbacks.close()
         self._lock.release()
         self._stopped()
 
 
 class _Writer:
-    """The thread's side: owns the connection from the start of :meth:`run` on.
+    """The writer thread's part of the store. It owns the writing connection once :meth:`run` has started.
 
-    :ivar batches: in order; None is the last.  Bounded by the front's OPERATIONS_MAX.
-    :ivar transactions: how many were committed.
-    :ivar work: the number of the one under way, with the copying that may follow it; 0 for none.
-    :ivar states: the files beside the database.
+    :ivar batches: the queued operations, followed by None when the store closes. OPERATIONS_MAX limits their number.
+    :ivar transactions: the number of committed transactions.
+    :ivar work: the number of the transaction in progress, including any checkpoint after it; 0 when idle.
+    :ivar states: reads and writes the snapshot files.
     """
 
     def __init__(
@@ -250,10 +259,10 @@ class _Writer:
         path: Path,
         connections: _Connections,
         node_id: int,
-        answer: Callable[[list[Answer]], object],
+        deliver: Callable[[list[Completion]], object],
         fail: Callable[[Exception], object],
-        tell: Callable[[list[Answer]], object],
-        forget: Callable[[str], object],
+        notify: Callable[[list[Completion]], object],
+        on_history_error: Callable[[str], object],
         stopped: Callable[[], object],
     ) -> None:
         self.batches: PipeQueue[list[Operation] | None] = PipeQueue()
@@ -262,31 +271,31 @@ class _Writer:
         self._path = path
         self._connections = connections
         self._writing = connections.writing
-        self._reader = Reader(path, connections.reading, answer, self._break)
+        self._reader = Reader(path, connections.reading, deliver, self._break)
         self._deleter = Deleter(self._break)
-        self.states = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, tell, self._break)
-        self.changer = StoreMutator(connections.writing, path, self._deleter.delete, forget)
+        self.states = SnapshotFiles(path.parent / DIRECTORY_NAME, self._deleter.delete, notify, self._break)
+        self.mutator = StoreMutator(connections.writing, path, self._deleter.delete, on_history_error)
         self._checkpoints = Checkpoints(connections.copying, connections.descriptor, node_id, self._break)
-        self._answer = answer
+        self._deliver = deliver
         self._fail = fail
         self._report_stop = stopped
         self._stopping = False
         self._broken = False
-        self._was_in_database = False  # the last step
-        self._recorder = ProgressRecorder(partial(self._unless_broken, self.changer.record_progress))
+        self._was_in_database = False  # whether the last batch was a database transaction
+        self._recorder = ProgressRecorder(partial(self._unless_broken, self.mutator.record_progress))
 
     def run(self) -> None:
-        """Write what comes, until None comes."""
-        self._unless_broken(self.changer.tidy)
+        """Write queued batches until the store closes."""
+        self._unless_broken(self.mutator.clean_up)
         while not self._stopping:
-            self._unless_broken(self._perform, self._take_waiting())
+            self._unless_broken(self._execute, self._take_waiting())
         self._recorder.stop()
-        self._unless_broken(self.changer.finish)
+        self._unless_broken(self.mutator.finish)
         self._close()
         self._report_stop()
 
     def _take_waiting(self) -> list[Operation]:
-        """Wait until there is something, then take all there is."""
+        """Block until operations are queued, then return all of them."""
         waiting: list[Operation] = []
         for batch in self.batches.take():
             if batch is None:
@@ -295,46 +304,50 @@ class _Writer:
                 waiting += batch
         return waiting
 
-    def _perform(self, waiting: list[Operation]) -> None:
-        step = WriteBatch()
-        answers: list[Answer] = []
+    def _execute(self, waiting: list[Operation]) -> None:
+        write_batch = WriteBatch()
+        callbacks: list[Completion] = []
         reads: list[QueuedRead] = []
         for item in waiting:
             if isinstance(item, QueuedWrite):
-                if answers and bool(step.entries) != bool(item.persist.entries) and self.changer.open is not None:
-                    self._take(step, answers)  # together they would leave the open segment half used
-                    step, answers = WriteBatch(), []
-                self.changer.add(step, item.persist)
-                answers.append(partial(item.done, item.persist.token))
+                if (
+                    callbacks
+                    and bool(write_batch.entries) != bool(item.persist.entries)
+                    and self.mutator.open is not None
+                ):
+                    self._commit(write_batch, callbacks)  # one batch would leave the open segment half full
+                    write_batch, callbacks = WriteBatch(), []
+                self.mutator.add(write_batch, item.persist)
+                callbacks.append(partial(item.done, item.persist.token))
             elif isinstance(item, QueuedRead):
                 reads.append(item)
             else:
-                step.absences.append(item.record)
-        if answers or step.absences:
-            self._take(step, answers)
+                write_batch.absences.append(item.record)
+        if callbacks or write_batch.absences:
+            self._commit(write_batch, callbacks)
         for item in reads:
             self._reader.read(item)
 
-    def _take(self, step: WriteBatch, answers: list[Answer]) -> None:
+    def _commit(self, write_batch: WriteBatch, callbacks: list[Completion]) -> None:
         self.work = self.transactions + 1
-        pages = self.changer.take(step)
+        pages = self.mutator.commit(write_batch)
         self.transactions += 1
-        self._answer(answers)
+        self._deliver(callbacks)
         if pages:
             self._checkpoints.pages += pages
-            self._checkpoints.go_on(self._writing)
-        if self.changer.progress_file is not None:
+            self._checkpoints.run_if_due(self._writing)
+        if self.mutator.progress_file is not None:
             self._recorder.appended()
         elif self._was_in_database and not pages:
             database.confirm(self._writing)
         self._was_in_database = pages > 0
         self.work = 0
 
-    def _unless_broken(self, act: Callable[..., None], *args: object) -> None:
+    def _unless_broken(self, operation: Callable[..., None], *args: object) -> None:
         try:
             if not self._broken:
-                act(*args)
-        except Exception as error:  # noqa: BLE001 - nobody above a thread would tell the node, which would wait for ever
+                operation(*args)
+        except Exception as error:  # noqa: BLE001 - the node would otherwise wait for this thread forever
             self._break(error)
 
     def _break(self, error: Exception) -> None:
@@ -342,13 +355,13 @@ class _Writer:
         self._fail(database.explain(self._path, error) if isinstance(error, apsw.Error | OSError) else error)
 
     def _close(self) -> None:
-        self.changer.close()
+        self.mutator.close()
         self._reader.stop()
         self.states.stop()
         self._deleter.stop()
         self._checkpoints.stop()
-        # Whoever closes the database last copies the write-ahead log into it, with an fsync.  After a failure that
-        # would be asking the disk again, so the connection that cannot write stays to the last.
+        # The last connection to close checkpoints the write-ahead log, with an fsync. After a failure that would be a
+        # retry, so the read-only connection is closed last.
         writing, reading = self._connections.writing, self._connections.reading
         in_order = (writing, reading) if self._broken else (reading, writing)
         for connection in (self._connections.copying, *in_order):
@@ -357,37 +370,35 @@ class _Writer:
 
 
 def dump(data_dir: Path) -> Iterator[Entry]:
-    """The log in ``data_dir``, from its beginning; the node may be running or not.
+    """Yield the log entries of the running or stopped node in ``data_dir``, oldest first.
 
-    It reads in pieces.  Of a running node's log the end may change meanwhile, the committed
-    entries do not.
+    The log is read in chunks. On a running node its uncommitted tail may change meanwhile, but committed entries do
+    not.
 
-    :raises StoreError: there is no log, it cannot be read, or an entry was damaged.
+    :raises StoreError: there is no log, it cannot be read, or an entry is corrupt.
     """
     connection, path = database_open.open_for_reading(data_dir)
     with contextlib.closing(connection):
-        for piece in read_log_in_pieces(connection, path, _DUMP_BYTES):
-            yield from piece
+        for chunk in read_log_in_chunks(connection, path, _DUMP_BYTES):
+            yield from chunk
 
 
 def inspect(data_dir: Path) -> dict[str, int | str]:
-    """Everything that the store in ``data_dir`` says of itself; the node may be running or not.
-
-    Ready for JSON: the fields of the ``meta`` table, and ``last_seq``.
+    """Return the fields of the ``meta`` table and ``last_seq`` as a JSON object. The node may be running.
 
     :raises StoreError: there is no store, or it cannot be read.
     """
-    meta, last_seq = database_open.facts(data_dir)
+    meta, last_seq = database_open.read_summary(data_dir)
     return {**attrs.asdict(meta), "last_seq": last_seq}
 
 
 def draw_disk_id(data_dir: Path, signs: Callable[[], Mapping[str, str]] = machine_id.signs) -> tuple[str, str]:
-    """Give the store in ``data_dir`` a fresh disk_id, as it takes one by itself when it notices that it is a copy.
+    """Give the store in ``data_dir`` a new disk ID, as happens automatically when a copy is detected.
 
-    :returns: the disk_id that it has now, and those that it had before, separated by blanks.
-    :raises StoreError: there is no store, a process uses it, or it cannot be written; nothing was changed then.
+    :returns: the new disk ID, and the earlier IDs separated by spaces.
+    :raises StoreError: there is no store, it is in use, or it cannot be written. Nothing is changed in that case.
     """
-    inspect(data_dir)  # first: where there is no store, no lock is left
+    inspect(data_dir)  # first, so that no lock file is created where there is no store
     lock = DirectoryLock.take(data_dir)
     try:
         check_store(data_dir, may_be_rolled_back=True)

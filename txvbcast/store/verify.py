@@ -17,27 +17,28 @@ from txvbcast.errors import CorruptStore, StoreError
 from txvbcast.node.snapshot_format import FRAMES, DeltaHeader, Unpacker, check_order
 from txvbcast.store import absence_history, database, database_open, segments
 from txvbcast.store.database import DATABASE_NAME, Meta
-from txvbcast.store.directory import START_ANEW
+from txvbcast.store.directory import REPAIR_HINT
 from txvbcast.store.entries import read_log
 from txvbcast.store.progress import FILE_NAME, Progress, read_progress
 from txvbcast.store.snapshot_files import DIRECTORY_NAME, read_all
 from txvbcast.store.wal_check import check_wal
 from txvbcast.wire.messages import U64_MAX
 
-#: A start reads at most this many of the entries and segments that the snapshot covers, the latest ones.
+#: Startup verifies at most this many of the latest entries and segments that the snapshot covers.
 COVERED_ENTRIES_MAX: Final = 100_000
 COVERED_SEGMENTS_MAX: Final = 20
 
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 #: In SQLite's header.  A value above 2 makes SQLite treat the file as read-only.
 _WRITE_VERSION_OFFSET: Final = 18
 
 
 @attrs.frozen
 class Verified:
-    """What is in a data directory.
+    """A summary of a verified data directory.
 
-    :ivar state_seq: what its state stands for, 0 without one; seq: the last entry of its log.
+    :ivar state_seq: the last seq that the snapshot covers, or 0 if there is no snapshot.
+    :ivar seq: the seq of the last log entry.
     """
 
     cluster_id: str
@@ -56,7 +57,7 @@ def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rol
     """
     path = data_dir / DATABASE_NAME
     with database.corruption_errors(path):
-        database_open.refuse_incomplete(path)
+        database_open.reject_incomplete(path)
         if not path.exists():
             return
         # Not read-only, because a crash during creation can leave a journal that SQLite must roll back.
@@ -64,20 +65,20 @@ def check_store(data_dir: Path, owner: tuple[int, str] | None = None, may_be_rol
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)  # a checkpoint would delete the WAL
             has_tables = database_open.has_tables(connection, path)
             if has_tables and owner is not None:  # first: another node's directory must never be repaired
-                database_open.refuse_foreign(path, database.read_meta(connection, path), *owner)
+                database_open.reject_foreign(path, database.read_meta(connection, path), *owner)
             check_wal(path)
             if has_tables:
                 _check_files(connection, path, may_be_rolled_back=may_be_rolled_back)
 
 
 def verify(data_dir: Path) -> Verified:
-    """Read all of it.
+    """Read and check everything in ``data_dir``. The node may be running.
 
-    :raises StoreError: something was damaged or is missing; the text says what, and where.
+    :raises StoreError: data is corrupt or missing; the message says which, and where.
     """
     path = data_dir / DATABASE_NAME
     with database.corruption_errors(path):
-        check_wal(path)  # first: without it a young database may look empty
+        check_wal(path)  # first: a new database with a corrupt WAL may look empty
         connection, _ = database_open.open_for_reading(data_dir)
         with contextlib.closing(connection):
             return _check_files(connection, path, thorough=True)
@@ -86,15 +87,18 @@ def verify(data_dir: Path) -> Verified:
 def _check_files(
     connection: apsw.Connection, path: Path, *, thorough: bool = False, may_be_rolled_back: bool = False
 ) -> Verified:
-    """:param thorough: also check what a node can start without."""
+    """Check the database, the snapshot and the log.
+
+    :param thorough: also check the data that a node can start without.
+    """
     database.read_meta(connection, path)  # first: a newer format is not corruption
     _check_database(connection, path)
     if thorough:
         _check_absences(connection, path)
     # A running node only moves forward, so the progress file is read before the files that it is compared with.
     progress = None if may_be_rolled_back else _read_progress(connection, path)
-    meta, state_seq = _check_state(connection, path, thorough)
-    database.at_one_moment(connection, path, lambda now: _check_log_end(connection, path, now, progress, state_seq))
+    meta, state_seq = _check_snapshot(connection, path, thorough)
+    database.read_consistently(connection, path, lambda now: _check_log_end(connection, path, now, progress, state_seq))
     seq = _check_log(connection, path, meta.begin if thorough else _skipped_at_start(meta, state_seq))
     return Verified(meta.cluster_id, meta.node_id, state_seq, seq)
 
@@ -102,7 +106,7 @@ def _check_files(
 def _check_database(connection: apsw.Connection, path: Path) -> None:
     _, header = connection.read("main", 0, 0, database.HEADER_BYTES)
     if header[_WRITE_VERSION_OFFSET] > 2:
-        raise CorruptStore(f"{path}: its header is corrupt; {START_ANEW}")
+        raise CorruptStore(f"{path}: its header is corrupt; {REPAIR_HINT}")
     problem = _integrity_problem(connection)
     # A node can do without the records of absences.  SQLite checks the list of free pages before any table.
     if (
@@ -113,7 +117,7 @@ def _check_database(connection: apsw.Connection, path: Path) -> None:
     ):
         problem = _integrity_problem(connection, "meta") or _integrity_problem(connection, "log")
     if problem:
-        raise CorruptStore(f"{path}: {problem}; {START_ANEW}")
+        raise CorruptStore(f"{path}: {problem}; {REPAIR_HINT}")
 
 
 def _integrity_problem(connection: apsw.Connection, table: str = "") -> str:
@@ -133,14 +137,14 @@ def _check_absences(connection: apsw.Connection, path: Path) -> None:
     if _has_absences(connection):
         problem = _integrity_problem(connection, "absences") or absence_history.read(connection)[1]
         if problem:
-            raise CorruptStore(f"{path}: the record of a past absence was damaged: {problem}")
+            raise CorruptStore(f"{path}: the record of a past absence is corrupt: {problem}")
 
 
 def _read_progress(connection: apsw.Connection, path: Path) -> Progress | None:
     is_required = database.read_meta(connection, path).transaction > 0  # it is created before the first one
     progress = read_progress(path.parent)
     if progress is None and is_required:
-        raise CorruptStore(f"{path.with_name(FILE_NAME)} is missing or corrupt; {START_ANEW}")
+        raise CorruptStore(f"{path.with_name(FILE_NAME)} is missing or corrupt; {REPAIR_HINT}")
     return progress
 
 
@@ -149,55 +153,55 @@ def _check_log_end(connection: apsw.Connection, path: Path, meta: Meta, progress
     if progress is not None and progress.transaction > meta.transaction:
         raise CorruptStore(
             f"{path} ends at transaction {meta.transaction}, but transaction {progress.transaction} was committed: "
-            f"it or {path.name}-wal was truncated, deleted or replaced by an older version; {START_ANEW}"
+            f"it or {path.name}-wal was truncated, deleted or replaced by an older version; {REPAIR_HINT}"
         )
     if meta.transaction and meta.last_row != database.last_row_checksum(connection, meta):
-        raise CorruptStore(f"{path}: the last rows of the log are missing or outdated; {START_ANEW}")
+        raise CorruptStore(f"{path}: the last rows of the log are missing or outdated; {REPAIR_HINT}")
     file = path
     for segment in segments.named(meta.segments):
         file = segment.path(path.parent)
         size = file.stat().st_size
         if segment.last is None and size < meta.segment_bytes:
-            raise CorruptStore(f"{file} was truncated to {size} bytes, from {meta.segment_bytes}; {START_ANEW}")
+            raise CorruptStore(f"{file} was truncated to {size} bytes, from {meta.segment_bytes}; {REPAIR_HINT}")
     end = database.last_seq(connection, database.with_end(meta, path, segments.last_record))
     if end < seq:
-        raise CorruptStore(f"{path}: the log ends with entry {end}, and the state stands for {seq}; {START_ANEW}")
+        raise CorruptStore(f"{path}: the log ends at entry {end}, but the snapshot is at {seq}; {REPAIR_HINT}")
     # A later transaction may have truncated the log on purpose.
     written = progress.seq if progress is not None and progress.transaction == meta.transaction else meta.log_end
     if end < written:
         raise CorruptStore(
             f"{file}: the log ends at entry {end}, but entry {written} was written: "
-            f"the file is corrupt or was replaced by an older version; {START_ANEW}"
+            f"the file is corrupt or was replaced by an older version; {REPAIR_HINT}"
         )
 
 
-def _check_state(connection: apsw.Connection, path: Path, thorough: bool) -> tuple[Meta, int]:
+def _check_snapshot(connection: apsw.Connection, path: Path, thorough: bool) -> tuple[Meta, int]:
     """Read the snapshot and return its seq.  A running node may replace its files meanwhile."""
     while True:
         meta = database.read_meta(connection, path)
         try:
-            seq = _read_state(path.parent / DIRECTORY_NAME, meta.state.split())
+            seq = _read_snapshot(path.parent / DIRECTORY_NAME, meta.state.split())
         except StoreError as error:
             if database.read_meta(connection, path).state != meta.state:
                 continue
             if not meta.begin and not thorough:
                 return meta, 0  # the node replays the whole log instead
-            raise type(error)(f"{error}; {START_ANEW}") from error
+            raise type(error)(f"{error}; {REPAIR_HINT}") from error
         if meta.begin > seq and (meta.state or thorough):
             raise CorruptStore(
-                f"{path}: the log begins behind entry {meta.begin}, and the state stands for {seq}; {START_ANEW}"
+                f"{path}: the log begins after entry {meta.begin}, but the snapshot is at {seq}; {REPAIR_HINT}"
             )
         return meta, seq
 
 
-def _read_state(directory: Path, names: list[str]) -> int:
-    """The seq that the state stands for; 0 if there is none."""
+def _read_snapshot(directory: Path, names: list[str]) -> int:
+    """Read the snapshot files, and return the last seq that they cover, or 0 if there are none."""
     seq = 0
-    for name, pieces in read_all(directory, names):
+    for name, chunks in read_all(directory, names):
         unpacker = Unpacker(FRAMES)
         try:
-            for piece in pieces:
-                for frame in unpacker.feed(piece):
+            for chunk in chunks:
+                for frame in unpacker.feed(chunk):
                     if isinstance(frame, DeltaHeader):
                         check_order(frame, seq)
                         seq = frame.prefix.seq
@@ -218,10 +222,10 @@ def _skipped_at_start(meta: Meta, state_seq: int) -> int:
 
 
 def _check_log(connection: apsw.Connection, path: Path, begin: int) -> int:
-    """Read every entry behind ``begin``; the last one's seq.  A node at work may drop the first ones meanwhile."""
+    """Read every entry after seq ``begin``, and return the last seq. A running node may compact the log meanwhile."""
     seq = begin
     while True:
-        entries = read_log(connection, path, seq + 1, U64_MAX, _PIECE_BYTES)
+        entries = read_log(connection, path, seq + 1, U64_MAX, _CHUNK_BYTES)
         if entries:
             seq = entries[-1].seq
             continue
