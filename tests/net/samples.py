@@ -1,4 +1,4 @@
-"""What the tests of the network share: configurations, a receiver that takes notes, a peer made by hand."""
+"""Shared fixtures for the network tests: configurations, a recording receiver and a scripted peer."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ PAIR = tuple(MemberConfig(n, f"n{n}", Address(LOOPBACK, 1000 + n)) for n in (1, 
 
 
 def _claimed_ports() -> Iterator[int]:
-    """Ports that no other process is given while this one runs, over and over again."""
+    """Cycle through a range of ports that is reserved for this process."""
     base, claim = claim_base_port(9)
     with claim:
         yield from itertools.cycle(range(base + 1, base + 100))
@@ -48,14 +48,14 @@ _PORTS = _claimed_ports()
 
 
 def free_port(host: str = LOOPBACK) -> int:
-    """A port that is free for TCP and UDP; no other process is given it while this one runs."""
+    """Return a port that is free for TCP and UDP, and reserved for this process."""
     return next(port for port in _PORTS if _is_free(host, port))
 
 
 def _is_free(host: str, port: int) -> bool:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family) as tcp, socket.socket(family, socket.SOCK_DGRAM) as udp:
-        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # connections that have ended are in nobody's way
+        tcp.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # ignore connections in TIME_WAIT
         try:
             tcp.bind((host, port))
             udp.bind((host, port))
@@ -65,7 +65,7 @@ def _is_free(host: str, port: int) -> bool:
 
 
 def no_ipv6() -> str | None:
-    """Why there is no ::1 here; None: there is."""
+    """Return why ``::1`` is unavailable, or None if it is available."""
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -75,12 +75,12 @@ def no_ipv6() -> str | None:
 
 
 def members(count: int, host: str = LOOPBACK) -> tuple[MemberConfig, ...]:
-    """So many members at free ports of ``host``."""
+    """Return ``count`` members with free ports on ``host``."""
     return tuple(MemberConfig(n, f"n{n}", Address(host, free_port(host))) for n in range(1, count + 1))
 
 
 def config(node_id: int, listed: Listed, listen: Address | None = None, **more: Any) -> Config:
-    """A member's configuration; it listens at its line's address unless told otherwise."""
+    """Return a member's configuration. It listens at its own peer address unless ``listen`` is given."""
     own = next(member for member in listed if member.id == node_id)
     peer = listen or own.peer
     made = Config(
@@ -96,40 +96,40 @@ def config(node_id: int, listed: Listed, listen: Address | None = None, **more: 
 
 
 def identity(node_id: int, incarnation: int = 1, start: int = 0) -> Identity:
-    """Who the process of a fresh node is."""
+    """Return the identity of a new node's process."""
     return Identity(incarnation=incarnation, disk_id=f"disk{node_id}", start=start)
 
 
 def hello(node_id: int, listed: Listed, incarnation: int = 1, start: int = 0, **more: Any) -> Hello:
-    """What a member says first."""
+    """Return a member's Hello."""
     made = config(node_id, listed, **more)
     return own_hello(made, identity(node_id, incarnation, start), configured(made))
 
 
-class Notes:
-    """A receiver that writes down what it hears.
+class RecordingReceiver:
+    """A receiver that records all network events.
 
-    :ivar said: ``("up", peer, incarnation, disk_id)`` and ``("down", peer, reason)``, in order.
-    :ivar got: ``(peer, message)``, in order.
-    :ivar refused: the peers at whose address nobody listens, in order.
-    :ivar superseded_by: why this process is to stop, each time that it is told.
-    :ivar identities: what each peer said of itself last.
-    :ivar own: what the node says of itself.
-    :ivar objections: why there is to be no link, by the level of the peer's program.
-    :ivar farewells: why the process of a node is to end, because that was removed.
-    :ivar named: the disks that the log names.
+    :ivar link_events: ``("up", peer, incarnation, disk_id)`` and ``("down", peer, reason)``, in order.
+    :ivar got: the received ``(peer, message)`` pairs, in order.
+    :ivar refused: the peers whose addresses refused connections, in order.
+    :ivar superseded_by: the reason from each call of :meth:`superseded`.
+    :ivar identities: the latest identity of each peer.
+    :ivar own: this node's identity.
+    :ivar objections: the reasons for rejecting peers, by their feature level.
+    :ivar removal_notices: the removal notices, by node ID.
+    :ivar registered: the IDs of the registered disks.
     """
 
     def __init__(self, changed: Callable[[], None], own: Identity) -> None:
-        self.said: list[tuple[Any, ...]] = []
+        self.link_events: list[tuple[Any, ...]] = []
         self.got: list[tuple[int, Message]] = []
         self.refused: list[int] = []
         self.superseded_by: list[str] = []
         self.identities: dict[int, Identity] = {}
         self.own = own
         self.objections: dict[int, str] = {}
-        self.farewells: dict[int, str] = {}
-        self.named: set[str] = set()
+        self.removal_notices: dict[int, str] = {}
+        self.registered: set[str] = set()
         self.conflicts: dict[int, str] = {}
         self.diverged: list[tuple[int, str, str]] = []
         self._changed = changed
@@ -139,12 +139,12 @@ class Notes:
         self._changed()
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
-        self.said.append(("up", peer, identity.incarnation, identity.disk_id))
+        self.link_events.append(("up", peer, identity.incarnation, identity.disk_id))
         self.identities[peer] = identity
         self._changed()
 
     def peer_down(self, peer: int, reason: str) -> None:
-        self.said.append(("down", peer, reason))
+        self.link_events.append(("down", peer, reason))
         self._changed()
 
     def peer_refused(self, peer: int) -> None:
@@ -159,7 +159,7 @@ class Notes:
         self._changed()
 
     def removal_notice(self, peer: int) -> str | None:
-        return self.farewells.get(peer)
+        return self.removal_notices.get(peer)
 
     def identity(self) -> Identity:
         return self.own
@@ -168,30 +168,30 @@ class Notes:
         return self.objections.get(identity.level)
 
     def speaks_for(self, peer: int, identity: Identity) -> bool:
-        return identity.disk_id in self.named
+        return identity.disk_id in self.registered
 
     def superseded(self, reason: str) -> None:
         self.superseded_by.append(reason)
         self._changed()
 
     def of(self, peer: int) -> list[tuple[Any, ...]]:
-        """What was said about one peer."""
-        return [note for note in self.said if note[1] == peer]
+        """Return the link events of one peer."""
+        return [note for note in self.link_events if note[1] == peer]
 
     def ups(self, peer: int) -> int:
-        """How often it came up."""
+        """Return how often the link to ``peer`` came up."""
         return sum(note[0] == "up" for note in self.of(peer))
 
     def downs(self, peer: int) -> list[str]:
-        """Why it went down, each time."""
+        """Return the reason for each time that the link to ``peer`` went down."""
         return [note[2] for note in self.of(peer) if note[0] == "down"]
 
 
-class ByHand(Protocol):
-    """One side of a connection, made by hand.
+class ScriptedPeer(Protocol):
+    """One side of a connection, scripted by the test.
 
-    :ivar got: the messages that came in.
-    :ivar lost: whether the connection is gone.
+    :ivar got: the received messages.
+    :ivar lost: whether the connection is closed.
     """
 
     def __init__(self, changed: Callable[[], None]) -> None:
@@ -214,32 +214,32 @@ class ByHand(Protocol):
         self.lost = True
         self._changed()
 
-    def say(self, *messages: Message) -> None:
+    def send(self, *messages: Message) -> None:
         """Send messages in one write."""
         self.tcp.write(b"".join(encode_frame(message) for message in messages))
 
 
-class _AcceptByHand(Factory):
+class _ScriptedPeerFactory(Factory):
     noisy = False
 
     def __init__(self, changed: Callable[[], None]) -> None:
-        self.accepted: list[ByHand] = []
+        self.accepted: list[ScriptedPeer] = []
         self._changed = changed
 
-    def buildProtocol(self, addr: object) -> ByHand:
-        self.accepted.append(ByHand(self._changed))
+    def buildProtocol(self, addr: object) -> ScriptedPeer:
+        self.accepted.append(ScriptedPeer(self._changed))
         return self.accepted[-1]
 
 
-#: How often the conditions are looked at that a test waits for.
+#: How often the conditions that a test waits for are polled.
 POLL_INTERVAL_S = 0.02
 
 
 class NetCase(unittest.TestCase):
-    """A test that waits on conditions.
+    """A base class for tests with real sockets that wait for conditions.
 
-    :ivar ports: where it listens in the place of nodes.
-    :ivar logged: the text of what was logged as a warning or worse.
+    :ivar ports: the ports on which the test listens in place of a node.
+    :ivar logged: the text of the logged warnings and errors.
     """
 
     timeout = 30
@@ -251,9 +251,9 @@ class NetCase(unittest.TestCase):
         observer: Any = self._on_log
         globalLogPublisher.addObserver(observer)
         self.addCleanup(globalLogPublisher.removeObserver, observer)
-        looking = LoopingCall(self.changed)  # at what changes without a word
-        looking.start(POLL_INTERVAL_S, now=False)
-        self.addCleanup(looking.stop)
+        polling = LoopingCall(self.changed)  # for changes that trigger no callback
+        polling.start(POLL_INTERVAL_S, now=False)
+        self.addCleanup(polling.stop)
 
     def _on_log(self, event: Any) -> None:
         if event["log_level"].name in ("warn", "error", "critical"):
@@ -261,73 +261,75 @@ class NetCase(unittest.TestCase):
         self.changed()
 
     def changed(self) -> None:
-        """Something happened: wake whose condition holds now, in a turn of its own."""
+        """Wake the waiters whose conditions now hold, each in its own reactor turn."""
         for waiting in [waiting for waiting in self._waiting if waiting[0]()]:
             self._waiting.remove(waiting)
             reactor.callLater(0, waiting[1].callback, None)
 
     def until(self, condition: Callable[[], bool]) -> Deferred[None]:
-        """Fires when ``condition`` holds."""
+        """Return a Deferred that fires when ``condition`` holds."""
         done: Deferred[None] = Deferred()
         self._waiting.append((condition, done))
         self.changed()
         return done
 
     def turn(self) -> Deferred[None]:
-        """Fires in the next turn of the reactor."""
+        """Return a Deferred that fires in the next reactor turn."""
         return deferLater(reactor, 0)
 
     def log_has(self, *parts: str) -> bool:
-        """Whether one warning has all these parts."""
+        """Return whether a single logged warning contains all ``parts``."""
         return any(all(part in line for part in parts) for line in self.logged)
 
-    async def network(self, made: Config, incarnation: int = 1, start: int = 0, **more: Any) -> tuple[Network, Notes]:
-        """A started network, stopped when the test ends, and the notes of its receiver."""
-        notes = Notes(self.changed, identity(made.node_id, incarnation, start))
+    async def network(
+        self, made: Config, incarnation: int = 1, start: int = 0, **more: Any
+    ) -> tuple[Network, RecordingReceiver]:
+        """Start a network that is stopped when the test ends. Return it and its recording receiver."""
+        notes = RecordingReceiver(self.changed, identity(made.node_id, incarnation, start))
         network = Network(made, reactor, **more)
         network.receiver = notes
         self.addCleanup(network.stop)
         await network.start()
         return network, notes
 
-    async def node(self, count: int = 2, **more: Any) -> tuple[Network, Notes, Address, Listed]:
-        """Node 1 of so many members, its notes, where it listens, and the members."""
+    async def node(self, count: int = 2, **more: Any) -> tuple[Network, RecordingReceiver, Address, Listed]:
+        """Start node 1 of ``count`` members. Return its network, its receiver, its address and the members."""
         listed = members(count)
         network, notes = await self.network(config(1, listed), **more)
         return network, notes, listed[0].peer, listed
 
-    async def dial(self, address: Address) -> ByHand:
-        """A connection to a node, made by hand."""
+    async def dial(self, address: Address) -> ScriptedPeer:
+        """Open a scripted connection to a node."""
         connection = await HostnameEndpoint(reactor, address.host, address.port).connect(
-            Factory.forProtocol(lambda: ByHand(self.changed))
+            Factory.forProtocol(lambda: ScriptedPeer(self.changed))
         )
-        assert isinstance(connection, ByHand)
+        assert isinstance(connection, ScriptedPeer)
         self.addCleanup(self.end, connection)
         return connection
 
-    async def linked(self, address: Address, *said: Message) -> ByHand:
-        """A connection to a node that said Hello, as a member would."""
+    async def linked(self, address: Address, *messages: Message) -> ScriptedPeer:
+        """Open a scripted connection, wait for the node's first message, and then send ``messages``."""
         connection = await self.dial(address)
         await self.until(lambda: bool(connection.got))
-        connection.say(*said)
+        connection.send(*messages)
         return connection
 
-    def accept(self, address: Address) -> list[ByHand]:
-        """Listen in the place of a node; the connections that come."""
-        factory = _AcceptByHand(self.changed)
+    def accept(self, address: Address) -> list[ScriptedPeer]:
+        """Listen in place of a node, and return the growing list of accepted connections."""
+        factory = _ScriptedPeerFactory(self.changed)
         self.ports.append(reactor.listenTCP(address.port, factory, interface=address.host))
         self.addCleanup(self.ports[-1].stopListening)
         self.addCleanup(lambda: [self.end(connection) for connection in factory.accepted])
         return factory.accepted
 
-    def end(self, connection: ByHand) -> Deferred[None]:
-        """Abort a connection; fires when it is gone."""
+    def end(self, connection: ScriptedPeer) -> Deferred[None]:
+        """Abort a connection, and return a Deferred that fires when it is closed."""
         connection.tcp.abortConnection()
         return self.until(lambda: connection.lost)
 
 
 class FakeTransport(StringTransport):
-    """Keeps every write by itself, and never fills up unless the test says so."""
+    """A transport that records each write separately, and is full only if the test says so."""
 
     def __init__(self) -> None:
         super().__init__()  # type: ignore[no-untyped-call]
@@ -349,17 +351,17 @@ class FakeTransport(StringTransport):
 
 
 class MemoryCase(unittest.TestCase):
-    """One node of three on transports and a clock made by hand.
+    """A base class for one node of three, with fake transports and a fake clock.
 
-    :cvar own_id: which one.
-    :ivar linked: what was told to whom the links tell of each address.
+    :cvar own_id: the node's ID.
+    :ivar linked: the (peer, host) arguments of the link manager's ``linked`` callback.
     """
 
     own_id = 1
 
     def setUp(self) -> None:
         self.clock: Any = MemoryReactorClock()
-        self.notes = Notes(lambda: None, identity(self.own_id))
+        self.notes = RecordingReceiver(lambda: None, identity(self.own_id))
         self.linked: list[tuple[int, str]] = []
         self.links = LinkManager(
             config(self.own_id, PAIR), self.clock, lambda *up: self.linked.append(up), link_bytes_max=3_000_000
@@ -368,19 +370,19 @@ class MemoryCase(unittest.TestCase):
         self.links.start(self.notes)
 
     def connect(self) -> tuple[Link, FakeTransport]:
-        """An accepted connection."""
+        """Return a newly accepted connection and its transport."""
         accepted = self.clock.tcpServers[0][1].buildProtocol(None)
         transport = FakeTransport()
         accepted.makeConnection(transport)
         return accepted, transport
 
     def up(self, peer: int, start: int = 0) -> tuple[Link, FakeTransport]:
-        """A link, with nothing written on it yet but Hello."""
+        """Return an established link and its transport, with the Hello cleared from the recorded writes."""
         accepted, transport = self.connect()
         accepted.dataReceived(encode_frame(hello(peer, PAIR, start=start)))
         transport.writes.clear()
         return accepted, transport
 
     def lose(self, lost: Link, error: Exception | None = None) -> None:
-        """Its connection is gone."""
+        """Simulate the loss of a link's connection."""
         lost.connectionLost(Failure(error or ConnectionDone()))

@@ -1,4 +1,4 @@
-"""Datagrams, over real sockets of this machine, and the look-up of names."""
+"""Datagrams over loopback sockets, name resolution, and binding the peer address."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from twisted.internet.error import CannotListenError
 from twisted.internet.testing import MemoryReactorClock
 from twisted.trial import unittest
 
-from tests.net.samples import CLUSTER, LOOPBACK, NetCase, Notes, config, identity, members, no_ipv6
+from tests.net.samples import CLUSTER, LOOPBACK, NetCase, RecordingReceiver, config, identity, members, no_ipv6
 from tests.tiers import extended
 from txvbcast.config import Address, MemberConfig
 from txvbcast.errors import ConfigError, LocalProtocolError
@@ -29,24 +29,26 @@ Listed = tuple[MemberConfig, ...]
 
 
 def announcement(change_id: int, kind: str = "freeze") -> Message:
-    """A message that may travel as a datagram."""
+    """Return a message that may be sent as a datagram."""
     return Inactive(
         member=2, incarnation=1, change_id=change_id, revision=0, kind=kind, expected_ms=4000, epoch=0, stored=0
     )
 
 
-class Sending(NetCase):
-    """Networks that send datagrams to each other, and strangers."""
+class SendingTests(NetCase):
+    """Datagrams between real networks, and from unknown senders."""
 
-    async def pair(self, host: str = LOOPBACK, free_at: str = LOOPBACK) -> tuple[list[Network], list[Notes], Listed]:
-        """Nodes 1 and 2, and the member list."""
+    async def pair(
+        self, host: str = LOOPBACK, free_at: str = LOOPBACK
+    ) -> tuple[list[Network], list[RecordingReceiver], Listed]:
+        """Start nodes 1 and 2. Return their networks, their receivers and the member list."""
         listed = tuple(attrs.evolve(m, peer=Address(host, m.peer.port)) for m in members(2, free_at))
         nodes = [await self.network(config(n, listed)) for n in (1, 2)]
         return [network for network, _ in nodes], [notes for _, notes in nodes], listed
 
     async def assert_exchange(self, host: str, free_at: str) -> None:
         (first, second), notes, _ = await self.pair(host, free_at)
-        await self.until(lambda: all(note.said for note in notes))
+        await self.until(lambda: all(note.link_events for note in notes))
         while not (first._datagrams._hosts and second._datagrams._hosts):
             await self.turn()
         first.send_datagram(2, announcement(1))
@@ -54,33 +56,33 @@ class Sending(NetCase):
         await self.until(lambda: all(note.got for note in notes))
         self.assertEqual([note.got for note in notes], [[(2, announcement(2))], [(1, announcement(1))]])
 
-    async def test_ipv4(self) -> None:
+    async def test_datagrams_are_exchanged_over_ipv4(self) -> None:
         await self.assert_exchange(LOOPBACK, LOOPBACK)
 
     @extended
-    async def test_ipv6(self) -> None:
+    async def test_datagrams_are_exchanged_over_ipv6(self) -> None:
         missing = no_ipv6()
         if missing is not None:
             raise unittest.SkipTest(missing)
         await self.assert_exchange("::1", "::1")
 
-    async def test_host_names(self) -> None:
+    async def test_datagrams_are_exchanged_with_host_names(self) -> None:
         await self.assert_exchange("localhost", LOOPBACK)
 
     @extended
-    async def test_a_socket_of_every_address_reaches_ipv4(self) -> None:
+    async def test_ipv6_wildcard_socket_exchanges_with_ipv4_peer(self) -> None:
         missing = no_ipv6()
         if missing is not None:
             raise unittest.SkipTest(missing)
         listed = members(2)
         first, first_notes = await self.network(config(1, listed, Address("::", listed[0].peer.port)))
         second, second_notes = await self.network(config(2, listed))
-        await self.until(lambda: bool(first_notes.said and second_notes.said))
+        await self.until(lambda: bool(first_notes.link_events and second_notes.link_events))
         first.send_datagram(2, announcement(1))
         second.send_datagram(1, announcement(2))
         await self.until(lambda: bool(first_notes.got and second_notes.got))
 
-    async def test_they_need_no_link(self) -> None:
+    async def test_datagrams_need_no_link(self) -> None:
         listed = members(3)
         first, _ = await self.network(config(1, listed))
         _, notes = await self.network(config(2, listed, cluster_name="another, so that there is none"))
@@ -88,19 +90,19 @@ class Sending(NetCase):
         await self.until(lambda: bool(notes.got))
         self.assertEqual(first.links(), {2: False, 3: False})
 
-    async def test_long_ones_are_whole(self) -> None:
+    async def test_large_datagram_arrives_complete(self) -> None:
         (first, _), (_, notes), _ = await self.pair()
         long = announcement(1, "x" * 1200)
         first.send_datagram(2, long)
         await self.until(lambda: bool(notes.got))
         self.assertEqual(notes.got, [(1, long)])
 
-    async def test_what_may_not_travel_so_is_the_senders_error(self) -> None:
+    async def test_wrong_type_or_oversized_message_raises_local_error(self) -> None:
         (first, _), _, _ = await self.pair()
         self.assertRaises(LocalProtocolError, first.send_datagram, 2, Read(nonce=1))
         self.assertRaises(LocalProtocolError, first.send_datagram, 2, announcement(1, "x" * 2000))
 
-    async def test_dropped_are_all_that_wait_and_no_later_one(self) -> None:
+    async def test_drop_discards_buffered_datagrams_but_no_later_one(self) -> None:
         (first, second), (_, notes), _ = await self.pair()
         # All in one turn of the reactor, which therefore reads nothing in between.
         for number in range(1, 101):
@@ -110,7 +112,7 @@ class Sending(NetCase):
         await self.until(lambda: bool(notes.got))
         self.assertEqual(notes.got, [(1, announcement(101))])
 
-    async def test_strangers_are_dropped(self) -> None:
+    async def test_invalid_datagrams_are_dropped_and_counted(self) -> None:
         (first, second), (notes, _), listed = await self.pair()
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as stranger:
             for data in (
@@ -134,18 +136,18 @@ class Sending(NetCase):
         self.assertEqual(
             [call.args[0] for call in noted.call_args_list],
             [
-                "from 10.0.0.9: it names node 3, which is not a member as its sender",
-                "from 10.0.0.9: it names this node itself as its sender",
+                "from 10.0.0.9: the sender claims to be node 3, which is not a member",
+                "from 10.0.0.9: the sender claims to be this node itself",
             ],
         )
 
-    async def test_no_failure_to_send_is_the_callers(self) -> None:
+    async def test_send_errors_are_counted_and_not_raised(self) -> None:
         (first, second), _, _ = await self.pair()
         port = first._datagrams._sockets[0].port
         for number in (errno.ECONNREFUSED, errno.ENETUNREACH, errno.EAGAIN, errno.EMSGSIZE, errno.EPERM):
             with mock.patch.object(port, "socket", mock.Mock(sendto=mock.Mock(side_effect=OSError(number, "no")))):
                 first.send_datagram(2, announcement(1))
-        # Twisted itself passes over ECONNREFUSED.
+        # Twisted itself ignores ECONNREFUSED.
         self.assertEqual(first._datagrams.unsent.count, 4)
         self.assertTrue(self.log_has("a datagram could not be sent", f"node 2 at {LOOPBACK}"))
         await second.stop()
@@ -153,14 +155,14 @@ class Sending(NetCase):
             first.send_datagram(2, announcement(number + 1))
             await self.turn()
 
-    async def test_a_stopped_network_sends_nothing(self) -> None:
+    async def test_stopped_network_sends_nothing(self) -> None:
         (first, _), _, _ = await self.pair()
         await first.stop()
         first.send_datagram(2, announcement(1))
         first.drop_datagrams()
         self.assertEqual(first._datagrams.unsent.count, 0)
 
-    async def test_what_the_receiver_raises_hurts_no_later_datagram(self) -> None:
+    async def test_receiver_error_does_not_affect_later_datagrams(self) -> None:
         (first, second), (notes, _), _ = await self.pair()
         with mock.patch.object(first._datagrams, "_received", side_effect=ZeroDivisionError) as received:
             second.send_datagram(1, announcement(1))
@@ -170,17 +172,17 @@ class Sending(NetCase):
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
 
 
-class Counting(unittest.TestCase):
-    """What is logged of troubles without end."""
+class LimitTests(unittest.TestCase):
+    """Limits on repeated errors and on draining a socket."""
 
-    def test_each_doubling_is_logged(self) -> None:
-        tally = ErrorCounter("a trouble")
+    def test_error_is_logged_at_each_doubling(self) -> None:
+        counter = ErrorCounter("a trouble")
         with mock.patch.object(ErrorCounter, "log") as log:
             for _ in range(1000):
-                tally.note("why")
+                counter.note("why")
         self.assertEqual([call.kwargs["count"] for call in log.warn.call_args_list], [2**n for n in range(10)])
 
-    def test_draining_ends(self) -> None:
+    def test_draining_stops_when_empty_or_at_limit(self) -> None:
         handle = mock.Mock()
         handle.recv.side_effect = [b"x", ConnectionRefusedError(), b"x", BlockingIOError()]
         datagrams._drain(handle)
@@ -192,7 +194,7 @@ class Counting(unittest.TestCase):
 
 
 class Resolver:
-    """A resolver that answers when told to."""
+    """A fake resolver whose lookups the test completes."""
 
     def __init__(self) -> None:
         self.asked: list[str] = []
@@ -204,7 +206,7 @@ class Resolver:
         receiver.resolutionBegan(self)
 
     def answer(self, *hosts: str) -> None:
-        """Answer the oldest question."""
+        """Complete the oldest lookup with ``hosts``."""
         receiver = self._receivers.pop(0)
         for host in hosts:
             kind = IPv6Address if ":" in host else IPv4Address
@@ -213,10 +215,10 @@ class Resolver:
 
 
 class FakeReactor(MemoryReactorClock):
-    """Keeps what listens, for UDP too.
+    """A fake reactor that records bound TCP and UDP ports.
 
-    :ivar bound: ``TCP`` or ``UDP``, the interface and the port of each.
-    :ivar errors: the errno with which binding an interface fails.
+    :ivar bound: the protocol (``TCP`` or ``UDP``), interface and port of each.
+    :ivar errors: the errno with which binding fails, by interface.
     """
 
     def __init__(self) -> None:
@@ -240,8 +242,8 @@ class FakeReactor(MemoryReactorClock):
         return mock.Mock(stopListening=lambda: self.bound.remove((kind, interface, port)))
 
 
-class Names(unittest.TestCase):
-    """Node 1, whose peers 2 and 3 have a name and an address; sockets made by hand."""
+class NameResolutionTests(unittest.TestCase):
+    """Node 1 with fake sockets. Peer 2 has a host name, and peer 3 an IP address."""
 
     def setUp(self) -> None:
         self.reactor = FakeReactor()
@@ -252,7 +254,7 @@ class Names(unittest.TestCase):
         self.written: list[tuple[str, str, int]] = []
 
     def start(self, *hosts: str) -> None:
-        """Bind these and start."""
+        """Bind ``hosts``, and start the datagram service."""
         for host in hosts:
             self.datagrams.listen(host, 1001)
             self.datagrams._sockets[-1].port.write = lambda _, addr, host=host: self.written.append((host, *addr))
@@ -260,7 +262,7 @@ class Names(unittest.TestCase):
         self.addCleanup(self.datagrams.stop)
 
     def send(self, to: int) -> list[tuple[str, str, int]]:
-        """What sending to a peer writes: the socket's address, and the peer's."""
+        """Send to a peer, and return the local address, target address and port of each write."""
         self.written.clear()
         self.datagrams.send(to, announcement(1))
         return self.written
@@ -273,10 +275,10 @@ class Names(unittest.TestCase):
         self.resolver.answer("10.0.0.2")
         self.assertEqual(self.send(2), [("10.0.0.1", "10.0.0.2", 1002)])
 
-    def test_names_are_resolved_again_from_time_to_time_and_with_a_link(self) -> None:
+    def test_names_are_resolved_again_periodically_and_on_new_link(self) -> None:
         self.start("10.0.0.1")
         self.reactor.advance(datagrams.RESOLVE_INTERVAL_S)
-        self.assertEqual(len(self.resolver.asked), 1, "the first question is still open")
+        self.assertEqual(len(self.resolver.asked), 1, "the first lookup is still in progress")
         self.resolver.answer("10.0.0.2")
         self.reactor.advance(datagrams.RESOLVE_INTERVAL_S)
         self.assertEqual(len(self.resolver.asked), 2)
@@ -288,7 +290,7 @@ class Names(unittest.TestCase):
         self.resolver.answer()
         self.assertEqual(self.send(2), [("10.0.0.1", "10.0.0.22", 1002)], "an old answer is better than none")
 
-    def test_the_address_of_the_link_is_preferred(self) -> None:
+    def test_address_of_the_link_is_preferred(self) -> None:
         self.start("10.0.0.1")
         self.resolver.answer("10.0.0.2", "10.0.0.22", "10.0.0.2")
         self.assertEqual(self.send(2)[0][1], "10.0.0.2")
@@ -297,27 +299,29 @@ class Names(unittest.TestCase):
         self.datagrams.linked(2, "10.9.9.9")
         self.assertEqual(self.send(2)[0][1], "10.0.0.2", "where it dialled from need not be where it listens")
 
-    def test_a_socket_of_the_right_family_is_taken(self) -> None:
+    def test_socket_of_the_right_family_is_taken(self) -> None:
         self.start("fd00::1", "10.0.0.1")
         self.resolver.answer("fd00::2", "10.0.0.2")
         self.assertEqual(self.send(2), [("fd00::1", "fd00::2", 1002)])
         self.datagrams.linked(2, "10.0.0.2")
         self.assertEqual(self.send(2), [("10.0.0.1", "10.0.0.2", 1002)])
 
-    def test_the_socket_of_all_addresses_reaches_both_families(self) -> None:
+    def test_ipv6_wildcard_socket_reaches_both_families(self) -> None:
         self.start("::")
         self.assertEqual(self.send(3), [("::", "::ffff:10.0.0.3", 1003)])
         self.resolver.answer("fd00::2")
         self.assertEqual(self.send(2), [("::", "fd00::2", 1002)])
 
-    def test_no_socket_of_the_right_family(self) -> None:
+    def test_peer_without_socket_of_its_family_is_logged(self) -> None:
         self.start("10.0.0.1")
         self.resolver.answer("fd00::2")
         with mock.patch.object(ErrorCounter, "log") as log:
             self.assertEqual(self.send(2), [])
-        self.assertEqual(log.warn.call_args.kwargs["reason"], "node 2 has no address that this node's sockets reach")
+        self.assertEqual(
+            log.warn.call_args.kwargs["reason"], "node 2 has no address that this node's sockets can reach"
+        )
 
-    def test_a_name_without_an_address_is_told_of_once(self) -> None:
+    def test_unresolvable_name_is_logged_once(self) -> None:
         with mock.patch.object(Datagrams, "log") as log:
             self.start("10.0.0.1")
             self.resolver.answer()
@@ -326,19 +330,19 @@ class Names(unittest.TestCase):
         self.assertEqual(log.warn.call_count, 1)
         self.assertEqual(log.warn.call_args.kwargs["address"], "two.example:1002")
 
-    def test_an_impossible_name_is_not_looked_up(self) -> None:
+    def test_invalid_name_is_not_looked_up(self) -> None:
         for name in (f"{'a' * 64}.example", "a..example"):
             self.assertEqual(self.successResultOf(resolve(self.reactor, name, 1)), ())
         self.assertEqual(self.resolver.asked, [])
 
-    def test_repeats_are_left_out_and_the_order_is_kept(self) -> None:
+    def test_resolve_removes_duplicates_and_keeps_order(self) -> None:
         found = resolve(self.reactor, "two.example", 1)
         self.resolver.answer("10.0.0.9", "fd00::2", "10.0.0.9", "10.0.0.1")
         self.assertEqual(self.successResultOf(found), ("10.0.0.9", "fd00::2", "10.0.0.1"))
 
 
-class Listening(unittest.TestCase):
-    """Where a network listens, and what is said when it cannot."""
+class ListeningTests(unittest.TestCase):
+    """The addresses that a network binds, and its errors when it cannot."""
 
     def setUp(self) -> None:
         self.reactor = FakeReactor()
@@ -346,16 +350,18 @@ class Listening(unittest.TestCase):
         self.errors = self.reactor.errors
 
     def start(self, host: str) -> tuple[Network, Deferred[None]]:
-        """Start a network at this host."""
+        """Start a network that listens at ``host``."""
         listed = (MemberConfig(1, "n1", Address("10.0.0.1", 8410)),)
-        network = Network(config(1, listed, Address(host, 8410)), self.reactor, Notes(lambda: None, identity(1)))
+        network = Network(
+            config(1, listed, Address(host, 8410)), self.reactor, RecordingReceiver(lambda: None, identity(1))
+        )
         self.addCleanup(network.stop)
         return network, network.start()
 
     def refused(self, started: Deferred[None]) -> str:
         return str(self.failureResultOf(started, ConfigError).value)
 
-    def test_the_first_address_of_each_family(self) -> None:
+    def test_first_address_of_each_family_is_bound(self) -> None:
         _, started = self.start("one.example")
         self.assertNoResult(started)
         self.resolver.answer("fd00::1", "10.0.0.1", "10.0.0.7")
@@ -363,7 +369,7 @@ class Listening(unittest.TestCase):
         wanted = [(kind, host, 8410) for kind in ("TCP", "UDP") for host in ("10.0.0.1", "fd00::1")]
         self.assertEqual(sorted(self.reactor.bound), wanted)
 
-    def test_a_family_that_this_machine_lacks_may_be_missing(self) -> None:
+    def test_unavailable_family_is_skipped(self) -> None:
         for number in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
             self.errors["fd00::1"] = number
             network, started = self.start("one.example")
@@ -372,46 +378,46 @@ class Listening(unittest.TestCase):
             self.assertEqual(self.reactor.bound, [("TCP", "10.0.0.1", 8410), ("UDP", "10.0.0.1", 8410)])
             network.stop()
 
-    def test_both_missing(self) -> None:
+    def test_start_fails_when_all_addresses_stay_unavailable(self) -> None:
         self.errors |= {"fd00::1": errno.EADDRNOTAVAIL, "10.0.0.1": errno.EADDRNOTAVAIL}
         _, started = self.start("one.example")
         self.resolver.answer("fd00::1", "10.0.0.1")
-        self.wait_in_vain(started, "fd00::1", "10.0.0.1")
-        self.assertIn("no interface of this machine has that address; correct it; this node has", self.refused(started))
+        self.wait_until_timeout(started, "fd00::1", "10.0.0.1")
+        self.assertIn("no interface of this machine has that address; correct it; gave up after", self.refused(started))
 
-    def wait_in_vain(self, started: Deferred[None], *answer: str) -> None:
-        """Let the time pass for which a network waits for its address; look-ups have this answer meanwhile."""
+    def wait_until_timeout(self, started: Deferred[None], *answer: str) -> None:
+        """Advance the clock past the wait for an address, completing each lookup with ``answer``."""
         with mock.patch.object(listening, "log") as log:
             while self.reactor.seconds() < listening.WAIT_S:
                 self.assertNoResult(started)
                 self.reactor.advance(listening.POLL_INTERVAL_S)
                 self.resolver.answer(*answer)
-        self.assertEqual(log.warn.call_count, 0)  # it was told before
+        self.assertEqual(log.warn.call_count, 0)  # the warning was already logged
 
-    def test_an_address_that_comes_late(self) -> None:
-        """As while a machine starts."""
+    def test_address_that_appears_late_is_bound(self) -> None:
         self.errors["10.0.0.1"] = errno.EADDRNOTAVAIL
         with mock.patch.object(listening, "log") as log:
             _, started = self.start("10.0.0.1")
             self.reactor.advance(listening.POLL_INTERVAL_S)
-        ((template,), facts) = log.warn.call_args
-        self.assertEqual((log.warn.call_count, template), (1, "{error}; it may come: waiting for up to {limit}"))
-        self.assertEqual(facts["limit"], "1m")
+        ((template,), fields) = log.warn.call_args
+        expected = "{error}; waiting up to {limit} for the address to become available"
+        self.assertEqual((log.warn.call_count, template), (1, expected))
+        self.assertEqual(fields["limit"], "1m")
         self.assertNoResult(started)
         self.errors.clear()
         self.reactor.advance(listening.POLL_INTERVAL_S)
         self.successResultOf(started)
         self.assertEqual(self.reactor.bound, [("TCP", "10.0.0.1", 8410), ("UDP", "10.0.0.1", 8410)])
 
-    def test_a_name_that_resolves_late(self) -> None:
+    def test_name_that_resolves_late_is_bound(self) -> None:
         _, started = self.start("one.example")
         self.resolver.answer()
         self.reactor.advance(listening.POLL_INTERVAL_S)
         self.resolver.answer("10.0.0.1")
         self.successResultOf(started)
 
-    def test_a_name_of_the_loopback(self) -> None:
-        """As Debian writes a machine's own name into /etc/hosts: others would look for it in vain."""
+    def test_name_that_resolves_to_loopback_logs_warning(self) -> None:
+        """Debian maps a machine's own name to 127.0.1.1 in /etc/hosts, where other machines cannot reach it."""
         for name, host, count in (("one.example", "127.0.1.1", 1), ("two.example", "10.0.0.1", 0)):
             with mock.patch.object(listening, "log") as log:
                 _, started = self.start(name)
@@ -419,7 +425,7 @@ class Listening(unittest.TestCase):
             self.successResultOf(started)
             self.assertEqual(log.warn.call_count, count)
 
-    def test_stop_while_an_address_is_waited_for(self) -> None:
+    def test_stop_while_waiting_for_address_binds_nothing(self) -> None:
         self.errors["10.0.0.1"] = errno.EADDRNOTAVAIL
         network, started = self.start("10.0.0.1")
         self.successResultOf(network.stop())
@@ -428,33 +434,33 @@ class Listening(unittest.TestCase):
         self.successResultOf(started)
         self.assertEqual(self.reactor.bound, [])
 
-    def test_a_port_in_use_at_one_of_two(self) -> None:
+    def test_port_in_use_at_one_address_fails_and_unbinds_all(self) -> None:
         self.errors["fd00::1"] = errno.EADDRINUSE
         _, started = self.start("one.example")
         self.resolver.answer("fd00::1", "10.0.0.1")
         self.assertIn("cannot listen at [fd00::1]:8410 (TCP): the port is in use; stop", self.refused(started))
         self.assertEqual(self.reactor.bound, [])
 
-    def test_other_errors(self) -> None:
+    def test_other_bind_errors_are_reported(self) -> None:
         self.errors["10.0.0.1"] = errno.EACCES
         self.assertIn("this user may not use the port", self.refused(self.start("10.0.0.1")[1]))
         self.errors["10.0.0.1"] = errno.ENOBUFS
         self.assertIn("the system's words", self.refused(self.start("10.0.0.1")[1]))
 
-    def test_a_name_without_an_address(self) -> None:
+    def test_unresolvable_name_fails_after_waiting(self) -> None:
         _, started = self.start("one.example")
         self.resolver.answer()
-        self.wait_in_vain(started)
-        self.assertIn("listen.peer: the host name 'one.example' has no address", self.refused(started))
+        self.wait_until_timeout(started)
+        self.assertIn("listen.peer: the host name 'one.example' does not resolve", self.refused(started))
 
-    def test_stop_while_the_name_is_looked_up(self) -> None:
+    def test_stop_during_lookup_binds_nothing(self) -> None:
         network, started = self.start("one.example")
         self.successResultOf(network.stop())
         self.resolver.answer("10.0.0.1")
         self.successResultOf(started)
         self.assertEqual(self.reactor.bound, [])
 
-    def test_a_receiver_is_needed(self) -> None:
+    def test_start_without_receiver_fails(self) -> None:
         network, _ = self.start("10.0.0.1")
         network.receiver = None
         self.failureResultOf(network.start(), LocalProtocolError)

@@ -12,57 +12,53 @@ from txvbcast.net import duplicate_nodes, link
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import HelloRefused, Message, Read, StillThere
 
-QUESTION, ANSWER = StillThere(answer=False), StillThere(answer=True)
+REQUEST, RESPONSE = StillThere(answer=False), StillThere(answer=True)
 
 
-def said(transport: FakeTransport) -> list[Message]:
-    """What a node wrote since this was asked last, but for its Hello."""
+def sent(transport: FakeTransport) -> list[Message]:
+    """Return and clear the messages that a node has written, except for its Hello."""
     written = b"".join(transport.writes)
     transport.writes.clear()
     return [message for message in FrameDecoder().feed(written) if type(message).__name__ != "Hello"]
 
 
-class Networks(NetCase):
-    """Whole networks."""
-
-    async def test_a_clone_is_refused_and_stops(self) -> None:
-        """Whatever it is linked with for moments, until it hears that it is refused."""
+class RealNetworkTests(NetCase):
+    async def test_clone_is_rejected_and_stops(self) -> None:
         listed = members(3)
         nodes = {n: await self.network(config(n, listed), start=10 + n) for n in (1, 2, 3)}
-        await self.until(lambda: all(len(notes.said) == 2 for _, notes in nodes.values()))
+        await self.until(lambda: all(len(notes.link_events) == 2 for _, notes in nodes.values()))
         _, clone = await self.network(config(3, listed, Address(LOOPBACK, free_port())), start=14)
         await self.until(lambda: bool(clone.superseded_by))
         (reason,) = clone.superseded_by
         self.assertRegex(
-            reason, f"^another process is node 3(, and node [12] hears it at {LOOPBACK}; |: it answers at )"
+            reason,
+            f"^another process is running as node 3: (node [12] sees it at {LOOPBACK}; |it listens at this node's )",
         )
-        self.assertIn("a copy of a node needs an id, a name and a data_dir of its own", reason)
+        self.assertIn("a copy of a node needs its own id, name and data_dir", reason)
         for network, notes in nodes.values():
-            self.assertEqual((len(notes.said), notes.got, notes.superseded_by), (2, [], []))
+            self.assertEqual((len(notes.link_events), notes.got, notes.superseded_by), (2, [], []))
             self.assertEqual(set(network.links().values()), {True})
 
-    async def test_the_process_with_the_disk_that_the_log_names_takes_over(self) -> None:
-        """The other one has come first, and is linked with everybody."""
+    async def test_process_with_registered_disk_replaces_earlier_clone(self) -> None:
         listed = members(3)
         nodes = {n: await self.network(config(n, listed)) for n in (1, 2)}
         for _, notes in nodes.values():
-            notes.named = {"disk3"}
+            notes.registered = {"disk3"}
         _, clone = await self.network(config(3, listed, Address(LOOPBACK, free_port())), start=1)
         clone.own = msgspec.structs.replace(clone.own, disk_id="copy")
-        await self.until(lambda: len(clone.said) == 2)
+        await self.until(lambda: len(clone.link_events) == 2)
         _, original = await self.network(config(3, listed), start=2)
         await self.until(lambda: bool(clone.superseded_by) and all(notes.ups(3) == 2 for _, notes in nodes.values()))
         (reason,) = clone.superseded_by
         self.assertRegex(
             reason,
-            f"^another process is node 3, and node [12] hears it at {LOOPBACK}, with the disk that the log names; ",
+            f"^another process is running as node 3: node [12] sees it at {LOOPBACK}, which has the registered disk; ",
         )
         self.assertEqual(original.superseded_by, [])
         for _, notes in nodes.values():
             self.assertEqual([(note[0], note[-1]) for note in notes.of(3)][::2], [("up", "copy"), ("up", "disk3")])
 
-    async def test_a_killed_process_is_followed_at_once(self) -> None:
-        """Its machine has closed its connections: nobody is asked."""
+    async def test_successor_of_killed_process_is_accepted_without_liveness_check(self) -> None:
         _, notes, address, listed = await self.node()
         killed = await self.linked(address, hello(2, listed, start=1))
         await self.until(lambda: notes.ups(2) == 1)
@@ -72,178 +68,176 @@ class Networks(NetCase):
         self.assertEqual(len(newcomer.got), 1)
 
 
-class Meeting(MemoryCase):
-    """Node 1, where two processes come as node 2."""
+class ListenerTests(MemoryCase):
+    """Two processes connect to node 1 as node 2."""
 
-    def come(self, start: int, disk_id: str = "disk2", stored: int = 0) -> list[Message]:
-        """A process comes; what it hears."""
+    def connect_process(self, start: int, disk_id: str = "disk2", stored: int = 0) -> list[Message]:
+        """Connect a process as node 2, and return the messages that it receives."""
         accepted, transport = self.connect()
         theirs = msgspec.structs.replace(hello(2, PAIR, start=start), disk_id=disk_id, stored=stored)
         accepted.dataReceived(encode_frame(theirs))
-        return said(transport)
+        return sent(transport)
 
-    def test_one_that_answers_stays(self) -> None:
+    def test_process_that_responds_keeps_its_link(self) -> None:
         older, transport = self.up(2, start=1)
         self.clock.advance(100)
-        (refusal,) = self.come(2)
+        (refusal,) = self.connect_process(2)
         assert isinstance(refusal, HelloRefused)
-        self.assertIn("asks that whether it is still there", refusal.reason)
+        self.assertIn("is checking whether that process is still alive", refusal.reason)
         self.assertNotIsInstance(refusal.rival_ms, int)
-        self.assertEqual(said(transport), [QUESTION])
-        older.dataReceived(encode_frame(ANSWER))
+        self.assertEqual(sent(transport), [REQUEST])
+        older.dataReceived(encode_frame(RESPONSE))
         self.clock.advance(link.ANSWER_TIMEOUT_S)
-        (refusal,) = self.come(2)
+        (refusal,) = self.connect_process(2)
         assert isinstance(refusal, HelloRefused)
         self.assertEqual(refusal.rival_ms, 101_000)
-        self.assertEqual(said(transport), [QUESTION], "the next one is to hear of an answer that is as new")
-        (refusal,) = self.come(2)
+        self.assertEqual(sent(transport), [REQUEST], "each attempt triggers a new liveness check")
+        (refusal,) = self.connect_process(2)
         assert isinstance(refusal, HelloRefused)
         self.assertNotIsInstance(refusal.rival_ms, int)
         self.assertEqual([self.notes.ups(2), self.notes.downs(2), self.notes.got], [1, [], []])
 
-    def test_one_that_does_not_answer_makes_room(self) -> None:
+    def test_silent_process_is_replaced(self) -> None:
         older, transport = self.up(2, start=1)
         for _ in range(4):
-            (refusal,) = self.come(2)
+            (refusal,) = self.connect_process(2)
             assert isinstance(refusal, HelloRefused)
             self.assertNotIsInstance(refusal.rival_ms, int)
             self.assertFalse(transport.disconnecting)
             self.clock.advance(link.ANSWER_TIMEOUT_S / 4)
-        self.assertEqual(said(transport), [QUESTION])
+        self.assertEqual(sent(transport), [REQUEST])
         self.assertTrue(transport.disconnecting)
-        self.assertEqual(self.come(2), [], "it is let in even before the connection is gone")
+        self.assertEqual(self.connect_process(2), [], "the newcomer is accepted before the old connection closes")
         self.lose(older)
-        self.assertEqual([note[0] for note in self.notes.said], ["up", "down", "up"])
+        self.assertEqual([note[0] for note in self.notes.link_events], ["up", "down", "up"])
 
-    def test_an_old_answer_does_not_count(self) -> None:
+    def test_expired_response_is_ignored(self) -> None:
         older, transport = self.up(2, start=1)
-        self.come(2)
-        older.dataReceived(encode_frame(ANSWER))
-        self.clock.advance(duplicate_nodes.ANSWER_COUNTS_S + 0.1)
-        (refusal,) = self.come(2)
+        self.connect_process(2)
+        older.dataReceived(encode_frame(RESPONSE))
+        self.clock.advance(duplicate_nodes.RESPONSE_VALID_S + 0.1)
+        (refusal,) = self.connect_process(2)
         assert isinstance(refusal, HelloRefused)
         self.assertNotIsInstance(refusal.rival_ms, int)
 
-    def test_the_same_process_and_one_that_tells_nothing_only_have_a_new_link(self) -> None:
+    def test_same_or_unknown_start_number_replaces_link(self) -> None:
         for older, newer in ((5, 5), (5, 0), (0, 5)):
             self.up(2, start=older)
-            self.assertEqual(self.come(newer), [])
+            self.assertEqual(self.connect_process(newer), [])
         self.assertEqual(self.notes.ups(2), 6)
 
-    def test_the_time_counts_from_the_first_link_of_a_process(self) -> None:
+    def test_link_time_counts_from_first_link_of_process(self) -> None:
         self.lose(self.up(2, start=1)[0])
         self.clock.advance(50)
         older, _ = self.up(2, start=1)
-        self.come(2)
-        older.dataReceived(encode_frame(ANSWER))
-        (refusal,) = self.come(2)
+        self.connect_process(2)
+        older.dataReceived(encode_frame(RESPONSE))
+        (refusal,) = self.connect_process(2)
         assert isinstance(refusal, HelloRefused)
         self.assertEqual(refusal.rival_ms, 50_000)
 
-    def test_one_with_the_disk_that_the_log_names_stays(self) -> None:
-        """The other hears that it is to stop, whatever it is linked with, once this one has answered."""
-        self.notes.named = {"disk2"}
+    def test_linked_process_with_registered_disk_makes_newcomer_stop(self) -> None:
+        self.notes.registered = {"disk2"}
         older, _ = self.up(2, start=1)
-        (refusal,) = self.come(2, "copy")
+        (refusal,) = self.connect_process(2, "copy")
         assert isinstance(refusal, HelloRefused)
         self.assertNotIsInstance(refusal.rival_ms, int)
-        older.dataReceived(encode_frame(ANSWER))
-        (refusal,) = self.come(2, "copy")
+        older.dataReceived(encode_frame(RESPONSE))
+        (refusal,) = self.connect_process(2, "copy")
         assert isinstance(refusal, HelloRefused)
         self.assertEqual(refusal.rival_ms, duplicate_nodes.ALWAYS_MS)
-        self.assertIn("with the disk that the log names", refusal.reason)
+        self.assertIn("which has the registered disk", refusal.reason)
 
-    def test_one_with_the_disk_that_the_log_names_comes(self) -> None:
-        self.notes.named = {"copy"}
+    def test_newcomer_with_registered_disk_takes_over(self) -> None:
+        self.notes.registered = {"copy"}
         _, transport = self.up(2, start=1)
         self.clock.advance(100)
-        self.assertEqual(self.come(2, "copy"), [])
-        (refusal,) = said(transport)
+        self.assertEqual(self.connect_process(2, "copy"), [])
+        (refusal,) = sent(transport)
         assert isinstance(refusal, HelloRefused)
         self.assertEqual(refusal.rival_ms, duplicate_nodes.ALWAYS_MS)
-        self.assertEqual([note[0] for note in self.notes.said], ["up", "down", "up"])
+        self.assertEqual([note[0] for note in self.notes.link_events], ["up", "down", "up"])
 
-    def test_both_have_the_disk_that_the_log_names(self) -> None:
-        """Or one that it does not name: nothing tells them apart but who was first."""
-        for named in ({"disk2", "copy"}, set[str]()):
-            self.notes.named = named
+    def test_first_process_wins_when_both_or_neither_disk_is_registered(self) -> None:
+        for registered in ({"disk2", "copy"}, set[str]()):
+            self.notes.registered = registered
             older, _ = self.up(2, start=1)
-            self.come(2, "copy")
-            older.dataReceived(encode_frame(ANSWER))
-            (refusal,) = self.come(2, "copy")
+            self.connect_process(2, "copy")
+            older.dataReceived(encode_frame(RESPONSE))
+            (refusal,) = self.connect_process(2, "copy")
             assert isinstance(refusal, HelloRefused)
             self.assertEqual(refusal.rival_ms, 0)
 
-    def test_a_node_that_is_behind_does_not_know_which_disk_the_log_names(self) -> None:
-        """Not by the log that the other process has: that one may have been taken in meanwhile."""
+    def test_lagging_node_does_not_decide_by_registered_disk(self) -> None:
+        """The other process's newer log may have registered its disk in the meantime."""
         self.notes.own = msgspec.structs.replace(self.notes.own, stored=5)
-        self.notes.named = {"disk2"}
+        self.notes.registered = {"disk2"}
         older, _ = self.up(2, start=1)
-        self.come(2, "copy", stored=6)
-        older.dataReceived(encode_frame(ANSWER))
-        (refusal,) = self.come(2, "copy", stored=6)
+        self.connect_process(2, "copy", stored=6)
+        older.dataReceived(encode_frame(RESPONSE))
+        (refusal,) = self.connect_process(2, "copy", stored=6)
         assert isinstance(refusal, HelloRefused)
         self.assertEqual(refusal.rival_ms, 0)
-        older.dataReceived(encode_frame(ANSWER))
-        (refusal,) = self.come(2, "copy", stored=5)
+        older.dataReceived(encode_frame(RESPONSE))
+        (refusal,) = self.connect_process(2, "copy", stored=5)
         assert isinstance(refusal, HelloRefused)
         self.assertEqual(refusal.rival_ms, duplicate_nodes.ALWAYS_MS)
 
-    def test_the_question_is_answered_by_the_link(self) -> None:
+    def test_link_responds_to_liveness_check_itself(self) -> None:
         linked, transport = self.up(2)
-        linked.dataReceived(encode_frame(QUESTION))
-        self.assertEqual(said(transport), [ANSWER])
+        linked.dataReceived(encode_frame(REQUEST))
+        self.assertEqual(sent(transport), [RESPONSE])
         self.assertEqual(self.notes.got, [])
 
 
-class Newcomer(MemoryCase):
-    """Node 3, which dials nodes 1 and 2, and of which there is another process."""
+class NewcomerTests(MemoryCase):
+    """Node 3, which has a duplicate, dials nodes 1 and 2."""
 
     own_id = 3
 
     def dial(self, peer: int) -> Any:
-        """Its connection to a peer, which has said Hello."""
+        """Return node 3's connection to ``peer``, after that peer's Hello."""
         connection = self.clock.tcpClients[peer - 1][2].buildProtocol(None)
         connection.makeConnection(FakeTransport())
         connection.dataReceived(encode_frame(hello(peer, PAIR)))
         return connection
 
-    def hear(self, connection: Any, rival_s: float) -> None:
-        """The peer refuses, since it has heard a rival for so long."""
+    def report_duplicate(self, connection: Any, rival_s: float) -> None:
+        """Deliver a rejection that reports a duplicate which has been linked for ``rival_s`` seconds."""
         connection.dataReceived(encode_frame(HelloRefused("a rival\n", rival_ms=int(1000 * rival_s))))
 
-    def test_linked_with_nobody(self) -> None:
+    def test_process_without_links_stops(self) -> None:
         self.clock.advance(100)
-        self.hear(self.dial(1), rival_s=1)
+        self.report_duplicate(self.dial(1), rival_s=1)
         self.assertEqual(self.notes.superseded_by, ["a rival?"])
-        self.hear(self.dial(2), rival_s=1)
-        self.assertEqual(len(self.notes.superseded_by), 1, "it is told once")
+        self.report_duplicate(self.dial(2), rival_s=1)
+        self.assertEqual(len(self.notes.superseded_by), 1, "the receiver is notified once")
 
     def stops(self, rival_s: float) -> bool:
-        """Whether it stops when it is linked with node 2, and has run for 100 s, and node 1 refuses."""
+        """Return whether node 3 stops if node 1 rejects it after it has been linked with node 2 for 100 s."""
         self.dial(2)
         self.clock.advance(100)
-        self.hear(self.dial(1), rival_s)
+        self.report_duplicate(self.dial(1), rival_s)
         return bool(self.notes.superseded_by)
 
-    def test_one_that_ran_before_the_other_was_heard_goes_on(self) -> None:
+    def test_process_older_than_duplicates_link_keeps_running(self) -> None:
         self.assertFalse(self.stops(rival_s=100))
 
-    def test_one_that_came_later_stops_whomever_it_is_linked_with(self) -> None:
+    def test_process_younger_than_duplicates_link_stops(self) -> None:
         self.assertTrue(self.stops(rival_s=100.1))
 
-    def test_one_whose_disk_the_log_does_not_name_stops_however_long_it_ran(self) -> None:
-        """Of two that are each linked with a part of the cluster, neither would."""
+    def test_process_with_unregistered_disk_stops_however_old(self) -> None:
+        """Otherwise neither of two processes would stop if each were linked with part of the cluster."""
         self.dial(2)
         self.clock.advance(10**9)
         self.dial(1).dataReceived(encode_frame(HelloRefused("a rival", rival_ms=duplicate_nodes.ALWAYS_MS)))
         self.assertEqual(self.notes.superseded_by, ["a rival"])
 
-    def test_a_refusal_without_a_rival(self) -> None:
+    def test_rejection_without_duplicate_does_not_stop_process(self) -> None:
         self.dial(1).dataReceived(encode_frame(HelloRefused("no")))
         self.assertEqual(self.notes.superseded_by, [])
 
-    def test_a_stranger_is_not_believed(self) -> None:
+    def test_duplicate_report_before_hello_is_ignored(self) -> None:
         accepted, _ = self.connect()
-        self.hear(accepted, rival_s=1000)
+        self.report_duplicate(accepted, rival_s=1000)
         self.assertEqual(self.notes.superseded_by, [])

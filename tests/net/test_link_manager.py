@@ -1,4 +1,4 @@
-"""Links, over real sockets of this machine; and what only a transport made by hand can show."""
+"""Links over loopback sockets, and with fake transports."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.net.samples import (
     Listed,
     MemoryCase,
     NetCase,
-    Notes,
+    RecordingReceiver,
     config,
     hello,
     identity,
@@ -42,32 +42,31 @@ from txvbcast.wire.messages import Flight, FlightId, Hello, HelloRefused, Messag
 
 
 def reads(first: int, count: int) -> list[Message]:
-    """Small messages that can be told apart."""
+    """Return ``count`` small, distinct messages."""
     return [Read(nonce=nonce) for nonce in range(first, first + count)]
 
 
 def propose(number: int, size: int) -> Message:
-    """A message of at least ``size`` bytes."""
+    """Return a message of at least ``size`` bytes."""
     flight = FlightId(origin=1, incarnation=1, number=number + 1)
     return Propose(flight=Flight(id=flight, mode=Mode.BROADCAST, born=0, oldest=1, items=(bytes(size),)))
 
 
-class Together(NetCase):
-    """Whole networks with each other."""
+class RealNetworkTests(NetCase):
+    """Links between real networks."""
 
-    async def test_everyone_is_linked_with_everyone_once(self) -> None:
+    async def test_every_pair_of_nodes_has_one_link(self) -> None:
         listed = members(3)
         nodes = {n: await self.network(config(n, listed), incarnation=10 + n) for n in (1, 2, 3)}
-        await self.until(lambda: all(len(notes.said) == 2 for _, notes in nodes.values()))
+        await self.until(lambda: all(len(notes.link_events) == 2 for _, notes in nodes.values()))
         for n, (network, notes) in nodes.items():
             others = [m for m in (1, 2, 3) if m != n]
-            self.assertEqual(sorted(notes.said), [("up", m, 10 + m, f"disk{m}") for m in others])
+            self.assertEqual(sorted(notes.link_events), [("up", m, 10 + m, f"disk{m}") for m in others])
             self.assertEqual(network.links(), dict.fromkeys(others, True))
-            await self.until(lambda network=network: len(network._links._open) == 2)  # it has looked for itself
+            await self.until(lambda network=network: len(network._links._open) == 2)  # the self-probe has ended
         self.assertEqual([len(nodes[n][0]._links._diallers) for n in (1, 2, 3)], [0, 1, 2])
 
-    async def test_where_clients_reach_the_others(self) -> None:
-        """Each says so in its Hello; a wildcard is the host that was seen; it is known when the node is gone, too."""
+    async def test_client_addresses_come_from_hello_and_outlive_link(self) -> None:
         listed = members(3)
         clients = {1: Address("0.0.0.0", 8411), 2: Address("two.example", 8421), 3: Address("::", 8431)}
         networks = {}
@@ -86,7 +85,7 @@ class Together(NetCase):
         listed = members(2)
         first, first_notes = await self.network(config(1, listed))
         second, second_notes = await self.network(config(2, listed))
-        await self.until(lambda: bool(first_notes.said and second_notes.said))
+        await self.until(lambda: bool(first_notes.link_events and second_notes.link_events))
         for message in reads(0, 1000):
             first.send(2, message)
             second.send(1, message)
@@ -95,11 +94,11 @@ class Together(NetCase):
         self.assertEqual(first_notes.got, [(2, message) for message in reads(0, 1000)])
 
     async def test_many_megabytes_arrive_in_order(self) -> None:
-        """Far more than a socket takes at once, so that the transport fills up and empties many times."""
+        """The data far exceeds the socket buffers, so the transport fills and drains many times."""
         listed = members(2)
         first, first_notes = await self.network(config(1, listed))
         _, second_notes = await self.network(config(2, listed))
-        await self.until(lambda: bool(first_notes.said and second_notes.said))
+        await self.until(lambda: bool(first_notes.link_events and second_notes.link_events))
         long = [propose(n, 300_000) for n in range(60)]
         for message in long:
             first.send(2, message)
@@ -107,12 +106,12 @@ class Together(NetCase):
         self.assertEqual(second_notes.got, [(1, message) for message in long])
         self.assertEqual(first_notes.downs(2), [])
 
-    async def test_what_was_sent_before_the_stop_arrives(self) -> None:
-        """Although the peer keeps sending, which would reset a connection that is closed outright."""
+    async def test_messages_sent_before_stop_arrive(self) -> None:
+        """The peer keeps sending, which would reset a connection that was fully closed."""
         listed = members(2)
         first, first_notes = await self.network(config(1, listed))
         second, second_notes = await self.network(config(2, listed))
-        await self.until(lambda: bool(first_notes.said and second_notes.said))
+        await self.until(lambda: bool(first_notes.link_events and second_notes.link_events))
         for message in reads(0, 100):
             second.send(1, message)
             first.send(2, propose(0, 30_000))
@@ -121,82 +120,80 @@ class Together(NetCase):
         await self.until(lambda: bool(second_notes.downs(1)))
         self.assertEqual(len(second_notes.got), 101)
         self.assertEqual(second_notes.got[-1], (1, Read(nonce=7)))
-        self.assertEqual(second_notes.downs(1), ["it closed the connection"])
-        self.assertEqual(first_notes.downs(2), ["this node stops"])
+        self.assertEqual(second_notes.downs(1), ["the peer closed the connection"])
+        self.assertEqual(first_notes.downs(2), ["this node is stopping"])
         first.send(2, Read(nonce=8))
         self.assertEqual(first.links(), {2: False})
 
-    async def test_a_listening_node_that_restarts_is_linked_again(self) -> None:
+    async def test_listening_node_that_restarts_is_linked_again(self) -> None:
         await self.restart(1)
 
-    async def test_a_dialling_node_that_restarts_is_linked_again(self) -> None:
+    async def test_dialling_node_that_restarts_is_linked_again(self) -> None:
         await self.restart(2)
 
     async def restart(self, restarted: int) -> None:
         listed = members(2)
         nodes = {n: await self.network(config(n, listed)) for n in (1, 2)}
         notes = nodes[3 - restarted][1]
-        await self.until(lambda: all(both.said for _, both in nodes.values()))
+        await self.until(lambda: all(both.link_events for _, both in nodes.values()))
         await nodes[restarted][0].stop()
         await self.until(lambda: bool(notes.downs(restarted)))
         await self.network(config(restarted, listed), incarnation=2)
         await self.until(lambda: notes.ups(restarted) == 2)
-        self.assertEqual([note[0] for note in notes.said], ["up", "down", "up"])
-        self.assertEqual([note[2] for note in notes.said][::2], [1, 2])
+        self.assertEqual([note[0] for note in notes.link_events], ["up", "down", "up"])
+        self.assertEqual([note[2] for note in notes.link_events][::2], [1, 2])
 
-    async def test_a_send_without_a_link_is_dropped(self) -> None:
+    async def test_send_without_a_link_is_dropped(self) -> None:
         network, _ = await self.network(config(1, members(2)))
         network.send(2, Read(nonce=1))
         self.assertEqual(network.links(), {2: False})
         self.assertFalse(network._links._will_flush)
 
     @extended
-    async def test_ipv6(self) -> None:
+    async def test_nodes_link_over_ipv6(self) -> None:
         missing = no_ipv6()
         if missing is not None:
             raise unittest.SkipTest(missing)
         await self.pair_at("::1", "::1")
 
-    async def test_host_names(self) -> None:
+    async def test_nodes_link_with_host_names(self) -> None:
         await self.pair_at("localhost", LOOPBACK)
 
-    async def test_a_name_that_listens_is_dialled_at_an_address(self) -> None:
+    async def test_node_listening_at_host_name_is_dialled_at_ip_address(self) -> None:
         listed = members(2)
         nodes = [
             await self.network(config(n, listed, attrs.evolve(listed[n - 1].peer, host="localhost"))) for n in (1, 2)
         ]
-        await self.until(lambda: all(notes.said for _, notes in nodes))
+        await self.until(lambda: all(notes.link_events for _, notes in nodes))
 
     async def pair_at(self, host: str, free_at: str) -> None:
-        """Two nodes that listen at ``host`` and are dialled there."""
+        """Assert that two nodes link when they listen and are dialled at ``host``."""
         listed = tuple(attrs.evolve(m, peer=Address(host, m.peer.port)) for m in members(2, free_at))
         nodes = [await self.network(config(n, listed)) for n in (1, 2)]
-        await self.until(lambda: all(notes.said for _, notes in nodes))
-        self.assertEqual([notes.said[0][:2] for _, notes in nodes], [("up", 2), ("up", 1)])
+        await self.until(lambda: all(notes.link_events for _, notes in nodes))
+        self.assertEqual([notes.link_events[0][:2] for _, notes in nodes], [("up", 2), ("up", 1)])
 
-    async def test_objections_of_both_sides(self) -> None:
-        """Each side names the other, also the one that only heard a refusal; a peer that is gone has none."""
+    async def test_rejection_is_reported_on_both_sides_until_it_expires(self) -> None:
         listed = members(2)
         others = tuple(attrs.evolve(member, name=f"other{member.id}") for member in listed)
         first, _ = await self.network(config(1, listed))
         second, _ = await self.network(config(2, others))
         differ = "the member lists differ: member 1 is named 'other1' at node 2 but 'n1' at node 1"
-        await self.until(lambda: first.objections() == {2: f"it refused the link: {differ}"})
+        await self.until(lambda: first.objections() == {2: f"the peer rejected the link: {differ}"})
         self.assertEqual(second.objections(), {1: differ})
         await second.stop()
-        self.patch(rejections, "REFUSAL_COUNTS_S", 0.0)
+        self.patch(rejections, "REJECTION_EXPIRY_S", 0.0)
         self.assertEqual(first.objections(), {})
 
-    async def test_other_heartbeats(self) -> None:
-        """The link stands, and both sides are told; when it is gone that is over."""
+    async def test_heartbeat_mismatch_is_reported_while_link_is_up(self) -> None:
         listed = members(3)
         made = [config(n, listed) for n in (1, 2, 3)]
         made[1] = attrs.evolve(made[1], protocol=attrs.evolve(made[1].protocol, heartbeat=HEARTBEAT_PRESETS["wan"]))
         networks = [(await self.network(each))[0] for each in made]
         await self.until(lambda: all(all(network.links().values()) for network in networks))
         reason = (
-            "heartbeat.interval and heartbeat.timeout are 50ms and 400ms at node 1 but 500ms and 5s at node 2: "
-            "write the same on every node"
+            "heartbeat.interval and heartbeat.timeout are 50ms and 400ms at node 1 but 500ms and 5s at node 2; "
+            "use the same values on every node"
         )
         self.assertEqual(networks[0].objections(), {2: reason})
         self.assertEqual(list(networks[1].objections()), [1, 3])
@@ -205,21 +202,21 @@ class Together(NetCase):
         await self.until(lambda: not networks[0].links()[2])
         self.assertEqual(networks[0].objections(), {})
 
-    async def test_another_cluster_is_refused_on_both_sides(self) -> None:
+    async def test_another_cluster_is_rejected_on_both_sides(self) -> None:
         listed = members(2)
         _, first = await self.network(config(1, listed))
         _, second = await self.network(config(2, listed, cluster_id="decaf"))
         await self.until(lambda: self.log_has("node 1", "cluster id differs") and self.log_has("a peer at", "decaf"))
-        self.assertEqual(first.said + second.said, [])
+        self.assertEqual(first.link_events + second.link_events, [])
 
-    async def test_another_member_list_is_refused_on_both_sides_naming_the_entry(self) -> None:
+    async def test_another_member_list_is_rejected_on_both_sides_naming_the_member(self) -> None:
         listed = members(3)
         others = (*listed[:2], attrs.evolve(listed[2], name="other"))
         _, first = await self.network(config(1, listed))
         _, second = await self.network(config(2, others))
         wanted = "member 3 is named"
         await self.until(lambda: self.log_has("link with node 1", wanted) and self.log_has("link with a peer", wanted))
-        self.assertEqual(first.said + second.said, [])
+        self.assertEqual(first.link_events + second.link_events, [])
 
     async def test_conflict_that_the_listener_finds_is_reported_on_both_sides(self) -> None:
         await self.diverged(1)
@@ -235,54 +232,57 @@ class Together(NetCase):
         await self.until(lambda: bool(notes.diverged and others_notes.diverged))
         self.assertEqual(notes.diverged[0], (other, f"disk{other}", "the logs differ"))
         self.assertEqual(others_notes.diverged[0], (finder, f"disk{finder}", "the logs differ"))
-        self.assertEqual((notes.said, network.objections()), ([], {other: "the logs differ"}))
+        self.assertEqual((notes.link_events, network.objections()), ([], {other: "the logs differ"}))
 
-    async def test_an_old_program_that_dials_is_refused(self) -> None:
+    async def test_old_version_that_dials_is_rejected(self) -> None:
         await self.objected(2)
 
-    async def test_an_old_program_that_is_dialled_is_refused(self) -> None:
+    async def test_old_version_that_is_dialled_is_rejected(self) -> None:
         await self.objected(1)
 
     async def objected(self, old: int) -> None:
-        """One of two nodes objects to the other at each attempt: there is no link, and both say why, once."""
+        """Assert that when one node rejects node ``old`` at every attempt, both log the reason once."""
         listed = members(2)
         new = 3 - old
         nodes = {new: await self.network(config(new, listed))}
         if new == 2:
-            await self.until(lambda: bool(self.logged))  # it dials a node that is not there yet
+            await self.until(lambda: bool(self.logged))  # it dials a node that is not running yet
             self.logged.clear()
-        nodes[new][1].objections[1] = why = f"the program of node {old} is too old"
+        nodes[new][1].objections[1] = why = f"the version of node {old} is too old"
         nodes[old] = await self.network(config(old, listed))
         nodes[old][1].own = Identity(1, f"disk{old}", level=1)
         dialler = nodes[2][0]._links._diallers[1]
-        whom = {1: "node 1", 2: f"a peer at {LOOPBACK}"}
-        wanted = [f"no link with {whom[old]}: {why}", f"no link with {whom[new]}: it refused the link: {why}"]
+        peer_name = {1: "node 1", 2: f"a peer at {LOOPBACK}"}
+        wanted = [
+            f"no link with {peer_name[old]}: {why}",
+            f"no link with {peer_name[new]}: the peer rejected the link: {why}",
+        ]
         await self.until(lambda: all(line in self.logged for line in wanted))
         failures = dialler._failures
         await self.until(lambda: dialler._failures > failures + 2)
         self.assertEqual(sorted(self.logged), sorted(wanted), "each is a warning once, and there is no other")
-        self.assertEqual(nodes[new][1].said, [])
+        self.assertEqual(nodes[new][1].link_events, [])
 
-    async def test_a_peer_address_that_leads_to_another_node_hurts_no_link(self) -> None:
+    async def test_peer_address_that_reaches_wrong_node_breaks_no_link(self) -> None:
         """Node 3 reaches node 2 where it dials node 1."""
         listed = members(3)
         proxy = reactor.listenTCP(listed[0].peer.port, ProxyFactory(LOOPBACK, listed[1].peer.port), interface=LOOPBACK)
         self.addCleanup(proxy.stopListening)
         _, second = await self.network(config(2, listed))
         _, third = await self.network(config(3, listed))
-        await self.until(lambda: self.log_has("node 3 dialled", "of node 1 and reached node 2") and bool(second.of(3)))
-        await self.until(lambda: self.log_has("a peer at", "refused the link: node 3 dialled"))
+        await self.until(lambda: self.log_has("node 3 dialled", "of node 1 but reached node 2") and bool(second.of(3)))
+        await self.until(lambda: self.log_has("a peer at", "rejected the link: node 3 dialled"))
         self.assertEqual(second.of(3), [("up", 3, 1, "disk3")])
-        self.assertEqual(third.said, [("up", 2, 1, "disk2")])
+        self.assertEqual(third.link_events, [("up", 2, 1, "disk2")])
 
-    async def test_a_port_in_use_is_named(self) -> None:
+    async def test_tcp_port_in_use_is_reported(self) -> None:
         listed = members(1)
         await self.network(config(1, listed))
         with self.assertRaises(ConfigError) as caught:
             await self.network(config(1, listed))
         self.assertIn(f"cannot listen at {listed[0].peer} (TCP): the port is in use; stop", str(caught.exception))
 
-    async def test_a_udp_port_in_use_is_named_and_leaves_no_tcp_port_open(self) -> None:
+    async def test_udp_port_in_use_is_reported_and_leaves_no_tcp_port_open(self) -> None:
         listed = members(1)
         port = reactor.listenUDP(listed[0].peer.port, DatagramProtocol(), interface=LOOPBACK)
         with self.assertRaises(ConfigError) as caught:
@@ -292,41 +292,41 @@ class Together(NetCase):
         await self.network(config(1, listed))
 
 
-class ByHandCase(NetCase):
-    """One node, and peers made by hand."""
+class ScriptedPeerTests(NetCase):
+    """One real node with scripted peers."""
 
-    async def assert_refused(
-        self, said: Callable[[Listed], bytes], reason: str, whom: str = f"a peer at {LOOPBACK}"
+    async def assert_rejected(
+        self, data: Callable[[Listed], bytes], reason: str, peer_name: str = f"a peer at {LOOPBACK}"
     ) -> None:
-        """A connection that says this hears why it is closed, and another peer's link does not suffer."""
+        """Assert that a connection that sends ``data`` is rejected with ``reason``, and other links are unaffected."""
         _, notes, address, listed = await self.node(3)
         good = await self.linked(address, hello(3, listed))
         bad = await self.dial(address)
-        bad.tcp.write(said(listed))
+        bad.tcp.write(data(listed))
         await self.until(lambda: len(bad.got) == 2)
         refusal = bad.got[1]
         assert isinstance(refusal, HelloRefused)
         self.assertIn(reason, refusal.reason)
         bad.tcp.loseConnection()
         await self.until(lambda: bad.lost)
-        self.assertTrue(self.log_has(whom, reason), self.logged)
-        good.say(Read(nonce=1))
+        self.assertTrue(self.log_has(peer_name, reason), self.logged)
+        good.send(Read(nonce=1))
         await self.until(lambda: notes.got == [(3, Read(nonce=1))])
         self.assertEqual(notes.of(3), [("up", 3, 1, "disk3")])
-        self.assertEqual([note[0] for note in notes.of(2)], ["up", "down"] if whom == "node 2" else [])
+        self.assertEqual([note[0] for note in notes.of(2)], ["up", "down"] if peer_name == "node 2" else [])
 
-    async def test_hello_of_both_sides_comes_first(self) -> None:
+    async def test_link_comes_up_after_both_hellos(self) -> None:
         _, notes, address, listed = await self.node()
         peer = await self.dial(address)
         await self.until(lambda: bool(peer.got))
         self.assertEqual(peer.got, [hello(1, listed)])
-        self.assertEqual(notes.said, [])
-        peer.say(hello(2, listed, incarnation=4), Read(nonce=1))
+        self.assertEqual(notes.link_events, [])
+        peer.send(hello(2, listed, incarnation=4), Read(nonce=1))
         await self.until(lambda: bool(notes.got))
-        self.assertEqual(notes.said, [("up", 2, 4, "disk2")])
+        self.assertEqual(notes.link_events, [("up", 2, 4, "disk2")])
         self.assertEqual(notes.got, [(2, Read(nonce=1))])
 
-    async def test_each_hello_says_what_the_node_is_by_then(self) -> None:
+    async def test_each_hello_has_current_identity(self) -> None:
         _, notes, address, listed = await self.node()
         first = await self.linked(address, hello(2, listed))
         notes.own = Identity(1, "another", start=7, was="disk1", promised=5, log_epoch=4, stored=3)
@@ -336,144 +336,145 @@ class ByHandCase(NetCase):
             [[hello(1, listed)], [own_hello(config(1, listed), notes.own, configured(config(1, listed)))]],
         )
 
-    async def test_who_the_peer_is(self) -> None:
-        """All that its Hello says; of a program that did not know of levels, level 1."""
+    async def test_peer_identity_comes_from_hello_and_defaults_to_level_1(self) -> None:
         _, notes, address, listed = await self.node(3)
-        told = Identity(
+        sent = Identity(
             4, "disk", start=7, level=3, was="earlier", promised=9, log_epoch=8, stored=6, heartbeat_timeout_ms=400
         )
-        await self.linked(address, own_hello(config(2, listed), told, configured(config(2, listed))))
+        await self.linked(address, own_hello(config(2, listed), sent, configured(config(2, listed))))
         old = {name: getattr(hello(3, listed), name) for name in Hello.__struct_fields__[:11]}
         await self.linked(address, Hello(**old))
-        await self.until(lambda: len(notes.said) == 2)
-        self.assertEqual(notes.identities, {2: told, 3: Identity(1, "disk3", start=0, level=1)})
+        await self.until(lambda: len(notes.link_events) == 2)
+        self.assertEqual(notes.identities, {2: sent, 3: Identity(1, "disk3", start=0, level=1)})
 
-    async def test_who_leaves_without_a_word_is_not_told_of(self) -> None:
+    async def test_connection_without_data_is_not_logged(self) -> None:
         network, _, address, listed = await self.node()
         for left in ("loseConnection", "abortConnection"):
-            auth = await self.dial(address)
-            getattr(auth.tcp, left)()
-            while not auth.lost or network._links._open:
+            silent = await self.dial(address)
+            getattr(silent.tcp, left)()
+            while not silent.lost or network._links._open:
                 await self.turn()
         self.assertEqual(self.logged, [])
-        auth = await self.dial(address)
-        auth.tcp.write(encode_frame(hello(2, listed))[:-1])
-        auth.tcp.loseConnection()
-        await self.until(lambda: self.log_has("no link with a peer at", "it closed the connection"))
+        silent = await self.dial(address)
+        silent.tcp.write(encode_frame(hello(2, listed))[:-1])
+        silent.tcp.loseConnection()
+        await self.until(lambda: self.log_has("no link with a peer at", "the peer closed the connection"))
 
-    async def test_the_dialling_side_waits_for_the_other_hello(self) -> None:
+    async def test_dialling_side_waits_for_the_other_hello(self) -> None:
         listed = members(2)
         accepted = self.accept(listed[0].peer)
         _, notes = await self.network(config(2, listed))
         await self.until(lambda: bool(accepted))
-        accepted[0].say(hello(1, listed), Read(nonce=1))
+        accepted[0].send(hello(1, listed), Read(nonce=1))
         await self.until(lambda: bool(notes.got and accepted[0].got))
         self.assertEqual(accepted[0].got, [hello(2, listed)])
-        self.assertEqual(notes.said, [("up", 1, 1, "disk1")])
+        self.assertEqual(notes.link_events, [("up", 1, 1, "disk1")])
 
-    async def test_a_peer_without_hello_is_given_up(self) -> None:
+    async def test_peer_without_hello_times_out(self) -> None:
         listed = members(3)
         accepted = self.accept(listed[0].peer)
         _, notes = await self.network(config(2, listed), hello_timeout_s=0.02)
         silent = await self.dial(listed[1].peer)
         await self.until(lambda: silent.lost and len(accepted) >= 2 and accepted[0].lost)
-        wanted = "it did not say Hello within 0.02 s"
+        wanted = "no Hello received within 0.02 s"
         await self.until(lambda: self.log_has("node 1", wanted) and self.log_has(f"a peer at {LOOPBACK}", wanted))
-        self.assertEqual(notes.said, [])
+        self.assertEqual(notes.link_events, [])
 
-    async def test_a_link_outlives_the_time_for_hello(self) -> None:
+    async def test_established_link_outlives_hello_timeout(self) -> None:
         _, notes, address, listed = await self.node(hello_timeout_s=0.2)
         peer = await self.linked(address, hello(2, listed))
         silent = await self.dial(address)
         await self.until(lambda: silent.lost)
-        peer.say(Read(nonce=1))
+        peer.send(Read(nonce=1))
         await self.until(lambda: bool(notes.got))
-        self.assertEqual(notes.said, [("up", 2, 1, "disk2")])
+        self.assertEqual(notes.link_events, [("up", 2, 1, "disk2")])
 
     async def test_conflict_reported_in_the_name_of_another_node_is_ignored(self) -> None:
         _, notes, address, listed = await self.node(3)
         stranger = await self.dial(address)
-        stranger.say(HelloRefused("the logs differ", diverged=hello(2, listed, cluster_id="decaf")))
+        stranger.send(HelloRefused("the logs differ", diverged=hello(2, listed, cluster_id="decaf")))
         member = await self.linked(address, hello(3, listed))
-        member.say(HelloRefused("the logs still differ", diverged=hello(2, listed)))
+        member.send(HelloRefused("the logs still differ", diverged=hello(2, listed)))
         await self.until(lambda: self.log_has("the logs differ") and self.log_has("the logs still differ"))
         self.assertEqual(notes.diverged, [])
 
-    async def test_a_refusing_peer_is_heard_and_tried_again(self) -> None:
+    async def test_rejecting_peer_is_logged_once_and_redialled(self) -> None:
         listed = members(2)
         accepted = self.accept(listed[0].peer)
         _, notes = await self.network(config(2, listed))
         for attempt in range(3):
             await self.until(lambda wanted=attempt: len(accepted) > wanted)  # type: ignore[misc]
-            accepted[attempt].say(HelloRefused(reason="not\ntoday"))
+            accepted[attempt].send(HelloRefused(reason="not\ntoday"))
             accepted[attempt].tcp.loseConnection()
-        wanted = "no link with node 1: it refused the link: not?today"
+        wanted = "no link with node 1: the peer rejected the link: not?today"
         await self.until(lambda: wanted in self.logged and len(accepted) == 4)
         self.assertEqual(self.logged.count(wanted), 1)
-        self.assertEqual(notes.said, [])
+        self.assertEqual(notes.link_events, [])
 
-    async def test_an_unreachable_peer_is_told_of_once_and_tried_again(self) -> None:
+    async def test_unreachable_peer_is_logged_once_and_redialled(self) -> None:
         listed = members(2)
         network, _ = await self.network(config(2, listed))
         await self.until(lambda: network._links._diallers[1]._failures >= 3)
         (line,) = self.logged
-        self.assertIn(f"no link with node 1: it cannot be reached at {listed[0].peer}: ", line)
+        self.assertIn(f"no link with node 1: cannot connect to {listed[0].peer}: ", line)
         accepted = self.accept(listed[0].peer)
         await self.until(lambda: bool(accepted))
 
-    async def test_another_cluster_is_refused(self) -> None:
-        await self.assert_refused(
+    async def test_another_cluster_is_rejected(self) -> None:
+        await self.assert_rejected(
             lambda listed: encode_frame(hello(2, listed, cluster_id="decaf")),
             "the cluster id differs: 'c0ffee' at node 1, 'decaf' at node 2",
         )
 
-    async def test_another_member_list_is_refused(self) -> None:
-        await self.assert_refused(
+    async def test_another_member_list_is_rejected(self) -> None:
+        await self.assert_rejected(
             lambda listed: encode_frame(hello(2, (*listed[:2], attrs.evolve(listed[2], name="x")))),
             "member 3 is named 'n3' at node 1 but 'x' at node 2",
         )
 
-    async def test_a_node_with_the_same_id_is_refused(self) -> None:
-        await self.assert_refused(lambda listed: encode_frame(hello(1, listed)), "both sides say that they are node 1")
+    async def test_node_with_same_id_is_rejected(self) -> None:
+        await self.assert_rejected(lambda listed: encode_frame(hello(1, listed)), "both sides claim to be node 1")
 
-    async def test_a_message_before_hello_is_refused(self) -> None:
-        await self.assert_refused(lambda _: encode_frame(Read(nonce=1)), "Read came before Hello")
+    async def test_message_before_hello_is_rejected(self) -> None:
+        await self.assert_rejected(lambda _: encode_frame(Read(nonce=1)), "received Read before Hello")
 
-    async def test_garbage_before_hello_is_refused(self) -> None:
-        await self.assert_refused(lambda _: b"\xff" * 20, "a frame has a body of")
+    async def test_garbage_before_hello_is_rejected(self) -> None:
+        await self.assert_rejected(lambda _: b"\xff" * 20, "invalid frame: its body is")
 
-    async def test_a_program_that_has_mistaken_the_port(self) -> None:
-        for said, spoken in ((b"GET / HTTP/1.1\r\n\r\n", "HTTP"), (b"\x16\x03\x01\x02\x00\x01" + bytes(20), "TLS")):
-            why = f"it speaks {spoken}, and this port is for the other nodes (listen.peer)"
-            await self.assert_refused(lambda _, said=said: said, why)  # type: ignore[misc]
+    async def test_http_or_tls_client_is_told_about_wrong_port(self) -> None:
+        for data, protocol in ((b"GET / HTTP/1.1\r\n\r\n", "HTTP"), (b"\x16\x03\x01\x02\x00\x01" + bytes(20), "TLS")):
+            why = f"received {protocol} on the peer port (listen.peer), which is only for other nodes"
+            await self.assert_rejected(lambda _, data=data: data, why)  # type: ignore[misc]
 
-    async def test_garbage_after_hello_is_refused(self) -> None:
-        await self.assert_refused(
-            lambda listed: encode_frame(hello(2, listed)) + b"GET / HTTP/1.1\r\n\r\n", "a frame has a body of", "node 2"
+    async def test_garbage_after_hello_is_rejected(self) -> None:
+        await self.assert_rejected(
+            lambda listed: encode_frame(hello(2, listed)) + b"GET / HTTP/1.1\r\n\r\n",
+            "invalid frame: its body is",
+            "node 2",
         )
 
-    async def test_a_second_hello_is_refused(self) -> None:
-        await self.assert_refused(lambda listed: 2 * encode_frame(hello(2, listed)), "a second Hello", "node 2")
+    async def test_second_hello_is_rejected(self) -> None:
+        await self.assert_rejected(lambda listed: 2 * encode_frame(hello(2, listed)), "a second Hello", "node 2")
 
-    async def test_a_peer_that_ends_the_link_says_why(self) -> None:
+    async def test_rejection_after_hello_is_reported_as_down_reason(self) -> None:
         _, notes, address, listed = await self.node()
         peer = await self.linked(address, hello(2, listed), HelloRefused(reason="enough"))
         await self.until(lambda: bool(notes.downs(2)))
-        self.assertEqual(notes.downs(2), ["it refused the link: enough"])
+        self.assertEqual(notes.downs(2), ["the peer rejected the link: enough"])
         peer.tcp.loseConnection()
         await self.until(lambda: peer.lost)
-        self.assertEqual(len(notes.said), 2)
+        self.assertEqual(len(notes.link_events), 2)
 
-    async def test_half_a_frame_and_the_end(self) -> None:
+    async def test_partial_frame_before_close_is_discarded(self) -> None:
         _, notes, address, listed = await self.node()
         peer = await self.linked(address, hello(2, listed), Read(nonce=1))
         peer.tcp.write(encode_frame(Read(nonce=2))[:-1])
         peer.tcp.loseConnection()
         await self.until(lambda: bool(notes.downs(2)))
         self.assertEqual(notes.got, [(2, Read(nonce=1))])
-        self.assertEqual(notes.downs(2), ["it closed the connection"])
+        self.assertEqual(notes.downs(2), ["the peer closed the connection"])
 
-    async def test_a_reset_connection(self) -> None:
+    async def test_reset_connection_is_reported_as_lost(self) -> None:
         _, notes, address, listed = await self.node()
         peer = await self.linked(address, hello(2, listed))
         await self.until(lambda: bool(notes.ups(2)))
@@ -481,19 +482,19 @@ class ByHandCase(NetCase):
         await self.until(lambda: bool(notes.downs(2)))
         self.assertIn("lost", notes.downs(2)[0])
 
-    async def test_a_newer_connection_takes_the_place_of_the_older(self) -> None:
+    async def test_newer_connection_replaces_older(self) -> None:
         network, notes, address, listed = await self.node()
         older = await self.linked(address, hello(2, listed))
         await self.until(lambda: notes.ups(2) == 1)
         newer = await self.linked(address, hello(2, listed, incarnation=2))
         await self.until(lambda: older.lost and notes.ups(2) == 2)
-        reason = "a newer connection of node 2 takes its place"
-        self.assertEqual(notes.said, [("up", 2, 1, "disk2"), ("down", 2, reason), ("up", 2, 2, "disk2")])
+        reason = "replaced by a newer connection from node 2"
+        self.assertEqual(notes.link_events, [("up", 2, 1, "disk2"), ("down", 2, reason), ("up", 2, 2, "disk2")])
         network.send(2, Read(nonce=1))
         await self.until(lambda: newer.got[1:] == [Read(nonce=1)])
         self.assertEqual(network.links(), {2: True})
 
-    async def test_a_peer_that_does_not_read_is_dropped_at_the_bound(self) -> None:
+    async def test_peer_that_does_not_read_is_dropped_at_limit(self) -> None:
         network, notes, address, listed = await self.node(link_bytes_max=2_000_000)
         peer = await self.linked(address, hello(2, listed))
         await self.until(lambda: notes.ups(2) == 1)
@@ -502,36 +503,36 @@ class ByHandCase(NetCase):
         while not notes.downs(2):
             network.send(2, propose(sent, 100_000))
             sent += 1
-            self.assertLess(sent, 1000, "far more was taken than the bound and what the kernel buffers")
+            self.assertLess(sent, 1000, "far more was queued than the limit and the kernel's buffers")
             await self.turn()
-        self.assertIn("bytes wait to be read by it, more than the 2000000 that may", notes.downs(2)[0])
+        self.assertIn("bytes are queued for the peer, above the limit of 2000000", notes.downs(2)[0])
         self.assertGreaterEqual(sent, 20)
 
-    async def test_what_the_receiver_raises_ends_the_link(self) -> None:
+    async def test_receiver_error_closes_link(self) -> None:
         _, notes, address, listed = await self.node()
         peer = await self.linked(address, hello(2, listed))
         await self.until(lambda: notes.ups(2) == 1)
         with mock.patch.object(notes, "received", side_effect=ZeroDivisionError("the driver's")):
-            peer.say(Read(nonce=1), Read(nonce=2))
+            peer.send(Read(nonce=1), Read(nonce=2))
             await self.until(lambda: bool(notes.downs(2)) and peer.lost)
         self.assertEqual(len(self.flushLoggedErrors(ZeroDivisionError)), 1)
         self.assertEqual(notes.downs(2), ["the driver's"])
         self.assertEqual(notes.got, [])
 
 
-class InMemory(MemoryCase):
-    """What only a transport and a clock made by hand can show."""
+class FakeTransportTests(MemoryCase):
+    """Links with a fake transport and a fake clock."""
 
-    def test_options_and_who_is_told(self) -> None:
+    def test_new_link_sets_socket_options_and_reports_host(self) -> None:
         _, transport = self.up(2)
         self.assertEqual(transport.options, [("nodelay", True), ("keepalive", True)])
         self.assertEqual(self.linked, [(2, "192.168.1.1")])
 
-    def test_byte_by_byte(self) -> None:
+    def test_messages_are_decoded_byte_by_byte(self) -> None:
         accepted, _ = self.connect()
         for byte in encode_frame(hello(2, PAIR)) + b"".join(map(encode_frame, reads(0, 3))):
             accepted.dataReceived(bytes((byte,)))
-        self.assertEqual(self.notes.said, [("up", 2, 1, "disk2")])
+        self.assertEqual(self.notes.link_events, [("up", 2, 1, "disk2")])
         self.assertEqual(self.notes.got, [(2, message) for message in reads(0, 3)])
 
     def test_one_write_per_peer_and_turn(self) -> None:
@@ -548,7 +549,7 @@ class InMemory(MemoryCase):
         self.clock.advance(60)
         self.assertEqual(len(transports[2].writes), 3)
 
-    def test_a_message_to_several_peers_is_encoded_once(self) -> None:
+    def test_message_to_several_peers_is_encoded_once(self) -> None:
         transports = [self.up(peer)[1] for peer in (2, 3)]
         with mock.patch.object(link_manager, "encode_frame", wraps=encode_frame) as encoding:
             for message in reads(0, 2):
@@ -558,12 +559,12 @@ class InMemory(MemoryCase):
         self.clock.advance(0)
         self.assertEqual(transports[0].writes, transports[1].writes)
 
-    def test_too_long_a_message_is_the_senders_error(self) -> None:
+    def test_oversized_message_raises_local_error(self) -> None:
         self.up(2)
         with self.assertRaises(LocalProtocolError):
             self.links.send(2, propose(0, 33 * 1024 * 1024))
 
-    def test_a_full_transport_gets_the_rest_when_it_is_empty(self) -> None:
+    def test_full_transport_gets_remaining_frames_after_draining(self) -> None:
         link_, transport = self.up(2)
         frames = [encode_frame(propose(number, 400_000)) for number in range(6)]
         with mock.patch.object(transport, "write", side_effect=self.filling(link_, transport)):
@@ -582,7 +583,7 @@ class InMemory(MemoryCase):
         self.assertEqual(len(transport.writes), 3)
 
     def filling(self, link_: Link, transport: FakeTransport) -> Callable[[bytes], None]:
-        """A write that fills the transport."""
+        """Return a ``write`` method that fills the transport."""
 
         def write(data: bytes) -> None:
             transport.writes.append(data)
@@ -590,7 +591,7 @@ class InMemory(MemoryCase):
 
         return write
 
-    def test_the_bound_counts_what_waits_and_not_what_has_left(self) -> None:
+    def test_limit_counts_only_unsent_bytes(self) -> None:
         link_, transport = self.up(2)
         with mock.patch.object(transport, "write", side_effect=self.filling(link_, transport)):
             for number in range(50):
@@ -603,21 +604,21 @@ class InMemory(MemoryCase):
                 self.links.send(2, propose(number, 900_000))
                 self.clock.advance(0)
         self.assertTrue(transport.disconnecting)
-        self.assertEqual(self.notes.downs(2), [], "the driver is told in a later turn, it may be in the middle of one")
+        self.assertEqual(self.notes.downs(2), [], "the driver must be notified in a later reactor turn")
         self.links.send(2, Read(nonce=1))
         self.lose(link_)
         self.clock.advance(0)
         self.assertEqual(len(self.notes.downs(2)), 1)
         self.assertEqual(len(transport.writes), 51)
 
-    def test_the_bound_holds_within_one_turn(self) -> None:
+    def test_limit_applies_within_one_turn(self) -> None:
         _, transport = self.up(2)
         for number in range(4):
             self.assertFalse(transport.disconnecting, number)
             self.links.send(2, propose(number, 900_000))
         self.assertTrue(transport.disconnecting)
 
-    def test_nothing_is_believed_after_a_refusal(self) -> None:
+    def test_input_is_ignored_after_rejection(self) -> None:
         link_, transport = self.up(2)
         link_.dataReceived(b"\xff" * 100 + encode_frame(Read(nonce=1)))
         link_.dataReceived(encode_frame(Read(nonce=2)))
@@ -633,14 +634,14 @@ class InMemory(MemoryCase):
         self.assertEqual(self.notes.got, [(2, Read(nonce=1))])
         self.assertEqual(len(self.notes.downs(2)), 1)
 
-    def test_a_link_that_ends_among_its_messages_delivers_no_more(self) -> None:
+    def test_link_aborted_by_receiver_delivers_no_more_messages(self) -> None:
         link_, _ = self.up(2)
         frames = b"".join(map(encode_frame, reads(0, 3)))
         with mock.patch.object(self.notes, "received", side_effect=lambda *_: link_.abort("enough")) as received:
             link_.dataReceived(frames)
         self.assertEqual(received.call_count, 1)
 
-    def test_a_peer_that_keeps_its_side_open_is_aborted(self) -> None:
+    def test_peer_that_keeps_its_side_open_is_aborted(self) -> None:
         link_, transport = self.up(2)
         link_.close("a reason")
         self.clock.advance(link.CLOSE_TIMEOUT_S - 0.01)
@@ -648,27 +649,27 @@ class InMemory(MemoryCase):
         self.clock.advance(0.01)
         self.assertTrue(transport.disconnecting)
 
-    def test_down_comes_once(self) -> None:
+    def test_link_down_is_reported_once(self) -> None:
         link_, _ = self.up(2)
         link_.dataReceived(b"\xff" * 100)
         self.lose(link_)
-        self.assertEqual([note[0] for note in self.notes.said], ["up", "down"])
+        self.assertEqual([note[0] for note in self.notes.link_events], ["up", "down"])
 
-    def test_a_lower_id_may_not_dial(self) -> None:
+    def test_lower_id_may_not_dial(self) -> None:
         second = LinkManager(config(2, PAIR), self.clock, lambda *_: None)
         second.start(self.notes)
         self.assertEqual(
             second.objection(hello(1, PAIR), None),
-            "node 1 dialled node 2: of two members the one with the higher id dials",
+            "node 1 dialled node 2, but only the member with the higher id may dial",
         )
 
-    def test_too_many_connections_without_hello(self) -> None:
+    def test_oldest_connections_without_hello_are_aborted_at_limit(self) -> None:
         self.patch(link_manager, "STRANGERS_MAX", 2)
         self.up(2)
         strangers = [self.connect()[1] for _ in range(4)]
         self.assertEqual([transport.disconnecting for transport in strangers], [True, True, False, False])
 
-    def test_strangers_that_left_do_not_count(self) -> None:
+    def test_closed_connections_do_not_count_towards_limit(self) -> None:
         self.patch(link_manager, "STRANGERS_MAX", 2)
         for _ in range(4):
             self.lose(self.connect()[0])
@@ -677,42 +678,44 @@ class InMemory(MemoryCase):
         self.connect()
         self.assertFalse(transport.disconnecting)
 
-    def test_the_memory_of_troubles_is_bounded(self) -> None:
-        for number in range(3 * link_manager.TROUBLES_MAX):
-            self.links._trouble("node 2", f"reason {number}")
-        self.assertLessEqual(len(self.links._troubles), link_manager.TROUBLES_MAX)
+    def test_number_of_remembered_problems_is_limited(self) -> None:
+        for number in range(3 * link_manager.PROBLEMS_MAX):
+            self.links._log_problem("node 2", f"reason {number}")
+        self.assertLessEqual(len(self.links._problems), link_manager.PROBLEMS_MAX)
 
-    def test_a_trouble_is_news_again_after_the_link_was_up(self) -> None:
-        self.links._trouble("node 2", "a reason")
-        self.links._trouble("node 3", "a reason")
+    def test_problem_is_logged_again_after_link_was_up(self) -> None:
+        self.links._log_problem("node 2", "a reason")
+        self.links._log_problem("node 3", "a reason")
         self.up(2)
-        self.assertEqual(list(self.links._troubles), [("node 3", "a reason")])
+        self.assertEqual(list(self.links._problems), [("node 3", "a reason")])
 
-    def test_a_peer_that_refuses_each_link_does_not_fill_the_log(self) -> None:
-        """It is told of as up again when a link with it lasts."""
+    def test_peer_that_rejects_every_link_does_not_flood_log(self) -> None:
         with capturedLogs() as events:
             for _ in range(3):
                 refused, _ = self.up(2)
                 refused.dataReceived(encode_frame(HelloRefused("too old")))
                 self.lose(refused)
-            told = ["the link to node 2 is up, at 192.168.1.1", "no link with node 2: it refused the link: too old"]
-            self.assertEqual(self.told(events), told)
+            log_lines = [
+                "the link to node 2 is up, at 192.168.1.1",
+                "no link with node 2: the peer rejected the link: too old",
+            ]
+            self.assertEqual(self.log_lines(events), log_lines)
             lasting, _ = self.up(2)
             self.clock.advance(link_manager.SETTLED_S)
             self.lose(lasting)
-            told += [told[0], "the link to node 2 is down: it closed the connection"]
-            self.assertEqual(self.told(events), told)
+            log_lines += [log_lines[0], "the link to node 2 is down: the peer closed the connection"]
+            self.assertEqual(self.log_lines(events), log_lines)
 
-    def told(self, events: list[LogEvent]) -> list[str]:
-        """What an operator reads of these."""
+    def log_lines(self, events: list[LogEvent]) -> list[str]:
+        """Return the text of the events above debug level."""
         return [formatEvent(event) for event in events if event["log_level"] > LogLevel.debug]
 
-    def test_nobody_is_accepted_before_the_start(self) -> None:
+    def test_no_connection_is_accepted_before_start(self) -> None:
         early = LinkManager(config(1, PAIR), self.clock, lambda *_: None)
         early.listen(LOOPBACK, 1001)
         self.assertIsNone(self.clock.tcpServers[1][1].buildProtocol(None))
 
-    def test_stop_may_be_called_again_and_accepts_nobody(self) -> None:
+    def test_stop_is_idempotent_and_accepts_no_connection(self) -> None:
         link_, _ = self.up(2)
         done = [self.links.stop(), self.links.stop()]
         self.assertIsNone(self.clock.tcpServers[0][1].buildProtocol(None))
@@ -720,15 +723,15 @@ class InMemory(MemoryCase):
         self.lose(link_)
         for stopped in done:
             self.successResultOf(stopped)
-        self.assertEqual(self.notes.downs(2), ["this node stops"])
+        self.assertEqual(self.notes.downs(2), ["this node is stopping"])
 
-    def test_nothing_is_believed_after_the_stop(self) -> None:
+    def test_input_is_ignored_after_stop(self) -> None:
         link_, _ = self.up(2)
         self.links.stop()
         link_.dataReceived(encode_frame(Read(nonce=1)))
         self.assertEqual(self.notes.got, [])
 
-    def test_stop_writes_what_waits(self) -> None:
+    def test_stop_writes_queued_frames(self) -> None:
         _, transport = self.up(2)
         self.links.send(2, Read(nonce=1))
         self.links.stop()
@@ -737,27 +740,27 @@ class InMemory(MemoryCase):
         self.assertEqual(len(transport.writes), 1)
 
 
-class Dialling(unittest.TestCase):
-    """Node 2, whose attempts to reach node 1 are answered by hand."""
+class DiallingTests(unittest.TestCase):
+    """Node 2 dials node 1, and the test completes each attempt."""
 
     def setUp(self) -> None:
         self.clock: Any = MemoryReactorClock()
-        self.notes = Notes(lambda: None, identity(2))
+        self.notes = RecordingReceiver(lambda: None, identity(2))
         self.links = LinkManager(config(2, PAIR), self.clock, lambda *_: None, chance=lambda: 0.0)
         self.links.start(self.notes)
 
     def refuse(self) -> None:
-        """The attempt that is under way does not succeed."""
+        """Fail the current connection attempt."""
         self.clock.tcpClients[-1][2].clientConnectionFailed(None, Failure(ConnectionRefusedError()))
 
     def connect(self) -> Any:
-        """It does; the side of Twisted."""
+        """Complete the current connection attempt, and return its protocol."""
         connection = self.clock.tcpClients[-1][2].buildProtocol(None)
         connection.makeConnection(FakeTransport())
         return connection
 
     def pause_s(self) -> float:
-        """How long it takes until the next attempt, which then begins."""
+        """Advance the clock to the next attempt, and return the delay."""
         (pause,) = self.clock.getDelayedCalls()
         pause_s = float(pause.getTime() - self.clock.seconds())
         attempts = len(self.clock.tcpClients)
@@ -765,23 +768,23 @@ class Dialling(unittest.TestCase):
         self.assertEqual(len(self.clock.tcpClients), attempts + 1)
         return round(pause_s, 3)
 
-    def test_delays(self) -> None:
+    def test_retry_delay_doubles_up_to_maximum_with_jitter(self) -> None:
         self.assertEqual([dialler.retry_delay_s(n, 0.0) for n in (0, 1, 2, 10)], [0.05, 0.1, 0.2, 1.0])
         self.assertAlmostEqual(dialler.retry_delay_s(0, 1.0), 0.035)
         self.assertAlmostEqual(dialler.retry_delay_s(10**9, 1.0), 0.7)
 
-    def test_where_it_dials(self) -> None:
+    def test_peer_address_is_dialled_with_connect_timeout(self) -> None:
         self.assertEqual(self.clock.tcpClients[0][:2], (LOOPBACK, 1001))
         self.assertEqual(self.clock.tcpClients[0][3], dialler.CONNECT_TIMEOUT_S)
 
-    def test_failures_make_the_pauses_longer(self) -> None:
+    def test_failures_increase_delay(self) -> None:
         pauses_s = []
         for _ in range(7):
             self.refuse()
             pauses_s.append(self.pause_s())
         self.assertEqual(pauses_s, [0.05, 0.1, 0.2, 0.4, 0.8, 1.0, 1.0])
 
-    def test_the_time_of_an_attempt_counts(self) -> None:
+    def test_duration_of_attempt_counts_towards_delay(self) -> None:
         for _ in range(6):
             self.refuse()
             self.pause_s()
@@ -792,7 +795,7 @@ class Dialling(unittest.TestCase):
         self.refuse()
         self.assertEqual(self.pause_s(), 0.0)
 
-    def test_refused_links_are_tried_ever_more_rarely(self) -> None:
+    def test_rejected_links_back_off(self) -> None:
         pauses_s = []
         for _ in range(4):
             connection = self.connect()
@@ -801,7 +804,7 @@ class Dialling(unittest.TestCase):
             pauses_s.append(self.pause_s())
         self.assertEqual(pauses_s, [0.05, 0.1, 0.2, 0.4])
 
-    def test_a_link_that_was_up_begins_anew(self) -> None:
+    def test_lasting_link_resets_backoff(self) -> None:
         for up_s, pause_s in ((0.5, 0.3), (1.0, 0.05), (100.0, 0.05)):
             for _ in range(4):
                 self.refuse()
@@ -810,37 +813,37 @@ class Dialling(unittest.TestCase):
             connection.dataReceived(encode_frame(hello(1, PAIR)))
             self.clock.advance(up_s)
             connection.connectionLost(Failure(ConnectionDone()))
-            self.refuse()  # whoever asks whether the peer is gone
+            self.refuse()  # the connect probe
             self.assertEqual(self.pause_s(), pause_s)
         self.assertEqual(self.notes.ups(1), 3)
 
-    def test_the_member_is_dialled_again_whatever_the_receiver_raises(self) -> None:
+    def test_member_is_redialled_even_if_receiver_raises(self) -> None:
         connection = self.connect()
         connection.dataReceived(encode_frame(hello(1, PAIR)))
         with mock.patch.object(self.notes, "peer_down", side_effect=ZeroDivisionError):
             self.assertRaises(ZeroDivisionError, connection.connectionLost, Failure(ConnectionDone()))
-        self.refuse()  # whoever asks whether the peer is gone
+        self.refuse()  # the connect probe
         self.assertEqual(self.pause_s(), 0.05)
 
-    def test_another_node_is_refused_naming_both(self) -> None:
+    def test_wrong_node_is_rejected_naming_both(self) -> None:
         connection = self.connect()
         connection.dataReceived(encode_frame(hello(3, PAIR)))
-        self.assertEqual(self.notes.said, [])
+        self.assertEqual(self.notes.link_events, [])
         reason = self.links.objection(hello(3, PAIR), 1)
         self.assertEqual(connection.transport.writes, [encode_frame(HelloRefused(str(reason), node_id=2))])
-        self.assertIn("node 2 dialled the peer address of node 1 and reached node 3", str(reason))
+        self.assertIn("node 2 dialled the peer address of node 1 but reached node 3", str(reason))
 
-    def test_stop_in_a_pause(self) -> None:
+    def test_stop_cancels_pending_retry(self) -> None:
         self.refuse()
         self.successResultOf(self.links.stop())
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_stop_in_an_attempt(self) -> None:
+    def test_stop_cancels_attempt_in_progress(self) -> None:
         self.successResultOf(self.links.stop())
         self.assertTrue(self.clock.connectors[0].stoppedConnecting)
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_stop_of_a_link(self) -> None:
+    def test_connection_closed_by_stop_is_not_redialled(self) -> None:
         connection = self.connect()
         stopped = self.links.stop()
         connection.connectionLost(Failure(ConnectionDone()))

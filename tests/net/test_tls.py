@@ -1,4 +1,4 @@
-"""Links with TLS and sealed datagrams, over real sockets; and what nodes of different modes say to each other."""
+"""TLS links and sealed datagrams over loopback sockets, and links between nodes in different TLS modes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import msgspec
 
 from tests.net import test_connect_probe, test_datagrams, test_self_probe
 from tests.net import test_link_manager as test_links
-from tests.net.samples import CLUSTER, LOOPBACK, Listed, NetCase, Notes, config, hello, members
+from tests.net.samples import CLUSTER, LOOPBACK, Listed, NetCase, RecordingReceiver, config, hello, members
 from tests.net.test_datagrams import announcement
 from tests.security.samples import DAY
 from tests.security.test_contexts import NOW, OTHER, shown
@@ -26,42 +26,40 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.datagram import encode_datagram
 from txvbcast.wire.messages import HelloRefused, Message, Read, StartTls
 
-#: Modes of a node: whether it has a certificate, and whether peers may come in plain.
+#: The modes of a node: whether it has a certificate, and whether it accepts plaintext peers.
 PLAIN, BOTH, TLS = (False, True), (True, True), (True, False)
 
-DEMAND = (
-    "node {} has links with TLS alone: the other node needs a program that knows TLS, "
-    "and 'security:' in its configuration"
-)
+DEMAND = "node {} is TLS-only: the other node needs a version that supports TLS, and 'security:' in its configuration"
 
 
 def own(node_id: int, cluster_id: str = CLUSTER) -> Credentials:
-    """What a node shows of itself."""
+    """Return valid credentials for a node."""
     return shown(NodeIdentity(cluster_id, node_id))
 
 
 class TlsCase(NetCase):
-    """Every node has a certificate, and heeds nothing in plain."""
+    """A base class in which every node is TLS-only."""
 
-    async def network(self, made: Config, incarnation: int = 1, start: int = 0, **more: Any) -> tuple[Network, Notes]:
-        facts = {"credentials": own(made.node_id, made.cluster_id), **more}
-        return await super().network(attrs.evolve(made, insecure=False), incarnation, start, **facts)
+    async def network(
+        self, made: Config, incarnation: int = 1, start: int = 0, **more: Any
+    ) -> tuple[Network, RecordingReceiver]:
+        options = {"credentials": own(made.node_id, made.cluster_id), **more}
+        return await super().network(attrs.evolve(made, insecure=False), incarnation, start, **options)
 
 
-class Links(TlsCase, test_links.Together):
-    """Whatever holds of links in plain holds with TLS."""
+class LinkTests(TlsCase, test_links.RealNetworkTests):
+    """The link tests, repeated with TLS."""
 
-    async def test_another_cluster_is_refused_on_both_sides(self) -> None:
+    async def test_another_cluster_is_rejected_on_both_sides(self) -> None:
         listed = members(2)
         _, first = await self.network(config(1, listed))
         _, second = await self.network(config(2, listed, cluster_id="decaf"))
         wanted = "the other end is node 1 of cluster c0ffee, and this is cluster decaf"
         refused = "the other end refused this end's certificate, for a reason that stands in its log"
         await self.until(lambda: self.log_has("with node 1", wanted) and self.log_has("with a peer at", refused))
-        self.assertEqual(first.said + second.said, [])
+        self.assertEqual(first.link_events + second.link_events, [])
 
-    async def test_a_peer_that_does_not_read_is_dropped_at_the_bound(self) -> None:
-        """What waits behind TLS is counted like any other."""
+    async def test_peer_that_does_not_read_is_dropped_at_limit(self) -> None:
         listed = members(2)
         first, notes = await self.network(config(1, listed), link_bytes_max=2_000_000)
         second, _ = await self.network(config(2, listed))
@@ -71,12 +69,11 @@ class Links(TlsCase, test_links.Together):
         while not notes.downs(2):
             first.send(2, test_links.propose(sent, 100_000))
             sent += 1
-            self.assertLess(sent, 1000, "far more was taken than the bound and what the kernel buffers")
+            self.assertLess(sent, 1000, "far more was queued than the limit and the kernel's buffers")
             await self.turn()
-        self.assertIn("bytes wait to be read by it, more than the 2000000 that may", notes.downs(2)[0])
+        self.assertIn("bytes are queued for the peer, above the limit of 2000000", notes.downs(2)[0])
 
-    async def test_who_has_stopped(self) -> None:
-        """It is told from a process that died, until it is back."""
+    async def test_clean_shutdown_is_distinguished_from_crash(self) -> None:
         listed = members(2)
         first, notes = await self.network(config(1, listed))
         for incarnation, ends, stopped in ((1, "stop", [2]), (2, "die", [])):
@@ -90,34 +87,36 @@ class Links(TlsCase, test_links.Together):
             self.assertEqual(first.stopped(), stopped)
 
 
-class Mirrors(TlsCase, test_self_probe.Processes):
-    """A node finds itself, and its clones, with TLS."""
+class SelfProbeTests(TlsCase, test_self_probe.RealNodeTests):
+    """The self-probe tests, repeated with TLS."""
 
 
-class Knocks(TlsCase, test_connect_probe.Processes):
-    """Whether a process has ended is known as soon with TLS."""
+class ConnectProbeTests(TlsCase, test_connect_probe.RealNodeTests):
+    """The connect probe tests, repeated with TLS."""
 
 
-class Datagrams(TlsCase, test_datagrams.Sending):
-    """Whatever holds of datagrams in plain holds of sealed ones, once there has been a link."""
+class DatagramTests(TlsCase, test_datagrams.SendingTests):
+    """The datagram tests, repeated with sealed datagrams after a link has provided the keys."""
 
-    async def pair(self, host: str = LOOPBACK, free_at: str = LOOPBACK) -> tuple[list[Network], list[Notes], Listed]:
+    async def pair(
+        self, host: str = LOOPBACK, free_at: str = LOOPBACK
+    ) -> tuple[list[Network], list[RecordingReceiver], Listed]:
         networks, notes, listed = await super().pair(host, free_at)
-        await self.until(lambda: all(note.said for note in notes))
+        await self.until(lambda: all(note.link_events for note in notes))
         return networks, notes, listed
 
-    async def test_they_need_no_link(self) -> None:
-        """The keys of the last one stay."""
+    async def test_datagrams_need_no_link(self) -> None:
+        """The keys of the last link remain valid."""
         (first, second), (_, notes), _ = await self.pair()
-        with mock.patch.object(first._links, "is_running", False):  # it accepts nobody
+        with mock.patch.object(first._links, "is_running", False):  # it accepts no connections
             first.reset_links("a test")
             await self.until(lambda: bool(notes.downs(1)))
             first.send_datagram(2, announcement(1))
             await self.until(lambda: bool(notes.got))
         self.assertEqual(notes.ups(1), 1)
 
-    async def test_a_member_that_is_none_for_a_moment(self) -> None:
-        """As when a node hears of it before its own log says so: the keys stay while the link does."""
+    async def test_keys_survive_brief_removal_while_link_is_up(self) -> None:
+        """A node can learn of a member from a peer before its own log lists that member."""
         (first, _), (_, notes), _ = await self.pair()
         everyone = first.members
         first.know(everyone[:1])
@@ -128,8 +127,8 @@ class Datagrams(TlsCase, test_datagrams.Sending):
         first.reset_links("a test")
         await self.until(lambda: 2 not in first._links.encryption._had_tls)
 
-    async def test_strangers_are_dropped(self) -> None:
-        """In plain, altered, repeated, or sealed by one member in the name of another; unknown keys without a word."""
+    async def test_invalid_datagrams_are_dropped_and_counted(self) -> None:
+        """Plaintext, altered, replayed and impersonating datagrams are logged; unknown keys are dropped silently."""
         (first, second), (notes, _), listed = await self.pair()
         plain = encode_datagram(2, CLUSTER, announcement(1))
         good, lying = (
@@ -140,10 +139,10 @@ class Datagrams(TlsCase, test_datagrams.Sending):
             for data in (plain, b"", good[:-1], lying, good, good, b"VS" + bytes(60)):
                 first._datagrams._on_datagram(data, "10.0.0.9")
         reasons = (
-            "it came in plain, and node 1 heeds sealed datagrams alone",
-            "it came in plain, and node 1 heeds sealed datagrams alone",
+            "the datagram is plaintext, but node 1 is TLS-only",
+            "the datagram is plaintext, but node 1 is TLS-only",
             "a datagram was altered on its way, or only looks like node 2's",
-            "it names node 3 as its sender, and node 2 has sealed it",
+            "the sender claims to be node 3, but node 2 sealed it",
             "a datagram of node 2 came again, or too late to tell",
         )
         self.assertEqual([call.args[0] for call in noted.call_args_list], [f"from 10.0.0.9: {why}" for why in reasons])
@@ -151,33 +150,34 @@ class Datagrams(TlsCase, test_datagrams.Sending):
 
 
 class ModesCase(NetCase):
-    """Nodes of different modes."""
+    """A base class for nodes in different TLS modes."""
 
     async def one(
-        self, node_id: int, listed: Listed, mode: tuple[bool, bool], shows: Credentials | None = None, **more: Any
-    ) -> tuple[Network, Notes]:
-        """A node; what it shows is not checked before."""
+        self, node_id: int, listed: Listed, mode: tuple[bool, bool], presents: Credentials | None = None, **more: Any
+    ) -> tuple[Network, RecordingReceiver]:
+        """Start a node in ``mode``. The credentials ``presents`` are used without validation."""
         has_tls, has_plain = mode
-        credentials = shows or own(node_id) if has_tls else None
+        credentials = presents or own(node_id) if has_tls else None
         return await self.network(config(node_id, listed, insecure=has_plain), credentials=credentials, **more)
 
-    async def pair(self, first: tuple[bool, bool], second: tuple[bool, bool]) -> tuple[list[Network], list[Notes]]:
-        """Node 1, and node 2, which dials it."""
+    async def pair(
+        self, first: tuple[bool, bool], second: tuple[bool, bool]
+    ) -> tuple[list[Network], list[RecordingReceiver]]:
+        """Start node 1, and node 2, which dials it."""
         listed = members(2)
         nodes = [await self.one(n, listed, mode) for n, mode in ((1, first), (2, second))]
         return [network for network, _ in nodes], [notes for _, notes in nodes]
 
 
-class Modes(ModesCase):
-    """Each mode with each other one."""
+class ModeTests(ModesCase):
+    """Every combination of TLS modes."""
 
-    async def test_links(self) -> None:
-        """They have TLS if both nodes know it; datagrams go the same way."""
+    async def test_link_and_datagrams_use_tls_when_both_nodes_support_it(self) -> None:
         for modes in itertools.product((PLAIN, BOTH, TLS), repeat=2):
             if set(modes) == {PLAIN, TLS}:
                 continue
             networks, notes = await self.pair(*modes)
-            await self.until(lambda notes=notes: all(note.said for note in notes))  # type: ignore[misc]
+            await self.until(lambda notes=notes: all(note.link_events for note in notes))  # type: ignore[misc]
             is_plain = PLAIN in modes
             self.assertEqual([network.plain() for network in networks], [[2], [1]] if is_plain else [[], []], modes)
             self.assertEqual([network.unready() for network in networks], [[2], [1]] if is_plain else [[], []], modes)
@@ -189,37 +189,36 @@ class Modes(ModesCase):
             await self.until(lambda notes=notes: all(note.got for note in notes))  # type: ignore[misc]
         self.assertEqual(self.logged, [])
 
-    async def test_no_certificate_where_there_must_be_one(self) -> None:
+    async def test_tls_only_listener_rejects_dialler_without_certificate(self) -> None:
         (first, second), notes = await self.pair(TLS, PLAIN)
         await self.until(lambda: bool(first.objections() and second.objections()))
-        self.assertEqual(second.objections(), {1: f"it refused the link: {DEMAND.format(1)}"})
-        why = "node 2 has no certificate: write 'security:' into its configuration"
-        self.assertEqual(first.objections(), {2: f"it refused the link: {why}"})
-        self.assertEqual([note.said for note in notes], [[], []])
+        self.assertEqual(second.objections(), {1: f"the peer rejected the link: {DEMAND.format(1)}"})
+        why = "node 2 has no certificate: add 'security:' to its configuration"
+        self.assertEqual(first.objections(), {2: f"the peer rejected the link: {why}"})
+        self.assertEqual([note.link_events for note in notes], [[], []])
 
     async def test_conflict_reported_without_a_certificate_is_ignored(self) -> None:
         listed = members(2)
         _, notes = await self.one(1, listed, TLS)
         with mock.patch.object(tls, "STARTING_BYTES_MAX", tls.HELLO_BYTES_MAX):
             stranger = await self.dial(listed[0].peer)
-            stranger.say(HelloRefused("the logs differ", diverged=hello(2, listed)))
+            stranger.send(HelloRefused("the logs differ", diverged=hello(2, listed)))
             await self.until(lambda: self.log_has("the logs differ"))
         self.assertEqual(notes.diverged, [])
 
-    async def test_no_certificate_at_the_node_that_is_dialled(self) -> None:
+    async def test_tls_only_dialler_rejects_listener_without_certificate(self) -> None:
         (first, second), notes = await self.pair(PLAIN, TLS)
         await self.until(lambda: bool(first.objections() and second.objections()))
         self.assertEqual(second.objections(), {1: DEMAND.format(2)})
-        self.assertEqual(first.objections(), {2: f"it refused the link: {DEMAND.format(2)}"})
-        self.assertEqual([note.said for note in notes], [[], []])
+        self.assertEqual(first.objections(), {2: f"the peer rejected the link: {DEMAND.format(2)}"})
+        self.assertEqual([note.link_events for note in notes], [[], []])
 
-    async def test_a_node_that_changes(self) -> None:
-        """With each start it may know TLS or not: datagrams go as its last link does."""
+    async def test_datagrams_follow_mode_of_latest_link(self) -> None:
         listed = members(2)
         first, first_notes = await self.one(1, listed, BOTH)
         for ups, mode in enumerate((BOTH, PLAIN, TLS, BOTH), 1):
             second, notes = await self.one(2, listed, mode)
-            await self.until(lambda ups=ups, notes=notes: first_notes.ups(2) == ups and bool(notes.said))  # type: ignore[misc]
+            await self.until(lambda ups=ups, notes=notes: first_notes.ups(2) == ups and bool(notes.link_events))  # type: ignore[misc]
             first.send_datagram(2, announcement(ups))
             await self.until(lambda notes=notes: bool(notes.got))  # type: ignore[misc]
             second.send_datagram(1, announcement(ups))
@@ -227,32 +226,32 @@ class Modes(ModesCase):
             await second.stop()
 
 
-class Certificates(ModesCase):
-    """One of two nodes shows a certificate that the other refuses; both say why, once."""
+class CertificateTests(ModesCase):
+    """One node presents a certificate that the other rejects. Both log the reason once."""
 
-    async def check(self, shows: Credentials, wrong: int, refusing: str, refused: str) -> None:
-        """Node ``wrong`` shows that: what the other one says, and what this one does."""
+    async def check(self, presents: Credentials, wrong: int, refusing: str, refused: str) -> None:
+        """Start node ``wrong`` with ``presents``. Assert that the other logs ``refusing``, and it logs ``refused``."""
         listed = members(2)
-        nodes = {n: await self.one(n, listed, TLS, shows if n == wrong else None) for n in (1, 2)}
+        nodes = {n: await self.one(n, listed, TLS, presents if n == wrong else None) for n in (1, 2)}
         other = 3 - wrong
 
-        def has_said() -> bool:
+        def both_reported() -> bool:
             return [nodes[n][0].objections().get(3 - n) for n in (other, wrong)] == [refusing, refused]
 
-        await self.until(has_said)
+        await self.until(both_reported)
         dialler = nodes[2][0]._links._diallers[1]
         failures = dialler._failures
         await self.until(lambda: dialler._failures > failures + 2)
-        self.assertTrue(has_said())
+        self.assertTrue(both_reported())
         whom = {1: "node 1", 2: f"a peer at {LOOPBACK}"}
-        for said, about in ((refusing, wrong), (refused, other)):
-            self.assertEqual(self.logged.count(f"no link with {whom[about]}: {said}"), 1, self.logged)
-        self.assertEqual(nodes[other][1].said, [])
+        for reason, about in ((refusing, wrong), (refused, other)):
+            self.assertEqual(self.logged.count(f"no link with {whom[about]}: {reason}"), 1, self.logged)
+        self.assertEqual(nodes[other][1].link_events, [])
         for network, _ in nodes.values():
             await network.stop()
         self.logged.clear()
 
-    async def test_another_authority(self) -> None:
+    async def test_certificate_from_another_ca_is_rejected(self) -> None:
         for wrong in (1, 2):
             await self.check(
                 shown(NodeIdentity(CLUSTER, wrong), OTHER),
@@ -262,7 +261,7 @@ class Certificates(ModesCase):
                 "the other end does not believe this end's authority: compare the ca files of both",
             )
 
-    async def test_expired(self) -> None:
+    async def test_expired_certificate_is_rejected(self) -> None:
         for wrong in (1, 2):
             await self.check(
                 shown(NodeIdentity(CLUSTER, wrong), now=NOW - 731 * DAY),
@@ -271,7 +270,7 @@ class Certificates(ModesCase):
                 "the other end found this end's certificate expired: renew it",
             )
 
-    async def test_not_yet_valid(self) -> None:
+    async def test_certificate_not_yet_valid_is_rejected(self) -> None:
         for wrong in (1, 2):
             await self.check(
                 shown(NodeIdentity(CLUSTER, wrong), now=NOW + 3 * DAY),
@@ -280,99 +279,95 @@ class Certificates(ModesCase):
                 "the other end does not accept this end's certificate: compare their clocks, or renew it",
             )
 
-    async def test_another_cluster(self) -> None:
-        """The one that dials is the first to see it."""
+    async def test_certificate_of_another_cluster_is_rejected_by_dialler(self) -> None:
         refused = "the other end refused this end's certificate, for a reason that stands in its log"
         why = f"the other end is node 1 of cluster feed, and this is cluster {CLUSTER}"
         await self.check(own(1, "feed"), 1, why, refused)
         why = f"the other end is node 1 of cluster {CLUSTER}, and this is cluster feed"
         await self.check(own(2, "feed"), 2, refused, why)
 
-    async def test_another_node(self) -> None:
+    async def test_certificate_of_another_node_is_rejected(self) -> None:
         for wrong in (1, 2):
-            why = f"node {wrong} shows the certificate of node 3 of cluster {CLUSTER}: name its own in 'security:'"
-            await self.check(own(3), wrong, why, f"it refused the link: {why}")
+            why = f"node {wrong} presented the certificate of node 3 of cluster {CLUSTER}; set its own in 'security:'"
+            await self.check(own(3), wrong, why, f"the peer rejected the link: {why}")
 
-    async def test_a_removed_member(self) -> None:
-        """Its certificate is good still."""
+    async def test_removed_member_with_valid_certificate_is_rejected(self) -> None:
         listed = members(2)
         _, notes = await self.one(1, listed, TLS)
-        notes.farewells[2] = "node 2 was removed from the cluster"
+        notes.removal_notices[2] = "node 2 was removed from the cluster"
         second, removed = await self.one(2, listed, TLS)
         await self.until(lambda: removed.superseded_by == ["node 2 was removed from the cluster"])
-        self.assertEqual((notes.said, second.links()), ([], {1: False}))
+        self.assertEqual((notes.link_events, second.links()), ([], {1: False}))
 
 
-class Strangers(ModesCase):
-    """Who has shown no certificate, and speaks by hand."""
+class UnauthenticatedPeerTests(ModesCase):
+    """Scripted peers that present no certificate."""
 
-    async def node_1(self, **more: Any) -> tuple[Notes, Listed]:
-        """Node 1, which heeds nothing in plain."""
+    async def node_1(self, **more: Any) -> tuple[RecordingReceiver, Listed]:
+        """Start node 1 as TLS-only."""
         listed = members(2)
         _, notes = await self.one(1, listed, TLS, **more)
         return notes, listed
 
-    async def test_a_program_of_before(self) -> None:
-        """It reads why, and leaves; who only knocks is not told of."""
+    async def test_version_without_tls_is_logged_but_connect_probe_is_not(self) -> None:
         _, listed = await self.node_1()
-        knocking = await self.linked(listed[0].peer)
-        await self.end(knocking)
+        probe = await self.linked(listed[0].peer)
+        await self.end(probe)
         peer = await self.linked(listed[0].peer)
         self.assertEqual(peer.got, [HelloRefused(DEMAND.format(1), node_id=1, tls=True)])
         self.assertEqual(self.logged, [])
         peer.tcp.loseWriteConnection()
         await self.until(lambda: peer.lost)
-        self.assertEqual(self.logged, [f"no link with a peer at {LOOPBACK}: {link._TURNED_AWAY}"])
+        self.assertEqual(self.logged, [f"no link with a peer at {LOOPBACK}: {link._LEFT_WITHOUT_TLS}"])
 
-    async def test_a_hello_in_plain(self) -> None:
+    async def test_plaintext_hello_is_rejected(self) -> None:
         notes, listed = await self.node_1()
         peer = await self.linked(listed[0].peer, hello(2, listed), Read(nonce=1))
         await self.until(lambda: len(peer.got) == 2)
         self.assertEqual(peer.got[1], HelloRefused(DEMAND.format(1), node_id=1))
-        self.assertEqual((notes.said, notes.got), ([], []))
+        self.assertEqual((notes.link_events, notes.got), ([], []))
 
-    async def test_what_is_too_long(self) -> None:
-        """Nothing is kept of it."""
+    async def test_oversized_plaintext_frame_is_rejected(self) -> None:
         _, listed = await self.node_1()
         peer = await self.linked(listed[0].peer)
         peer.tcp.write((STARTING_BYTES_MAX + 1).to_bytes(4))
         await self.until(lambda: len(peer.got) == 2)
-        self.assertIn(f"where 1 to {STARTING_BYTES_MAX} are allowed", str(peer.got[1]))
+        self.assertIn(f"but must be 1 to {STARTING_BYTES_MAX}", str(peer.got[1]))
 
-    async def test_a_handshake_that_does_not_end(self) -> None:
+    async def test_unfinished_handshake_times_out(self) -> None:
         _, listed = await self.node_1(hello_timeout_s=0.02)
         peer = await self.linked(listed[0].peer, StartTls(2))
         await self.until(lambda: peer.lost)
-        self.assertTrue(self.log_has("it did not say Hello within 0.02 s"))
+        self.assertTrue(self.log_has("no Hello received within 0.02 s"))
 
-    async def test_too_many_handshakes(self) -> None:
+    async def test_oldest_handshakes_are_aborted_at_limit(self) -> None:
         self.patch(link_manager, "STRANGERS_MAX", 2)
         _, listed = await self.node_1()
         peers = [await self.linked(listed[0].peer, StartTls(2)) for _ in range(4)]
         await self.until(lambda: [peer.lost for peer in peers] == [True, True, False, False])
 
-    async def test_plain_words_behind_the_beginning(self) -> None:
-        """Anybody on the way can put them there: they are no messages, and spoil the handshake."""
+    async def test_plaintext_after_start_tls_fails_handshake(self) -> None:
+        """An attacker on the path could inject such messages, so they must never be decoded."""
         notes, listed = await self.node_1()
         peer = await self.linked(listed[0].peer, StartTls(2), hello(2, listed), Read(nonce=1))
         await self.until(lambda: peer.lost)
         self.assertTrue(self.log_has("the other end does not speak TLS"))
-        self.assertEqual((notes.said, notes.got), ([], []))
-        self.flushLoggedErrors(RemoteProtocolError)  # of the peer, which cannot read an alert
+        self.assertEqual((notes.link_events, notes.got), ([], []))
+        self.flushLoggedErrors(RemoteProtocolError)  # from the scripted peer, which cannot decode a TLS alert
 
-    async def test_plain_words_behind_an_offer(self) -> None:
+    async def test_plaintext_after_tls_offer_fails_handshake(self) -> None:
         listed = members(2)
         accepted = self.accept(listed[0].peer)
         _, notes = await self.one(2, listed, BOTH)
         await self.until(lambda: bool(accepted))
         offer = msgspec.structs.replace(hello(1, listed), tls=True)
-        accepted[0].say(offer, hello(1, listed), Read(nonce=1))
+        accepted[0].send(offer, hello(1, listed), Read(nonce=1))
         await self.until(lambda: accepted[0].lost)
         self.assertTrue(self.log_has("node 1", "the other end does not speak TLS"))
-        self.assertEqual((notes.said, notes.got, accepted[0].got), ([], [], [StartTls(2)]))
+        self.assertEqual((notes.link_events, notes.got, accepted[0].got), ([], [], [StartTls(2)]))
         self.flushLoggedErrors(RemoteProtocolError)
 
-    async def test_tls_is_begun_at_the_beginning_alone(self) -> None:
+    async def test_start_tls_after_hello_is_rejected(self) -> None:
         listed = members(2)
         _, notes = await self.one(1, listed, BOTH)
         late: tuple[Message, ...] = (hello(2, listed), StartTls(2))
@@ -381,10 +376,10 @@ class Strangers(ModesCase):
         self.assertIn("a second StartTls", str(peer.got[1]))
         self.assertEqual(notes.ups(2), 1)
 
-    async def test_tls_is_not_begun_where_it_was_not_offered(self) -> None:
+    async def test_start_tls_without_offer_is_rejected(self) -> None:
         listed = members(2)
         await self.one(1, listed, PLAIN)
         peer = await self.linked(listed[0].peer)
         peer.tcp.write(encode_frame(StartTls(2)))
         await self.until(lambda: len(peer.got) == 2)
-        self.assertIn("StartTls came before Hello", str(peer.got[1]))
+        self.assertIn("received StartTls before Hello", str(peer.got[1]))

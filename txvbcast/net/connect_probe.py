@@ -1,9 +1,8 @@
-"""Finds out whether anybody still listens at the address of a peer whose link was lost.
+"""Detect a crashed peer quickly: when its link drops, check whether its port refuses connections.
 
-The machine of a killed process refuses connections from then on, so that its end is known after a
-millisecond or two, and not only by its silence.  Whoever listens says Hello at once, or that links have TLS there,
-and nothing else is waited for.  A connection that ends without a word was accepted for a process that was ending:
-the next one shows it.
+After a process is killed, its machine refuses connections, so the crash is known within a millisecond or two instead of
+after a heartbeat timeout. A live node immediately sends Hello or its demand for TLS, and any data ends the probe. A
+connection that closes without data may have been accepted for a process that was exiting, so the probe tries again.
 """
 
 from __future__ import annotations
@@ -21,37 +20,35 @@ from txvbcast.config import Address
 from txvbcast.net.dialler import endpoint
 from txvbcast.net.resolver import resolve
 
-#: So many connections without a word are made, at most, and so long is the pause behind each.
-KNOCKS_MAX: Final = 20
+#: The maximum number of connections that may close without data, and the pause after each.
+ATTEMPTS_MAX: Final = 20
 PAUSE_S: Final = 0.001
 
-#: How long it may take altogether.  The machine of a frozen process accepts connections.
-KNOCKING_TIMEOUT_S: Final = 1.0
+#: The time limit for a whole probe. The kernel of a frozen process still accepts connections.
+PROBE_TIMEOUT_S: Final = 1.0
 
 
 class _ProbeProtocol(Protocol):
-    """Waits for a word, and leaves."""
+    """Waits for the first data on a connection, then closes it."""
 
     transport: Any  # provides ITCPTransport
 
     def __init__(self) -> None:
-        self._word: Deferred[bool] = Deferred()
+        self._got_data: Deferred[bool] = Deferred()
         self._end: Deferred[None] = Deferred()
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: somebody is there."""
-        self._word.callback(True)
+        self._got_data.callback(True)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
-        if not self._word.called:
-            self._word.callback(False)
+        if not self._got_data.called:
+            self._got_data.callback(False)
         self._end.callback(None)
 
-    async def hears_a_word(self) -> bool:
-        """Whether one comes before the connection ends; it has ended in any case when this returns."""
+    async def receives_data(self) -> bool:
+        """Return whether data arrives before the connection closes. The connection is closed when this returns."""
         try:
-            return await self._word
+            return await self._got_data
         finally:
             self.transport.abortConnection()
             await self._end
@@ -63,10 +60,10 @@ class _ProbeFactory(Factory):
 
 
 class ConnectProber:
-    """Knocks at the addresses of peers.
+    """Checks whether the addresses of peers refuse connections.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
-    :param refused: told of each peer at whose address nobody listens.
+    :param refused: called with the ID of each peer whose address refuses connections.
     """
 
     def __init__(self, reactor: Any, refused: Callable[[int], None]) -> None:
@@ -74,31 +71,31 @@ class ConnectProber:
         self._refused = refused
         self._in_progress: dict[int, Deferred[bool]] = {}
 
-    def knock(self, peer: int, address: Address) -> None:
-        """Find out whether anybody listens there, unless that is under way."""
+    def probe(self, peer: int, address: Address) -> None:
+        """Start probing ``peer`` at ``address``, unless a probe of that peer is already in progress."""
         if peer in self._in_progress:
             return
-        knocking = self._in_progress[peer] = Deferred.fromCoroutine(self._is_deserted(address))
-        knocking.addTimeout(KNOCKING_TIMEOUT_S, self._reactor)
-        knocking.addErrback(_given_up).addCallback(self._done, peer)
+        attempt = self._in_progress[peer] = Deferred.fromCoroutine(self._all_refuse(address))
+        attempt.addTimeout(PROBE_TIMEOUT_S, self._reactor)
+        attempt.addErrback(_ignore_cancellation).addCallback(self._done, peer)
 
     def stop(self) -> Deferred[None]:
-        """Give up what is under way.
+        """Cancel all probes in progress.
 
-        :return: fires when nothing of it is open any more.
+        :return: a Deferred that fires when their connections are closed.
         """
         in_progress = list(self._in_progress.values())
-        for knocking in in_progress:
-            knocking.cancel()
+        for attempt in in_progress:
+            attempt.cancel()
         return DeferredList(in_progress).addCallback(lambda _: None)
 
-    def _done(self, is_deserted: bool, peer: int) -> None:
+    def _done(self, all_refuse: bool, peer: int) -> None:
         del self._in_progress[peer]
-        if is_deserted:
+        if all_refuse:
             self._refused(peer)
 
-    async def _is_deserted(self, address: Address) -> bool:
-        """Whether every host of that name refuses connections."""
+    async def _all_refuse(self, address: Address) -> bool:
+        """Return whether every IP address of the host refuses connections."""
         hosts = await resolve(self._reactor, address.host, address.port)
         for host in hosts:
             if not await self._refuses(Address(host, address.port)):
@@ -106,19 +103,19 @@ class ConnectProber:
         return bool(hosts)
 
     async def _refuses(self, address: Address) -> bool:
-        for _ in range(KNOCKS_MAX):
+        for _ in range(ATTEMPTS_MAX):
             try:
-                auth: Any = await endpoint(self._reactor, address).connect(_ProbeFactory())
-                if await auth.hears_a_word():
+                protocol: Any = await endpoint(self._reactor, address).connect(_ProbeFactory())
+                if await protocol.receives_data():
                     return False
             except ConnectionRefusedError:
                 return True
             except (ConnectError, OSError):
-                pass  # a reset may show so, too
+                pass  # a connection reset can also appear as one of these errors
             await deferLater(self._reactor, PAUSE_S)
         return False
 
 
-def _given_up(failure: Failure) -> bool:
+def _ignore_cancellation(failure: Failure) -> bool:
     failure.trap(CancelledError, ConnectingCancelledError, TimeoutError)
     return False

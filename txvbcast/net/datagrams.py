@@ -1,7 +1,7 @@
-"""Datagrams between the members: signs of life, and announcements that cannot wait for a link.
+"""UDP between the members, for heartbeats and for absence announcements that cannot wait for a link.
 
-They use the address of the links, with UDP in place of TCP.  Where the links have TLS, they are sealed with keys of
-these.  A datagram that cannot be sent, or makes no sense, is dropped; it hurts nobody.
+Datagrams use the same address and port as the links. If a link uses TLS, datagrams are sealed with keys derived from
+it. A datagram that cannot be sent or decoded is dropped, which the protocol tolerates.
 """
 
 from __future__ import annotations
@@ -28,17 +28,17 @@ from txvbcast.wire.messages import MemberLine, Message
 #: Host names are resolved again this often.
 RESOLVE_INTERVAL_S: Final = 30.0
 
-#: What one read takes: a longer datagram would be cut, and a cut one could not be told from a damaged one.
+#: The size of each read. A longer datagram would be truncated, and would then look corrupt.
 READ_BYTES_MAX: Final = 65536
 
-#: The most datagrams that are thrown away at once; more than a socket buffer of the usual size holds.
+#: The maximum number of datagrams that are discarded at once; more than a typical socket buffer holds.
 DROPPED_MAX: Final = 10_000
 
 _MAPPED: Final = "::ffff:"
 
 
 class ErrorCounter:
-    """Counts what keeps going wrong, and logs the first case and then each that doubles the count."""
+    """Counts a recurring error, and logs it the first time and whenever the count doubles."""
 
     log = Logger()
 
@@ -47,14 +47,14 @@ class ErrorCounter:
         self.count = 0
 
     def note(self, reason: str) -> None:
-        """One more case."""
+        """Count one occurrence of the error."""
         self.count += 1
         if self.count & (self.count - 1) == 0:
             self.log.warn("{what} ({count} so far): {reason}", what=self.what, count=self.count, reason=reason)
 
 
 class _Socket(DatagramProtocol):
-    """One bound address."""
+    """A UDP socket that is bound to one address."""
 
     noisy = False
 
@@ -64,25 +64,23 @@ class _Socket(DatagramProtocol):
         self._received = received
 
     def startProtocol(self) -> None:
-        """Twisted's: the socket is bound."""
         self.port = self.transport
 
     def datagramReceived(self, datagram: bytes, addr: Any) -> None:
-        """Twisted's: a datagram came in."""
         self._received(datagram, addr[0])
 
     def target(self, host: str) -> str | None:
-        """How this socket addresses ``host``, a literal; None: it cannot."""
+        """Return the IP address ``host`` in the form that this socket needs, or None if the socket cannot reach it."""
         if is_ipv6(host) == is_ipv6(self.host):
             return host
         return f"{_MAPPED}{host}" if self.host == "::" else None
 
 
 class Datagrams:
-    """The datagrams of one node.
+    """Sends and receives the datagrams of one node.
 
     :param reactor: provides IReactorUDP, IReactorTime and IReactorPluggableNameResolver.
-    :param encryption: how this node speaks with its peers; None: in plain.
+    :param encryption: the node's TLS state; None means plaintext.
     """
 
     log = Logger()
@@ -95,34 +93,34 @@ class Datagrams:
         self._own_id = config.node_id
         self._cluster_id = config.cluster_id
         self._peers: dict[int, Address] = {m.id: m.peer for m in config.members if m.id != config.node_id}
-        self._hosts: dict[int, tuple[str, ...]] = {}  # by peer; empty for a name without an address
+        self._hosts: dict[int, tuple[str, ...]] = {}  # by peer; empty if the host name does not resolve
         self._linked_hosts: dict[int, str] = {}
         self._resolving: set[int] = set()
         self._sockets: list[_Socket] = []
         self._received: Callable[[int, Message], None] | None = None
-        self._again = LoopingCall(self._resolve_all)
-        self._again.clock = reactor
+        self._resolve_loop = LoopingCall(self._resolve_all)
+        self._resolve_loop.clock = reactor
 
-    # --- life --------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------
 
     def listen(self, host: str, port: int) -> None:
-        """Bind a literal address.
+        """Bind a socket to the IP address ``host``.
 
-        :raises twisted.internet.error.CannotListenError: it cannot be bound.
+        :raises twisted.internet.error.CannotListenError: the address cannot be bound.
         """
         bound = _Socket(self._on_datagram, host)
         self._reactor.listenUDP(port, bound, interface=host, maxPacketSize=READ_BYTES_MAX)
         self._sockets.append(bound)
 
     def start(self, received: Callable[[int, Message], None]) -> None:
-        """Hand what comes in to ``received``, and look up the peers' addresses from time to time."""
+        """Start passing incoming messages to ``received``, and resolving the peers' addresses periodically."""
         self._received = received
-        self._again.start(RESOLVE_INTERVAL_S)
+        self._resolve_loop.start(RESOLVE_INTERVAL_S)
 
     def stop(self) -> Deferred[None]:
         """Close the sockets."""
-        if self._again.running:
-            self._again.stop()
+        if self._resolve_loop.running:
+            self._resolve_loop.stop()
         sockets, self._sockets = self._sockets, []
         closing: list[Deferred[Any]] = [maybeDeferred(bound.port.stopListening) for bound in sockets]
         return DeferredList(closing).addCallback(lambda _: None)
@@ -130,18 +128,18 @@ class Datagrams:
     # --- addresses ---------------------------------------------------------------------
 
     def know(self, members: tuple[MemberLine, ...]) -> None:
-        """These are the members from here on."""
+        """Replace the member list."""
         before = self._peers
         self._peers = {member.id: parse_address(member.peer) for member in members if member.id != self._own_id}
         for peer in before:
             if self._peers.get(peer) != before[peer]:
                 self._hosts.pop(peer, None)
                 self._linked_hosts.pop(peer, None)
-        if self._again.running:
+        if self._resolve_loop.running:
             self._resolve_all()
 
     def linked(self, peer: int, host: str) -> None:
-        """A link to ``peer`` came up, at ``host``: of several addresses of its name this one works."""
+        """Prefer ``host`` among the addresses of ``peer``, because a link to it has come up there."""
         self._linked_hosts[peer] = host.removeprefix(_MAPPED)
         self._resolve(peer)
 
@@ -158,7 +156,7 @@ class Datagrams:
 
     def _resolved(self, hosts: tuple[str, ...], peer: int, address: Address) -> None:
         self._resolving.discard(peer)
-        if self._peers.get(peer) != address:  # it has moved meanwhile
+        if self._peers.get(peer) != address:  # the peer's address has changed in the meantime
             if peer in self._peers:
                 self._resolve(peer)
         elif hosts:
@@ -166,13 +164,13 @@ class Datagrams:
         elif peer not in self._hosts:
             self._hosts[peer] = ()
             self.log.warn(
-                "node {peer} gets no datagrams: its peer address {address} has no host of that name",
+                "cannot send datagrams to node {peer}: its peer address {address} does not resolve",
                 peer=peer,
                 address=str(self._peers[peer]),
             )
 
     def _route(self, peer: int) -> tuple[_Socket, str] | None:
-        """The socket by which ``peer`` is reached, and its address for that socket."""
+        """Return the socket and the IP address by which to reach ``peer``, or None if there are none."""
         hosts = self._hosts[peer]
         linked = self._linked_hosts.get(peer)
         if linked in hosts:
@@ -184,14 +182,14 @@ class Datagrams:
                     return bound, target
         return None
 
-    # --- use ---------------------------------------------------------------------------
+    # --- sending and receiving ---------------------------------------------------------
 
     def send(self, to: int, message: Message) -> None:
-        """Send ``message`` to ``to``, as well as can be.
+        """Send ``message`` to node ``to``, on a best-effort basis.
 
-        It is dropped before its address is known, or how it is to be sealed, and when this node has stopped.
+        The message is dropped if the peer's address or datagram keys are not known yet, or if this node has stopped.
 
-        :raises LocalProtocolError: the message may not travel so.
+        :raises LocalProtocolError: the message cannot be sent as a datagram.
         """
         if to not in self._hosts or not self._sockets:
             return
@@ -200,7 +198,7 @@ class Datagrams:
             return
         route = self._route(to)
         if route is None:
-            self.unsent.note(f"node {to} has no address that this node's sockets reach")
+            self.unsent.note(f"node {to} has no address that this node's sockets can reach")
             return
         bound, target = route
         try:
@@ -209,7 +207,7 @@ class Datagrams:
             self.unsent.note(f"to node {to} at {target}: {error}")
 
     def drop(self) -> None:
-        """Throw away what waits in the sockets."""
+        """Discard the datagrams that are waiting in the sockets' receive buffers."""
         for bound in self._sockets:
             _drain(bound.port.getHandle())
 
@@ -223,11 +221,11 @@ class Datagrams:
             self.malformed.note(f"from {host}: {error}")
             return
         if sealer not in (0, sender):
-            self.malformed.note(f"from {host}: it names node {sender} as its sender, and node {sealer} has sealed it")
+            self.malformed.note(f"from {host}: the sender claims to be node {sender}, but node {sealer} sealed it")
             return
         if sender not in self._peers:
             what = "this node itself" if sender == self._own_id else f"node {sender}, which is not a member"
-            self.malformed.note(f"from {host}: it names {what} as its sender")
+            self.malformed.note(f"from {host}: the sender claims to be {what}")
             return
         if self._received is not None:
             self._received(sender, message)
@@ -236,8 +234,8 @@ class Datagrams:
 def _drain(handle: socket.socket) -> None:
     for _ in range(DROPPED_MAX):
         try:
-            handle.recv(1)  # the rest of the datagram goes with it
+            handle.recv(1)  # this discards the rest of the datagram too
         except BlockingIOError:
             return
-        except OSError:  # the late echo of a failed send; what waits comes after it
+        except OSError:  # a delayed error from an earlier send; datagrams may follow it
             continue

@@ -1,4 +1,4 @@
-"""Keeps dialling one member for as long as there is no link to it."""
+"""Reconnect to a member, with exponential backoff, for as long as there is no link to it."""
 
 from __future__ import annotations
 
@@ -13,43 +13,42 @@ from twisted.python.failure import Failure
 from txvbcast.config import Address
 from txvbcast.net.resolver import is_ipv4, is_ipv6
 
-#: How long a connection may take to be made.  Short, because the kernel repeats its own attempts ever more rarely,
-#: and a member that comes back is to be linked within about a second.
+#: The connect timeout. It is short because the kernel backs off its own retries, and a returning member should be
+#: linked within about a second.
 CONNECT_TIMEOUT_S: Final = 1.0
 
-#: How long one address of a name is tried before the next is tried beside it.
+#: How long one IP address of a host name is tried before the next is tried in parallel.
 NEXT_ADDRESS_S: Final = 0.1
 
-#: The first pause before an attempt, and the longest; counted from the beginning of the attempt before.
+#: The initial and the maximum retry delay, measured from the start of the previous attempt.
 RETRY_FIRST_S: Final = 0.05
 RETRY_MAX_S: Final = 1.0
 
-#: The part of a pause that is left to chance.
+#: The fraction of the retry delay that is random.
 RETRY_JITTER: Final = 0.3
 
 _DOUBLINGS_MAX: Final = 16
 
 
 def retry_delay_s(failures: int, chance: float) -> float:
-    """The pause before the next attempt, when ``failures`` failed before the last one.
+    """Return the delay before the next attempt, given the number of failures before the latest one.
 
-    :param chance: from 0 to 1; shortens the pause by at most :data:`RETRY_JITTER` of it.
+    :param chance: a random number from 0 to 1, which shortens the delay by up to :data:`RETRY_JITTER`.
     """
     doubled_s = RETRY_FIRST_S * 2.0 ** min(failures, _DOUBLINGS_MAX)
     return min(RETRY_MAX_S, doubled_s) * (1.0 - RETRY_JITTER * chance)
 
 
 class Dialler:
-    """Dials one member, again and again until there is a link, and again when it is lost.
+    """Dials one member until there is a link, and again whenever the link is lost.
 
-    Twisted's ClientService takes a connection for a success as soon as it stands.  Here it
-    is one only when the link was up for a while, so that refused links, too, are tried ever
-    more rarely.
+    Twisted's ClientService resets its backoff as soon as a connection is established. This class resets it only after a
+    link has been up for a while, so that rejected links also back off.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
-    :param factory: makes the protocol; whose end must be told to :meth:`lost`.
-    :param chance: gives numbers from 0 to 1, for the jitter of the pauses.
-    :param unreachable: told why an attempt failed.
+    :param factory: creates the protocol. Its owner must call :meth:`lost` when the connection closes.
+    :param chance: returns random numbers from 0 to 1, for jitter.
+    :param unreachable: called with the reason for each failed attempt.
     """
 
     def __init__(
@@ -73,14 +72,14 @@ class Dialler:
         self._pause: IDelayedCall | None = None
 
     def start(self) -> None:
-        """Dial now; a host name is resolved anew each time."""
+        """Dial now. A host name is resolved again for each attempt."""
         self._pause = None
         self._began_s = self._reactor.seconds()
         self._attempt = self._endpoint.connect(self._factory)
         self._attempt.addCallbacks(self._connected, self._failed)
 
     def stop(self) -> None:
-        """Dial no more; an attempt under way is given up.  A connection that stands is left alone."""
+        """Stop dialling, and cancel any attempt in progress. An established connection stays open."""
         self._stopped = True
         if self._pause is not None:
             self._pause.cancel()
@@ -89,7 +88,7 @@ class Dialler:
             self._attempt.cancel()
 
     def lost(self, up_s: float) -> None:
-        """The connection is gone, after its link was up for ``up_s`` seconds, 0 for never."""
+        """Schedule a new attempt after a connection was lost. ``up_s`` is how long its link was up, or 0 if never."""
         if self._stopped:
             return
         if up_s >= RETRY_MAX_S:
@@ -105,7 +104,7 @@ class Dialler:
         if self._stopped:
             return
         why = str(failure.getErrorMessage()).rstrip(".")
-        self._unreachable(f"it cannot be reached at {self._address}: {why}")
+        self._unreachable(f"cannot connect to {self._address}: {why}")
         self._dial_later()
 
     def _dial_later(self) -> None:
@@ -116,7 +115,7 @@ class Dialler:
 
 
 def endpoint(reactor: Any, address: Address) -> IStreamClientEndpoint:
-    """Where a member is dialled."""
+    """Return a client endpoint for a member's peer address."""
     if is_ipv4(address.host):
         return TCP4ClientEndpoint(reactor, address.host, address.port, timeout=CONNECT_TIMEOUT_S)
     if is_ipv6(address.host):

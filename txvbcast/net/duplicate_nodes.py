@@ -1,16 +1,16 @@
-"""Two processes with one node id, as a clone and its original: one of them is to stop.
+"""Detect two processes with the same node ID, such as a clone and its original, and make one of them stop.
 
-**Where both come.**  A node that is linked with one of them refuses the other, and asks the first
-whether it is still there: the machine of a process may be gone without having closed the link.  The
-newcomer soon tries again.  By then the link is gone and it is let in, or the first has answered,
-and it hears for how long that has been linked here.
+**At a node that both connect to.** A node that is linked with one process rejects the other, and sends the first a
+liveness check, because its machine may have died without closing the link. The newcomer soon retries. By then either
+the old link is gone and the newcomer is accepted, or the first process has responded, and the rejection says how long
+that process has been linked.
 
-**The newcomer** stops when it is linked with nobody, or when that is longer than it has been running
-itself.  Two processes that are each linked with a part of the cluster thus never both stop.
+**The newcomer** stops if it has no links, or if the other process has been linked for longer than the newcomer has been
+running. Two processes that are each linked with part of the cluster therefore never both stop.
 
-**The disk that the log names.**  When just one of the two works on it, that one stays, whichever came
-first: the other hears that its rival has been linked for :data:`ALWAYS_MS`, and so it stops in any case.
-A node whose own log is older than that of the other cannot know which disk that is.
+**The registered disk.** If only one of the two uses the member's registered disk, that one stays, whichever came first.
+The other receives a link time of :data:`ALWAYS_MS`, and so always stops. A node whose log is older than the other
+process's cannot know which disk is registered.
 """
 
 from __future__ import annotations
@@ -24,30 +24,31 @@ from txvbcast.core.inputs import Identity
 from txvbcast.net.link import Link, identity_of
 from txvbcast.wire.messages import U64_MAX, Hello, HelloRefused
 
-#: How long an answer counts; longer than any pause between two attempts to connect.
-ANSWER_COUNTS_S: Final = 3.0
+#: How long a response to a liveness check stays valid; longer than any delay between connection attempts.
+RESPONSE_VALID_S: Final = 3.0
 
-#: What to do about two processes with one node id.
-ADVICE: Final = "a copy of a node needs an id, a name and a data_dir of its own"
+#: The remedy that is appended to errors about a duplicate node.
+ADVICE: Final = "a copy of a node needs its own id, name and data_dir"
 
-#: Longer than any process has been running.
+#: A link time that is longer than any process has been running, so that the receiver must stop.
 ALWAYS_MS: Final = U64_MAX
 
 
 @attrs.frozen
 class _Process:
-    """The latest that was linked as one node: what it said last, and when it was linked first."""
+    """The process that was last linked as some node: its latest identity, and when it was first linked."""
 
     identity: Identity
     since_s: float
 
 
 class DuplicateNodeDetector:
-    """Tells the processes apart that come with one node id.
+    """Decides which of two processes with the same node ID keeps its link to this node.
 
-    :param own_id: this node, where they come.
+    :param own_id: the ID of this node.
     :param reactor: provides IReactorTime.
-    :param outranks: whether only the first of two processes works on the disk that the log names for that node.
+    :param outranks: given a node ID and two identities, returns whether only the first uses that node's registered
+        disk.
     """
 
     def __init__(self, own_id: int, reactor: Any, outranks: Callable[[int, Identity, Identity], bool]) -> None:
@@ -57,38 +58,38 @@ class DuplicateNodeDetector:
         self._linked: dict[int, _Process] = {}
 
     def linked(self, peer: int, identity: Identity) -> None:
-        """A process is linked now, perhaps again."""
+        """Record that a link to ``peer`` has come up."""
         known = self._linked.get(peer)
         if known is None or identity.start != known.identity.start or identity.start == 0:
             known = _Process(identity, self._reactor.seconds())
         self._linked[peer] = attrs.evolve(known, identity=identity)
 
     def contest(self, older: Link, newer: Link, theirs: Hello) -> HelloRefused | None:
-        """The refusal of a process that comes by ``newer`` while ``older`` is up; None: it is let in.
+        """Return the rejection for the link ``newer`` while ``older`` is up, or None to accept ``newer``.
 
-        It is when it is the same process, or may be, and when it takes over: then ``older`` is refused.
+        ``newer`` is accepted if it may come from the same process, or if it outranks ``older``, which is then rejected.
         """
         peer, known, identity = older.peer, self._linked[older.peer], identity_of(theirs)
         if identity.start in (known.identity.start, 0) or known.identity.start == 0:
             return None
         if self._outranks(peer, identity, known.identity):
-            older.refuse(self._refusal(peer, newer.host, ALWAYS_MS))
+            older.refuse(self._rejection(peer, newer.host, ALWAYS_MS))
             return None
         now_s = self._reactor.seconds()
-        has_answered = older.answered_s is not None and now_s - older.answered_s <= ANSWER_COUNTS_S
-        older.ask()
-        if not has_answered:
+        has_responded = older.answered_s is not None and now_s - older.answered_s <= RESPONSE_VALID_S
+        older.check_alive()
+        if not has_responded:
             return HelloRefused(
-                f"node {self._own_id} has a link with another process that is node {peer}, at {older.host}, "
-                "and asks that whether it is still there"
+                f"node {self._own_id} is linked with another process running as node {peer}, at {older.host}, "
+                "and is checking whether that process is still alive"
             )
         is_final = self._outranks(peer, known.identity, identity)
-        return self._refusal(peer, older.host, ALWAYS_MS if is_final else int(1000 * (now_s - known.since_s)))
+        return self._rejection(peer, older.host, ALWAYS_MS if is_final else int(1000 * (now_s - known.since_s)))
 
-    def _refusal(self, peer: int, host: str, rival_ms: int) -> HelloRefused:
-        """What a process hears whose rival is at ``host``."""
-        named = ", with the disk that the log names" if rival_ms == ALWAYS_MS else ""
+    def _rejection(self, peer: int, host: str, rival_ms: int) -> HelloRefused:
+        """Return the rejection for a process whose duplicate is at ``host``."""
+        named = ", which has the registered disk" if rival_ms == ALWAYS_MS else ""
         return HelloRefused(
-            f"another process is node {peer}, and node {self._own_id} hears it at {host}{named}; {ADVICE}",
+            f"another process is running as node {peer}: node {self._own_id} sees it at {host}{named}; {ADVICE}",
             rival_ms=rival_ms,
         )

@@ -1,19 +1,16 @@
-"""One connection between two nodes: Hello, then messages until it ends.
+"""A link: one TCP connection between two nodes, which starts with Hello and then carries messages.
 
-**Hello.**  The first message of both sides is Hello.  The listening side speaks first; the
-dialling side answers with its own only when it has accepted what it read.  A dialler that
-reached the wrong node can therefore leave before that node takes its connection for a newer
-one of the pair and closes a link that works.  When the answer arrives, both sides have
-accepted.  Where both know TLS, that begins behind the first Hello, and Hello is said anew
-(:mod:`txvbcast.net.tls`).
+**Hello.** The listening side sends its Hello first. The dialling side responds with its own only after it has accepted
+the listener's. A dialler that has reached the wrong node can therefore leave before that node mistakes the connection
+for a newer link and closes a working one. Once the response arrives, both sides have accepted. If both support TLS, the
+handshake follows the first Hello, and Hello is exchanged again (:mod:`txvbcast.net.tls`).
 
-**Writing.**  What is sent to a peer within one turn of the reactor leaves as one write.  While
-the transport is full the frames wait here, counted; a peer that lets more than
-``link_bytes_max`` gather has its connection aborted, and fetches what it missed when it
-is linked again.
+**Writing.** All frames for a peer from one reactor turn are sent in one write. While the transport is full, frames are
+queued here. If more than ``link_bytes_max`` are queued, the connection is aborted, and the peer fetches what it missed
+after reconnecting.
 
-**Still there?**  A peer may ask whether this process still runs, because another one has come
-with the same node id.  The link answers by itself.
+**Liveness checks.** A peer may ask whether this process is still running, because another one has connected with the
+same node ID. The link responds automatically.
 """
 
 from __future__ import annotations
@@ -42,78 +39,78 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.limits import FRAME_BYTES_MAX
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls, StillThere
 
-#: What programs begin with who take this port for another one of the node.
-_OTHERS_BEGIN: Final = {"TLS": re.compile(rb"\x16\x03"), "HTTP": re.compile(rb"[A-Z]{3,7} ")}
+#: The first bytes that clients of other protocols send when they connect to the peer port by mistake.
+_FOREIGN_PROTOCOLS: Final = {"TLS": re.compile(rb"\x16\x03"), "HTTP": re.compile(rb"[A-Z]{3,7} ")}
 
-#: What may wait for one peer before its connection is aborted.
+#: The maximum number of bytes queued for one peer before its connection is aborted.
 LINK_BYTES_MAX: Final = 64 * 1024 * 1024
 
-#: About the most that is handed to a transport while more waits behind it.
+#: The approximate maximum size of one write to the transport.
 WRITE_BYTES_MAX: Final = 1024 * 1024
 
-#: How long a new connection may take to say Hello.  The kernel of a frozen peer accepts connections.
+#: How long a new connection may take to send Hello. The kernel of a frozen peer still accepts connections.
 HELLO_TIMEOUT_S: Final = 5.0
 
 #: How long a peer may take to close its side after we closed ours.
 CLOSE_TIMEOUT_S: Final = 1.0
 
-#: How long a process may take to answer that it is still there.  The machine may be gone and have closed nothing.
+#: How long a peer may take to respond to a liveness check. Its machine may have died without closing the connection.
 ANSWER_TIMEOUT_S: Final = 1.0
 
-#: Why somebody left who was told so first: a program that does not know TLS, as a rule.
-_TURNED_AWAY: Final = (
-    "it left when it heard that this node has links with TLS alone: it needs a program that knows TLS, and 'security:' "
-    "in its configuration"
+#: The reason for a peer that disconnects after this node has demanded TLS, usually a version without TLS support.
+_LEFT_WITHOUT_TLS: Final = (
+    "the peer disconnected because this node is TLS-only; it needs a version that supports TLS, and 'security:' in "
+    "its configuration"
 )
 
-#: How much of a peer's own words goes into a log line.
+#: The maximum number of characters of a peer's text in a log line.
 QUOTED_CHARS_MAX: Final = 300
 
 
 class Receiver(Protocol):
-    """Who hears what the network learns: the driver."""
+    """The consumer of network events, which is normally the driver."""
 
     def received(self, peer: int, message: Message) -> None:
-        """A message of a peer, in the order sent as far as links carry it."""
+        """Handle a message from a peer. Messages on one link arrive in the order in which they were sent."""
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
-        """A link to a peer was opened and both Hello were accepted."""
+        """Handle a new link to a peer, after both Hello messages were accepted."""
 
     def peer_down(self, peer: int, reason: str) -> None:
-        """The link is gone: exactly once after each ``peer_up``."""
+        """Handle the loss of a link. This is called exactly once after each ``peer_up``."""
 
     def peer_refused(self, peer: int) -> None:
-        """The link was lost, and the peer's machine says that nobody listens at its address."""
+        """Handle a peer whose link was lost and whose address now refuses connections."""
 
     def identity(self) -> Identity:
-        """What this node says of itself now, on a new link."""
+        """Return this node's current identity, for the Hello of a new link."""
 
     def speaks_for(self, peer: int, identity: Identity) -> bool:
-        """Whether that process works on the disk that the log names for the peer."""
+        """Return whether the process with ``identity`` uses the registered disk of ``peer``."""
 
     def objection(self, peer: int, identity: Identity) -> str | None:
-        """Why there is to be no link with a peer that says this of itself; None: there may be one."""
+        """Return the reason for rejecting a peer with ``identity``, or None to accept it."""
 
     def conflict(self, peer: int, identity: Identity) -> str | None:
         """Return why the peer's log conflicts with this node's, or None if they may link."""
 
     def peer_diverged(self, peer: int, identity: Identity, reason: str) -> None:
-        """Handle a link that either side has rejected because of such a conflict."""
+        """Handle a link that either side has rejected because their logs conflict."""
 
     def removal_notice(self, peer: int) -> str | None:
-        """Why the process of a peer is to end, because it was removed from the cluster; None: it was not."""
+        """Return the message that makes a removed member's process exit, or None if ``peer`` was not removed."""
 
     def superseded(self, reason: str) -> None:
-        """Another process is this node, and this one is to stop; told once."""
+        """Stop this process, because another one is running as this node. This is called at most once."""
 
 
 class LinkOwner(Protocol):
-    """Who keeps the links: what a link needs to know, and whom it tells.
+    """The manager of a link, which provides its settings and receives its lifecycle events.
 
     :ivar reactor: provides IReactorTime.
-    :ivar turn: the reactor's turns.
-    :ivar node_id: this node.
-    :ivar encryption: how it speaks with its peers.
+    :ivar turn: the reactor's end-of-turn queue.
+    :ivar node_id: the ID of this node.
+    :ivar encryption: the node's TLS state.
     """
 
     reactor: Any
@@ -125,61 +122,61 @@ class LinkOwner(Protocol):
     link_bytes_max: int
 
     def hello(self) -> Hello:
-        """What this node says first on a new link."""
+        """Return this node's Hello for a new link."""
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
-        """What a peer that says this Hello on ``link`` is told when it is refused; None: it is not."""
+        """Return the rejection for a peer that sent ``theirs`` on ``link``, or None to accept it."""
 
-    def rivalled(self, reason: str, linked_s: float) -> None:
-        """A peer hears another process with this node's id, and has been linked with it for so long."""
+    def duplicate_reported(self, reason: str, linked_s: float) -> None:
+        """Handle a report that another process with this node's ID has been linked for ``linked_s`` seconds."""
 
     def opened(self, link: Link) -> None:
-        """The connection stands; Hello is due."""
+        """Handle a new connection, before the peer's Hello has arrived."""
 
     def up(self, link: Link, hello: Hello) -> None:
-        """Its Hello was accepted."""
+        """Handle a link whose peer's Hello was accepted."""
 
     def refused(self, link: Link, reason: str) -> None:
-        """One of the two sides will not go on; the connection is being closed."""
+        """Handle a link that either side has rejected. Its connection is being closed."""
 
     def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
         """Handle a link that either side has rejected because the logs have diverged; ``theirs`` is not checked yet."""
 
     def gone(self, link: Link, reason: str) -> None:
-        """The connection is no more; the last that is heard of it."""
+        """Handle a closed connection. This is the last call for ``link``."""
 
 
 class _State(enum.Enum):
-    GREETING = "greeting"  # Hello is still due, or due again
+    GREETING = "greeting"  # waiting for the peer's Hello, before or after the TLS handshake
     UP = "up"
-    CLOSING = "closing"  # nothing is sent or believed any more
+    CLOSING = "closing"  # nothing more is sent, and input is ignored
 
 
 @implementer(IPushProducer)
 class Link(Securable):
-    """One connection to a peer, accepted or dialled.
+    """One accepted or dialled connection to a peer.
 
-    As the producer of its transport it is told when that is full.
+    The link registers as its transport's producer, so that it is notified when the transport is full.
 
-    :ivar dialled: the id of the node that was dialled; None on an accepted connection.
-    :ivar peer: the id of the node at the other end, 0 until its Hello is accepted.
-    :ivar said_id: the id that the other end says it has, accepted or not; 0: it has said none.
-    :ivar up_since_s: the reactor's time when it was, None before.
-    :ivar was_lost: whether the connection is gone and this side did not end it.
-    :ivar was_ended: whether the process at the other end did; without TLS nobody can tell that from its death.
-    :ivar answered_s: the reactor's time when the peer said that it is still there, None since it was asked.
+    :ivar dialled: the ID of the node that was dialled; None for an accepted connection.
+    :ivar peer: the ID of the node at the other end; 0 until its Hello is accepted.
+    :ivar claimed_id: the node ID that the other end claims, whether accepted or not; 0 if it has sent none.
+    :ivar up_since_s: the reactor time at which the link came up; None before then.
+    :ivar was_lost: whether the connection ended without this side closing it.
+    :ivar was_ended: whether the peer closed the connection cleanly. Without TLS, that cannot be told from a crash.
+    :ivar answered_s: the reactor time of the response to the latest liveness check; None while there is none.
     """
 
-    def __init__(self, keeper: LinkOwner, dialled: int | None) -> None:
-        super().__init__(keeper.encryption, dialled is not None)
+    def __init__(self, owner: LinkOwner, dialled: int | None) -> None:
+        super().__init__(owner.encryption, dialled is not None)
         self.dialled = dialled
         self.peer = 0
-        self.said_id = 0
+        self.claimed_id = 0
         self.up_since_s: float | None = None
         self.was_lost = False
         self.was_ended = False
         self.answered_s: float | None = None
-        self._keeper = keeper
+        self._owner = owner
         self._state = _State.GREETING
         self._reason = ""
         self._frames: deque[bytes] = deque()
@@ -190,95 +187,94 @@ class Link(Securable):
 
     @property
     def host(self) -> str:
-        """The address at the other end, without the port."""
+        """The IP address of the other end."""
         return str(self.transport.getPeer().host)
 
     @property
-    def whom(self) -> str:
-        """The other end, for people."""
+    def peer_name(self) -> str:
+        """A human-readable description of the other end."""
         known = self.peer or self.dialled
         return f"node {known}" if known else f"a peer at {self.host}"
 
     @property
-    def was_visit(self) -> bool:
-        """Whether somebody came and left without a word, as a peer does to see if anybody listens."""
-        has_spoken = self.peer or self._decoder.buffered_bytes or (self._has_begun_tls and self.shown is None)
-        return self.dialled is None and self.was_lost and not has_spoken and not self.was_turned_away
+    def was_connect_probe(self) -> bool:
+        """Whether the other end connected and left without sending anything, as a connect probe does."""
+        has_sent_data = self.peer or self._decoder.buffered_bytes or (self._has_begun_tls and self.shown is None)
+        return self.dialled is None and self.was_lost and not has_sent_data and not self.left_without_tls
 
     @property
-    def was_turned_away(self) -> bool:
-        """Whether the other end has left because it would have had to begin TLS."""
-        return self._reason == _TURNED_AWAY
+    def left_without_tls(self) -> bool:
+        """Whether the other end disconnected because this node demands TLS."""
+        return self._reason == _LEFT_WITHOUT_TLS
 
     def is_closing(self) -> bool:
-        """Whether it is about to end: nothing is sent or believed any more."""
+        """Return whether the link is closing, so that nothing more is sent and input is ignored."""
         return self._state is _State.CLOSING
 
     # --- the connection ----------------------------------------------------------------
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands."""
+        """Start the Hello timeout and, on an accepted connection, send the opening message."""
         prepare(self.transport)
-        self._deadline = self._keeper.reactor.callLater(self._keeper.hello_timeout_s, self._hello_is_late)
+        self._deadline = self._owner.reactor.callLater(self._owner.hello_timeout_s, self._on_hello_timeout)
         if self.dialled is None:
-            self.transport.write(encode_frame(self._encryption.opening(self._keeper.hello())))
-        self._keeper.opened(self)
+            self.transport.write(encode_frame(self._encryption.opening(self._owner.hello())))
+        self._owner.opened(self)
 
     def handshakeCompleted(self) -> None:
-        """Twisted's: both ends have shown their certificates, and the one that has accepted speaks first again."""
+        """Restart the exchange of Hello messages over TLS. The accepting side again sends first."""
         super().handshakeCompleted()
         if self.dialled is None:
-            self._say_hello()
+            self._send_hello()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
+        """Record why the connection closed, and notify the owner."""
         self.was_lost = not self.is_closing()
         self.was_ended = self.was_lost and self.shown is not None and reason.check(ConnectionDone) is not None
-        self._leave(self._reason or self._why_lost(reason))
+        self._start_closing(self._reason or self._why_lost(reason))
         if self.was_lost and not self.peer and reason.check(SSL.Error):
-            self._keeper.refused(self, self._reason)
-        self._keeper.gone(self, self._reason)
+            self._owner.refused(self, self._reason)
+        self._owner.gone(self, self._reason)
 
     def _why_lost(self, failure: Failure) -> str:
         assert failure.value is not None
         if not failure.check(ConnectionDone):
             return explain(failure.value).rstrip(".")
-        is_told_first = self.dialled is None and not (self._encryption.has_plain or self._has_begun_tls)
-        return _TURNED_AWAY if is_told_first else "it closed the connection"
+        demanded_tls = self.dialled is None and not (self._encryption.has_plain or self._has_begun_tls)
+        return _LEFT_WITHOUT_TLS if demanded_tls else "the peer closed the connection"
 
     def abort(self, reason: str) -> None:
-        """Drop the connection with all that waits in it; the keeper hears of it in a later turn."""
+        """Drop the connection and all queued frames. The owner is notified in a later reactor turn."""
         if self.is_closing():
             return
-        self._leave(reason)
+        self._start_closing(reason)
         self.transport.abortConnection()
 
-    def close(self, reason: str, last_words: bytes = b"") -> None:
-        """Send what waits, then end our side, and give the peer a moment to end its own.
+    def close(self, reason: str, final_frame: bytes = b"") -> None:
+        """Send the queued frames, half-close the connection, and give the peer a moment to close its side.
 
-        An outright close with unread input would reset the connection, and the peer might never
-        read the last words.
+        A full close with unread input would reset the connection, and the peer might never read the final frame.
 
-        :param last_words: a frame to send behind all others.
+        :param final_frame: a frame to send after all others.
         """
         if self.is_closing():
             return
         if self._state is _State.UP:
             self.transport.unregisterProducer()
-        self.transport.write(b"".join((*self._frames, last_words)))
-        self._leave(reason)
+        self.transport.write(b"".join((*self._frames, final_frame)))
+        self._start_closing(reason)
         self.transport.loseWriteConnection()
-        self._deadline = self._keeper.reactor.callLater(CLOSE_TIMEOUT_S, self.transport.abortConnection)
+        self._deadline = self._owner.reactor.callLater(CLOSE_TIMEOUT_S, self.transport.abortConnection)
 
     def refuse(self, refusal: HelloRefused) -> None:
-        """Tell the peer why, and close."""
-        self.close(refusal.reason, encode_frame(msgspec.structs.replace(refusal, node_id=self._keeper.node_id)))
-        self._keeper.refused(self, refusal.reason)
+        """Send ``refusal`` to the peer, and close the connection."""
+        self.close(refusal.reason, encode_frame(msgspec.structs.replace(refusal, node_id=self._owner.node_id)))
+        self._owner.refused(self, refusal.reason)
 
-    def _hello_is_late(self) -> None:
-        self.abort(f"it did not say Hello within {self._keeper.hello_timeout_s:g} s")
+    def _on_hello_timeout(self) -> None:
+        self.abort(f"no Hello received within {self._owner.hello_timeout_s:g} s")
 
-    def _leave(self, reason: str) -> None:
+    def _start_closing(self, reason: str) -> None:
         self._state = _State.CLOSING
         self._reason = reason
         self._frames.clear()
@@ -289,12 +285,12 @@ class Link(Securable):
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
 
-    # --- what comes in -----------------------------------------------------------------
+    # --- receiving ---------------------------------------------------------------------
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: bytes, cut anyhow.
+        """Decode and dispatch the received messages.
 
-        What the receiver raises goes through: Twisted logs it and closes the connection.
+        An exception from the receiver propagates, so that Twisted logs it and closes the connection.
         """
         for message in self._messages(data):
             if isinstance(message, RemoteProtocolError):
@@ -303,9 +299,9 @@ class Link(Securable):
                 self._on_message(message)
 
     def _messages(self, data: bytes) -> Iterator[Message | RemoteProtocolError]:
-        """The decoder's messages, and last its error, which so is told from one that the receiver raises.
+        """Yield the decoded messages, followed by any decoding error, until the link starts closing.
 
-        They end as soon as the link does: what follows is not believed.
+        The error is yielded instead of raised, to distinguish it from one that the receiver raises.
         """
         if self.is_closing():
             return
@@ -316,7 +312,7 @@ class Link(Securable):
                     return
         except RemoteProtocolError as error:
             is_stranger = self.dialled is None and self._state is _State.GREETING
-            yield (_mistaken(data) if is_stranger else None) or error
+            yield (_wrong_protocol(data) if is_stranger else None) or error
 
     def _on_message(self, message: Message) -> None:
         if self._state is _State.GREETING:
@@ -326,13 +322,13 @@ class Link(Securable):
         elif isinstance(message, StillThere):
             self._on_still_there(message)
         elif isinstance(message, Hello | StartTls):
-            self.refuse(HelloRefused(f"a second {type(message).__name__} came on one link"))
+            self.refuse(HelloRefused(f"received a second {type(message).__name__} on one link"))
         else:
-            self._keeper.receiver.received(self.peer, message)
+            self._owner.receiver.received(self.peer, message)
 
     def _on_greeting(self, message: Message) -> None:
         if isinstance(message, StartTls):
-            self.said_id = message.node_id
+            self.claimed_id = message.node_id
         if self._begins_tls(message):
             return
         if isinstance(message, HelloRefused):
@@ -340,88 +336,91 @@ class Link(Securable):
         elif isinstance(message, Hello):
             self._on_hello(message)
         else:
-            self.refuse(HelloRefused(f"{type(message).__name__} came before Hello"))
+            self.refuse(HelloRefused(f"received {type(message).__name__} before Hello"))
 
     def _on_hello(self, hello: Hello) -> None:
-        self.said_id = hello.node_id
-        refusal = self._keeper.refusal(self, hello)
+        self.claimed_id = hello.node_id
+        refusal = self._owner.refusal(self, hello)
         if refusal is not None:
             self.refuse(refusal)
             if refusal.diverged:
-                self._keeper.diverged(self, hello, refusal.reason)
+                self._owner.diverged(self, hello, refusal.reason)
             return
         self._drop_deadline()
         if self.dialled is not None:
-            self._say_hello()
+            self._send_hello()
         self.peer = hello.node_id
-        self.up_since_s = self._keeper.reactor.seconds()
+        self.up_since_s = self._owner.reactor.seconds()
         self._state = _State.UP
         self._decoder.frame_bytes_max = FRAME_BYTES_MAX
         self.transport.registerProducer(self, True)
-        self._keeper.up(self, hello)
+        self._owner.up(self, hello)
 
     def _on_refused(self, message: HelloRefused) -> None:
-        """The peer will not go on; of a rival only a member is believed, which has said Hello before."""
+        """Handle the peer's rejection. A report of a duplicate node is trusted only after the peer's Hello."""
         why = _printable(message.reason)
-        reason = f"it refused the link: {why}"
+        reason = f"the peer rejected the link: {why}"
         if isinstance(message.node_id, int):
-            self.said_id = message.node_id
-        self.close(reason, b"" if self.shown else self._encryption.excuse(message))
-        self._keeper.refused(self, reason)
+            self.claimed_id = message.node_id
+        self.close(reason, b"" if self.shown else self._encryption.no_certificate_frame(message))
+        self._owner.refused(self, reason)
         if message.diverged:
-            self._keeper.diverged(self, message.diverged, why)
+            self._owner.diverged(self, message.diverged, why)
         if self.peer and isinstance(message.rival_ms, int):
-            self._keeper.rivalled(why, message.rival_ms / 1000)
+            self._owner.duplicate_reported(why, message.rival_ms / 1000)
 
     def _on_still_there(self, message: StillThere) -> None:
         if message.answer:
-            self.answered_s = self._keeper.reactor.seconds()
+            self.answered_s = self._owner.reactor.seconds()
             self._drop_deadline()
         else:
-            self._say(StillThere(answer=True))
+            self._send_now(StillThere(answer=True))
 
-    # --- what goes out -----------------------------------------------------------------
+    # --- sending -----------------------------------------------------------------------
 
-    def _say_hello(self) -> None:
-        self.transport.write(encode_frame(self._keeper.hello()))
+    def _send_hello(self) -> None:
+        self.transport.write(encode_frame(self._owner.hello()))
 
-    def _say(self, message: Message) -> None:
+    def _send_now(self, message: Message) -> None:
         self.send(encode_frame(message))
         self.flush()
 
-    def ask(self) -> None:
-        """Ask the peer whether it is still there, unless it is being asked; without an answer the link is aborted."""
+    def check_alive(self) -> None:
+        """Send a liveness check, unless one is outstanding. The link is aborted if there is no response."""
         if self._deadline is not None and self._deadline.active():
             return
         self.answered_s = None
-        self._deadline = self._keeper.reactor.callLater(ANSWER_TIMEOUT_S, self._answer_is_late)
-        self._say(StillThere(answer=False))
+        self._deadline = self._owner.reactor.callLater(ANSWER_TIMEOUT_S, self._on_liveness_timeout)
+        self._send_now(StillThere(answer=False))
 
-    def _answer_is_late(self) -> None:
-        self.abort(f"it did not say within {ANSWER_TIMEOUT_S:g} s that it is still there, and another process has come")
+    def _on_liveness_timeout(self) -> None:
+        self.abort(f"another process has connected as this peer, and the old one was silent for {ANSWER_TIMEOUT_S:g} s")
 
     def send(self, frame: bytes) -> None:
-        """Add a frame to what the next :meth:`flush` writes."""
+        """Queue a frame for the next :meth:`flush`. Abort the link if too much is queued."""
         if self._state is not _State.UP:
             return
         self._frames.append(frame)
         self._frames_bytes += len(frame)
         waiting_bytes = self._frames_bytes + self._in_transport_bytes
-        if waiting_bytes > self._keeper.link_bytes_max:
+        if waiting_bytes > self._owner.link_bytes_max:
             self.abort(
-                f"{waiting_bytes} bytes wait to be read by it, more than the {self._keeper.link_bytes_max} "
-                "that may; it gets the rest when it is linked again"
+                f"{waiting_bytes} bytes are queued for the peer, above the limit of {self._owner.link_bytes_max}; "
+                "it will catch up after reconnecting"
             )
 
     def flush(self) -> None:
-        """Write what waits, unless the transport is full."""
+        """Write the queued frames until the transport is full."""
         while self._frames and not self._full:
             batch = self._next_batch()
             send(self.transport, batch)
             self._in_transport_bytes = len(batch) if self._full else 0
 
     def _next_batch(self) -> bytes:
-        """Frames to write at once; bounded, because what has left a full transport is only known when all has."""
+        """Dequeue the frames for one write.
+
+        Its size is limited, because a full transport reports no partial progress.
+        """
         batch = [self._frames.popleft()]
         batch_bytes = len(batch[0])
         while self._frames and batch_bytes + len(self._frames[0]) <= WRITE_BYTES_MAX:
@@ -431,32 +430,32 @@ class Link(Securable):
         return b"".join(batch)
 
     def pauseProducing(self) -> None:
-        """The transport's word that it is full."""
+        """Stop writing, because the transport is full."""
         self._full = True
 
     def resumeProducing(self) -> None:
-        """The transport's word that it has passed on everything."""
+        """Resume writing, because the transport has drained."""
         self._full = False
         self._in_transport_bytes = 0
         self.flush()
 
     def stopProducing(self) -> None:
-        """The transport's word that the connection is lost; :meth:`connectionLost` says it with the reason."""
+        """Do nothing: :meth:`connectionLost` follows, with the reason."""
 
 
 def identity_of(hello: Hello) -> Identity:
-    """What a Hello says of its sender's process and disk."""
+    """Return the identity of the process and the disk that sent ``hello``."""
     return Identity(**{name: getattr(hello, name) for name in Identity.__struct_fields__})
 
 
 def _printable(text: str) -> str:
-    """A peer's words for a log: without control characters, and not endless."""
+    """Truncate a peer's text and replace its control characters, for logging."""
     return "".join(char if char.isprintable() else "?" for char in text[:QUOTED_CHARS_MAX])
 
 
-def _mistaken(data: bytes) -> RemoteProtocolError | None:
-    """What to say to a program that has not come as a node does, if it is known what it speaks."""
-    spoken = next((name for name, beginning in _OTHERS_BEGIN.items() if beginning.match(data)), None)
-    if spoken is None:
+def _wrong_protocol(data: bytes) -> RemoteProtocolError | None:
+    """Return an error that names the protocol of ``data`` if it is TLS or HTTP, otherwise None."""
+    protocol = next((name for name, beginning in _FOREIGN_PROTOCOLS.items() if beginning.match(data)), None)
+    if protocol is None:
         return None
-    return RemoteProtocolError(f"it speaks {spoken}, and this port is for the other nodes (listen.peer)")
+    return RemoteProtocolError(f"received {protocol} on the peer port (listen.peer), which is only for other nodes")

@@ -1,9 +1,8 @@
-"""The links of a node: one connection to each other member, kept up for as long as the node runs.
+"""Maintain one link to each other member for as long as the node runs.
 
-Of two nodes the one with the higher id dials and the lower one listens.  A fixed rule gives
-exactly one connection per pair without a negotiation, so messages between two nodes keep
-their order and two crossing connections never have to be told apart; and a node that joins,
-which usually has the highest id, reaches everyone else by itself.
+Of two nodes, the one with the higher ID dials and the other listens. This fixed rule gives exactly one connection per
+pair without negotiation, so messages between two nodes stay in order and crossing connections cannot occur. It also
+lets a joining node, which usually has the highest ID, reach all the others by itself.
 """
 
 from __future__ import annotations
@@ -32,30 +31,30 @@ from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.hello import check_hello, members_digest
 from txvbcast.wire.messages import Hello, HelloRefused, MemberLine, Message
 
-#: The protocol versions that this program speaks.
+#: The range of wire versions that this software supports.
 VERSION_MIN: Final = 1
 VERSION_MAX: Final = 1
 
-#: Accepted connections that have not said Hello yet; one more closes the oldest.
+#: The maximum number of accepted connections that have not sent Hello. One more closes the oldest.
 STRANGERS_MAX: Final = 64
 
-#: How long a link must last before it is told of as up, when the one before it was refused.
+#: After a rejected link, how long the next link to that peer must last before it is logged as up.
 SETTLED_S: Final = 1.0
 
-#: How long the link with a member stays that was removed.
-PARTING_S: Final = 0.5
+#: How long the link to a removed member stays open.
+REMOVAL_GRACE_S: Final = 0.5
 
-#: Different troubles that are remembered in order not to warn of them again.
-TROUBLES_MAX: Final = 256
+#: The maximum number of distinct link problems that are remembered to avoid repeated warnings.
+PROBLEMS_MAX: Final = 256
 
 
 def configured(config: Config) -> tuple[MemberLine, ...]:
-    """The members as a node is configured."""
+    """Return the member list from a node's configuration."""
     return tuple(MemberLine(id=member.id, name=member.name, peer=str(member.peer)) for member in config.members)
 
 
 def own_hello(config: Config, identity: Identity, members: tuple[MemberLine, ...]) -> Hello:
-    """What this node says first on a new link."""
+    """Return the Hello that this node sends on a new link."""
     interval_ms, timeout_ms = heartbeat_ms(config.protocol.heartbeat)
     known = {**msgspec.structs.asdict(identity), "heartbeat_timeout_ms": timeout_ms}
     return Hello(
@@ -76,7 +75,7 @@ def own_hello(config: Config, identity: Identity, members: tuple[MemberLine, ...
 
 
 class _LinkFactory(Factory):
-    """Makes links: of the member that is dialled, or of whoever dials this node."""
+    """Creates the links to one dialled member or, if ``dialled`` is None, accepted links."""
 
     noisy = False
 
@@ -89,18 +88,19 @@ class _LinkFactory(Factory):
 
 
 class LinkManager:
-    """The links of one node to all other members; the :class:`~txvbcast.net.link.LinkOwner` of each.
+    """Manages one node's links to all other members, and is the :class:`~txvbcast.net.link.LinkOwner` of each.
 
-    :ivar is_running: whether connections are wanted: from :meth:`start` to :meth:`stop`.
-    :ivar heard_of: told of the members when a peer knows more of them than this node; by default :meth:`know`.
-    :ivar page_key: what this node tells its peers of the passes for its page.
+    :ivar is_running: whether connections are accepted, which is from :meth:`start` until :meth:`stop`.
+    :ivar on_new_members: called with the extended member list when a peer with a newer log knows more members; by
+        default :meth:`know`.
+    :ivar page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
-    :param linked: told of each peer whose link comes up, and its address, before the receiver is.
+    :param linked: called with a peer's ID and IP address when its link comes up, before the receiver is notified.
     :param link_bytes_max: see :data:`~txvbcast.net.link.LINK_BYTES_MAX`.
     :param hello_timeout_s: see :data:`~txvbcast.net.link.HELLO_TIMEOUT_S`.
-    :param turn: the reactor's turns, which others may share.
-    :param encryption: how this node speaks with its peers; None: in plain.
-    :param chance: gives numbers from 0 to 1, for the jitter of the pauses between attempts to connect.
+    :param chance: returns random numbers from 0 to 1, for the jitter of reconnection delays.
+    :param turn: the reactor's end-of-turn queue, if it is shared with other components.
+    :param encryption: the node's TLS state; None means plaintext.
     """
 
     log = Logger()
@@ -123,7 +123,7 @@ class LinkManager:
         self.hello_timeout_s = hello_timeout_s
         self.encryption = encryption or Encryption(config.node_id)
         self.is_running = False
-        self.heard_of: Callable[[tuple[MemberLine, ...]], None] = self.know
+        self.on_new_members: Callable[[tuple[MemberLine, ...]], None] = self.know
         self._config = config
         self._linked = linked
         self.turn = turn or EndOfTurnQueue(reactor)
@@ -132,58 +132,58 @@ class LinkManager:
         self.page_key = ""
         self._addresses: dict[int, Address] = {}
         self._diallers: dict[int, Dialler] = {}
-        self._knocks = ConnectProber(reactor, self._nobody_listens)
-        self._twins = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
-        self._objections = PeerRejections(config.node_id, config.protocol.heartbeat, reactor)
+        self._prober = ConnectProber(reactor, self._on_connection_refused)
+        self._duplicates = DuplicateNodeDetector(config.node_id, reactor, self._outranks)
+        self._rejections = PeerRejections(config.node_id, config.protocol.heartbeat, reactor)
         self._started_s = 0.0
         self._is_superseded = False
         self._ports: list[IListeningPort] = []
-        self._open: dict[Link, None] = {}  # every connection that stands
-        self._strangers: dict[Link, None] = {}  # those accepted and without Hello, oldest first
-        self._up: dict[int, Link] = {}  # as the receiver knows them
+        self._open: dict[Link, None] = {}  # every established connection
+        self._strangers: dict[Link, None] = {}  # accepted connections without a Hello, oldest first
+        self._up: dict[int, Link] = {}  # the links that the receiver considers up
         self._client_addresses: dict[int, str] = {}
         self._etcd_addresses: dict[int, str] = {}
-        self._pages: dict[int, tuple[str, str]] = {}
+        self._dashboards: dict[int, tuple[str, str]] = {}
         self._stopped: set[int] = set()
-        self._troubles: dict[tuple[str, str], None] = {}
-        self._refused: set[int] = set()  # peers with whom no link has settled since one was refused
+        self._problems: dict[tuple[str, str], None] = {}
+        self._refused: set[int] = set()  # peers whose link was rejected, until a later one has lasted
         self._settling: dict[int, IDelayedCall] = {}
-        self._parting: dict[Link, IDelayedCall] = {}
+        self._removal_timers: dict[Link, IDelayedCall] = {}
         self._unflushed: dict[Link, None] = {}
         self._will_flush = False
         self._encoded: tuple[Message, bytes] | None = None
         self._all_gone: Deferred[None] = Deferred()
         self.know(configured(config))
 
-    # --- whom to link with -------------------------------------------------------------
+    # --- membership --------------------------------------------------------------------
 
     def know(self, members: tuple[MemberLine, ...]) -> None:
-        """These are the members from here on.  A link with somebody else ends, unless that one has a newer log."""
+        """Replace the member list. Links to removed members are closed after a short delay."""
         addresses = {member.id: parse_address(member.peer) for member in members if member.id != self.node_id}
         before, self._addresses, self._members = self._addresses, addresses, members
         for peer in before.keys() | addresses.keys():
             if peer < self.node_id and before.get(peer) != addresses.get(peer):
-                self._dial_elsewhere(peer)
+                self._update_dialler(peer)
             self._forget_if_gone(peer)
         for link in self._up.values():
-            if link.peer not in addresses and link not in self._parting:
-                self._parting[link] = self.reactor.callLater(PARTING_S, self._part, link)
+            if link.peer not in addresses and link not in self._removal_timers:
+                self._removal_timers[link] = self.reactor.callLater(REMOVAL_GRACE_S, self._close_removed, link)
 
     def _forget_if_gone(self, peer: int) -> None:
-        """The keys of datagrams stay while a peer is a member or has a link, by which it may become one again."""
+        """Forget a peer's datagram keys, unless it is a member or has a link through which it may become one again."""
         if peer not in self._addresses and peer not in self._up:
             self.encryption.forget(peer)
             self._stopped.discard(peer)
 
-    def _part(self, link: Link) -> None:
-        """A peer has had the time to hear from the master that it is no member any more."""
-        del self._parting[link]
-        refusal = self._dismissal(link.peer)
+    def _close_removed(self, link: Link) -> None:
+        """Close the link to a removed member, which has had time to learn of its removal from the master."""
+        del self._removal_timers[link]
+        refusal = self._removal_rejection(link.peer)
         if refusal is not None and not link.is_closing():
             link.refuse(refusal)
 
-    def _dial_elsewhere(self, peer: int) -> None:
-        """Another address is to be dialled for a peer, or none; a connection that stands is left alone."""
+    def _update_dialler(self, peer: int) -> None:
+        """Start dialling a peer's new address, or stop if it has none. An established connection stays open."""
         former = self._diallers.pop(peer, None)
         if former is not None:
             former.stop()
@@ -191,7 +191,7 @@ class LinkManager:
             return
 
         def unreachable(reason: str) -> None:
-            self._trouble(f"node {peer}", reason)
+            self._log_problem(f"node {peer}", reason)
 
         factory = _LinkFactory(self, peer)
         dialler = self._diallers[peer] = Dialler(
@@ -200,22 +200,22 @@ class LinkManager:
         if self.is_running and not any(link.dialled == peer for link in self._open):
             dialler.start()
 
-    def _dismissal(self, peer: int) -> HelloRefused | None:
-        """What a process hears that is to end, because its node was removed from the cluster; None: it was not."""
+    def _removal_rejection(self, peer: int) -> HelloRefused | None:
+        """Return the rejection that makes a removed member's process exit, or None if ``peer`` was not removed."""
         removal_notice = self.receiver.removal_notice(peer)
         return None if removal_notice is None else HelloRefused(removal_notice, rival_ms=ALWAYS_MS)
 
-    # --- life --------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------
 
     def listen(self, host: str, port: int) -> None:
-        """Accept peers at a literal address.
+        """Accept peers at the IP address ``host``.
 
-        :raises twisted.internet.error.CannotListenError: it cannot be bound.
+        :raises twisted.internet.error.CannotListenError: the address cannot be bound.
         """
         self._ports.append(self.reactor.listenTCP(port, _LinkFactory(self, None), interface=host))
 
     def start(self, receiver: Receiver) -> None:
-        """Dial every member with a lower id, and tell ``receiver`` of everything."""
+        """Dial every member with a lower ID, and report all network events to ``receiver``."""
         self.receiver = receiver
         self.is_running = True
         self._started_s = self.reactor.seconds()
@@ -223,35 +223,35 @@ class LinkManager:
             dialler.start()
 
     def stop(self) -> Deferred[None]:
-        """Write what waits and close everything; may be called again.
+        """Send the queued frames, and close all connections and ports. This may be called more than once.
 
-        :return: fires when that is done, at the latest after
-            :data:`~txvbcast.net.link.CLOSE_TIMEOUT_S` or so.
+        :return: a Deferred that fires when everything is closed, within about
+            :data:`~txvbcast.net.link.CLOSE_TIMEOUT_S`.
         """
         self.is_running = False
         for dialler in self._diallers.values():
             dialler.stop()
-        for parting in self._parting.values():
-            parting.cancel()
-        self._parting.clear()
+        for timer in self._removal_timers.values():
+            timer.cancel()
+        self._removal_timers.clear()
         for link in list(self._open):
-            link.close("this node stops")
+            link.close("this node is stopping")
         self._check_all_gone()
         ports, self._ports = self._ports, []
         closing: list[Deferred[Any]] = [maybeDeferred(port.stopListening) for port in ports]
-        closing += [self._knocks.stop(), self._all_gone]
+        closing += [self._prober.stop(), self._all_gone]
         return DeferredList(closing).addCallback(lambda _: None)
 
     def _check_all_gone(self) -> None:
         if not (self.is_running or self._open or self._all_gone.called):
             self._all_gone.callback(None)
 
-    # --- use ---------------------------------------------------------------------------
+    # --- sending and status ------------------------------------------------------------
 
     def send(self, to: int, message: Message) -> None:
-        """Send ``message`` over the link to ``to``; dropped when there is none.
+        """Send ``message`` over the link to node ``to``, or drop it if there is no link.
 
-        :raises LocalProtocolError: the message is too long for a frame.
+        :raises LocalProtocolError: the message is too large for a frame.
         """
         link = self._up.get(to)
         if link is None:
@@ -263,12 +263,12 @@ class LinkManager:
             self.turn.at_end_first(self._flush)
 
     def reset(self, reason: str) -> None:
-        """Abort every link; the dialling sides open them anew."""
+        """Abort every link. The dialling sides then reconnect."""
         for link in list(self._up.values()):
             link.abort(reason)
 
     def _frame_of(self, message: Message) -> bytes:
-        """Its frame; a message that goes to several peers in a row is encoded once."""
+        """Encode ``message``, reusing the frame if the same message is sent to several peers in a row."""
         if self._encoded is None or self._encoded[0] is not message:
             self._encoded = (message, encode_frame(message))
         return self._encoded[1]
@@ -281,107 +281,109 @@ class LinkManager:
             link.flush()
 
     def links(self) -> dict[int, bool]:
-        """Every other member's id, and whether there is a link to it."""
+        """Return, for the ID of each other member, whether its link is up."""
         return {peer: peer in self._up for peer in self._addresses}
 
     def plain(self) -> list[int]:
-        """The members whose links have no TLS."""
+        """Return the IDs of the members whose links are plaintext."""
         return sorted(peer for peer, link in self._up.items() if link.shown is None)
 
     def stopped(self) -> list[int]:
-        """The members whose processes have ended in order, as far as TLS shows it, and are not back."""
+        """Return the IDs of the members that shut down cleanly and have not returned. This is only known with TLS."""
         return sorted(self._stopped)
 
     def objections(self) -> dict[int, str]:
-        """Why a member that runs has no link with this node, or what is wrong with its link; a sentence for each."""
-        return self._objections.all()
+        """Return, by member ID, why a running member's link was rejected or how its settings differ."""
+        return self._rejections.all()
 
     def client_addresses(self) -> dict[int, str]:
-        """Where clients reach the other members, ``HOST:PORT``, as each said when it was last linked; may be empty."""
+        """Return each peer's client address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
         return dict(self._client_addresses)
 
     def etcd_addresses(self) -> dict[int, str]:
-        """The same for programs that speak etcd's protocol."""
+        """Return each peer's etcd API address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
         return dict(self._etcd_addresses)
 
     def pages(self) -> dict[int, tuple[str, str]]:
-        """Where browsers reach the other members, in the same way, and the key of each for passes to its page."""
-        return {peer: page for peer, page in self._pages.items() if peer in self._addresses}
+        """Return each other member's dashboard address and viewer token key, from its last Hello."""
+        return {peer: dashboard for peer, dashboard in self._dashboards.items() if peer in self._addresses}
 
-    # --- what the links tell -----------------------------------------------------------
+    # --- LinkOwner ---------------------------------------------------------------------
 
     def hello(self) -> Hello:
-        """What this node says first on a new link."""
-        said = own_hello(self._config, self.receiver.identity(), self._members)
-        return msgspec.structs.replace(said, page_key=self.page_key)
+        """Return this node's Hello for a new link."""
+        ours = own_hello(self._config, self.receiver.identity(), self._members)
+        return msgspec.structs.replace(ours, page_key=self.page_key)
 
     def objection(self, theirs: Hello, dialled: int | None) -> str | None:
-        """Why a peer with this Hello is refused; None: it is not.
+        """Return the reason for rejecting a peer that sent ``theirs``, or None to accept it.
 
-        :param dialled: the id of the node that was dialled, None on an accepted connection.
+        :param dialled: the ID of the node that was dialled; None for an accepted connection.
         """
         ours = self.hello()
         if dialled is not None and theirs.node_id != dialled and theirs.cluster_id == ours.cluster_id:
             return (
-                f"node {ours.node_id} dialled the peer address of node {dialled} and reached node {theirs.node_id}: "
-                f"check where the peer address of node {dialled} leads"
+                f"node {ours.node_id} dialled the peer address of node {dialled} but reached node {theirs.node_id}: "
+                f"check the peer address of node {dialled}"
             )
         reason = check_hello(ours, theirs)
         if reason is None and dialled is None and theirs.node_id < ours.node_id:
-            return f"node {theirs.node_id} dialled node {ours.node_id}: of two members the one with the higher id dials"
+            return f"node {theirs.node_id} dialled node {ours.node_id}, but only the member with the higher id may dial"
         return reason or self.receiver.objection(theirs.node_id, identity_of(theirs))
 
     def refusal(self, link: Link, theirs: Hello) -> HelloRefused | None:
-        """What a peer that says this Hello on ``link`` is told when it is refused; None: it is not."""
+        """Return the rejection for a peer that sent ``theirs`` on ``link``, or None to accept it."""
         objection = self.encryption.objection(theirs, link.shown)
         if objection is not None:
             return HelloRefused(objection)
         if self._is_peer(link, theirs) and (conflict := self.receiver.conflict(theirs.node_id, identity_of(theirs))):
             return HelloRefused(conflict, diverged=own_hello(self._config, self.receiver.identity(), self._members))
         if theirs.cluster_id == self._config.cluster_id:
-            dismissal = self._dismissal(theirs.node_id)
-            if dismissal is not None:
-                return dismissal
-            self._learn(theirs)
+            removal = self._removal_rejection(theirs.node_id)
+            if removal is not None:
+                return removal
+            self._learn_members(theirs)
         reason = self.objection(theirs, link.dialled)
         if reason is not None:
-            is_rival = theirs.node_id == self._config.node_id and self._up
-            return HelloRefused(reason, rival_ms=self._linked_ms() if is_rival else msgspec.UNSET)
+            is_duplicate = theirs.node_id == self._config.node_id and self._up
+            return HelloRefused(reason, rival_ms=self._linked_ms() if is_duplicate else msgspec.UNSET)
         older = self._up.get(theirs.node_id)
-        return None if older is None or older.is_closing() else self._twins.contest(older, link, theirs)
+        return None if older is None or older.is_closing() else self._duplicates.contest(older, link, theirs)
 
     def _is_peer(self, link: Link, theirs: Hello) -> bool:
-        """Whether the Hello is that of another node of this cluster, and of the one that is at the other end."""
+        """Return whether ``theirs`` is from another node of this cluster, and from the node expected on ``link``."""
         expected = link.peer or link.dialled or theirs.node_id
         is_other_node = theirs.cluster_id == self._config.cluster_id and self.node_id != theirs.node_id == expected
         return is_other_node and self.encryption.objection(theirs, link.shown) is None
 
     def diverged(self, link: Link, theirs: Hello, reason: str) -> None:
-        """Tell the receiver that the logs have diverged, unless the claim comes from a stranger."""
+        """Notify the receiver that the logs have diverged, unless the report is not from the expected peer."""
         if self._is_peer(link, theirs):
             self.receiver.peer_diverged(theirs.node_id, identity_of(theirs), reason)
 
-    def _learn(self, theirs: Hello) -> None:
-        """A newer log may have members that this node does not know yet: without them it might not get that log."""
+    def _learn_members(self, theirs: Hello) -> None:
+        """Add unknown members from a peer with a newer log, because this node may need them to obtain that log."""
         ours, known = self.receiver.identity(), {member.id for member in self._members}
         further = tuple(member for member in theirs.members if member.id not in known)
         is_newer = (theirs.log_epoch, theirs.stored) > (ours.log_epoch, ours.stored)
         if further and is_newer and theirs.names_members:
-            self.heard_of((*self._members, *further))
+            self.on_new_members((*self._members, *further))
 
     def _outranks(self, peer: int, one: Identity, other: Identity) -> bool:
-        """Whether just ``one`` works on the disk that the log names for the peer, by a log that is new enough here."""
+        """Return whether only ``one`` uses the registered disk of ``peer``, and this node's log is new enough to
+        tell.
+        """
         ours = self.receiver.identity()
         is_behind = (ours.log_epoch, ours.stored) < (other.log_epoch, other.stored)
         return not is_behind and self.receiver.speaks_for(peer, one) and not self.receiver.speaks_for(peer, other)
 
     def _linked_ms(self) -> int:
-        """For how long this process has been linked with anybody."""
+        """Return how long this process's oldest link has been up."""
         now_s = self.reactor.seconds()
         return int(1000 * max(now_s - (link.up_since_s or now_s) for link in self._up.values()))
 
-    def rivalled(self, reason: str, linked_s: float) -> None:
-        """A peer hears another process with this node's id, and has been linked with it for so long."""
+    def duplicate_reported(self, reason: str, linked_s: float) -> None:
+        """Stop this process if it has no links, or if its duplicate has been linked for longer than it has run."""
         running_s = self.reactor.seconds() - self._started_s
         if self._is_superseded or (self._up and linked_s <= running_s):
             return
@@ -389,7 +391,7 @@ class LinkManager:
         self.receiver.superseded(reason)
 
     def opened(self, link: Link) -> None:
-        """A connection stands; its Hello is due."""
+        """Track a new connection, and abort the oldest one without a Hello if there are too many."""
         self._open[link] = None
         if link.dialled is not None:
             return
@@ -397,120 +399,120 @@ class LinkManager:
         if len(self._strangers) > STRANGERS_MAX:
             oldest = next(iter(self._strangers))
             del self._strangers[oldest]
-            oldest.abort(f"more than {STRANGERS_MAX} connections have not said Hello, and it is the oldest")
+            oldest.abort(f"more than {STRANGERS_MAX} connections have not sent Hello; closed the oldest")
 
     def up(self, link: Link, hello: Hello) -> None:
-        """Its Hello was accepted: the link takes the place of an older one of the same peer."""
+        """Report a link as up, replacing any older link to the same peer."""
         self._strangers.pop(link, None)
         older = self._up.get(link.peer)
         if older is not None:
-            reason = f"a newer connection of node {link.peer} takes its place"
+            reason = f"replaced by a newer connection from node {link.peer}"
             older.abort(reason)
             self._down(older, reason)
         self._up[link.peer] = link
         self._stopped.discard(link.peer)
-        objection = self._objections.linked(hello)
+        objection = self._rejections.linked(hello)
         if objection is not None:
             self.log.warn("{objection}", objection=objection)
         identity = identity_of(hello)
-        self._twins.linked(link.peer, identity)
+        self._duplicates.linked(link.peer, identity)
         if link.peer in self._refused:
             self._settling[link.peer] = self.reactor.callLater(SETTLED_S, self._settled, link)
         else:
             self._settled(link)
         self._client_addresses[link.peer] = reached_by(hello.client, link.host)
         self._etcd_addresses[link.peer] = reached_by(hello.etcd, link.host)
-        self._pages[link.peer] = (reached_by(hello.http, link.host), hello.page_key)
+        self._dashboards[link.peer] = (reached_by(hello.http, link.host), hello.page_key)
         self.encryption.linked(link.peer, link)
         self._linked(link.peer, link.host)
         self.receiver.peer_up(link.peer, identity, hello.vms)
 
     @property
     def own_address(self) -> Address:
-        """Where the others dial this node."""
+        """The address at which the other members dial this node."""
         lines = {member.id: member for member in (*configured(self._config), *self._members)}
         return parse_address(lines[self.node_id].peer)
 
     def unlinked_above(self) -> dict[int, Address]:
-        """Members who are to dial this node and have not: their addresses."""
+        """Return the addresses of the members that should dial this node but have no link to it."""
         return {peer: self._addresses[peer] for peer in self._addresses if self.node_id < peer not in self._up}
 
     def _settled(self, link: Link) -> None:
-        """The link is one to tell of.
+        """Log the link as up, and forget earlier problems with its peer.
 
-        A node that dials takes its link for up before the peer has read its Hello: one that is refused each time would
-        otherwise fill the log.
+        A dialling node considers its link up before the peer has read its Hello, so a node that is rejected every time
+        would flood the log if this happened at once.
         """
         self._settling.pop(link.peer, None)
         self._refused.discard(link.peer)
-        self._objections.settled(link.peer)
-        self._troubles = {trouble: None for trouble in self._troubles if trouble[0] != link.whom}
+        self._rejections.settled(link.peer)
+        self._problems = {problem: None for problem in self._problems if problem[0] != link.peer_name}
         self.log.info("the link to node {peer} is up, at {host}", peer=link.peer, host=link.host)
 
     def refused(self, link: Link, reason: str) -> None:
-        """One of the two sides will not go on; the connection is being closed."""
+        """Log and record that either side has rejected ``link``, and report it as down."""
         self._strangers.pop(link, None)
-        self._trouble(link.whom, reason)
-        known = link.dialled or link.said_id
+        self._log_problem(link.peer_name, reason)
+        known = link.dialled or link.claimed_id
         if known in self._addresses:
-            self._objections.refused(known, reason)
+            self._rejections.refused(known, reason)
         if link.peer:
             self._refused.add(link.peer)
         self._down(link, reason)
 
     def gone(self, link: Link, reason: str) -> None:
-        """The connection is no more."""
+        """Clean up after a closed connection, and redial or probe its peer."""
         del self._open[link]
         self._strangers.pop(link, None)
         self._unflushed.pop(link, None)
-        if link.up_since_s is None and self.is_running and not link.was_visit:
-            self._trouble(link.whom, reason)
-            if link.was_turned_away:
-                self._object_to_one_at(link.host, reason)
+        if link.up_since_s is None and self.is_running and not link.was_connect_probe:
+            self._log_problem(link.peer_name, reason)
+            if link.left_without_tls:
+                self._attribute_rejection(link.host, reason)
         try:
             self._down(link, reason)
         finally:  # the member is dialled again whatever the receiver raises
-            self._after(link)
+            self._reconnect(link)
 
-    def _after(self, link: Link) -> None:
+    def _reconnect(self, link: Link) -> None:
         if link.dialled is not None:
             up_s = 0.0 if link.up_since_s is None else self.reactor.seconds() - link.up_since_s
             if link.dialled in self._diallers:
                 self._diallers[link.dialled].lost(up_s)
         if link.peer in self._addresses and link.was_lost and self.is_running:
-            self._knocks.knock(link.peer, self._addresses[link.peer])
+            self._prober.probe(link.peer, self._addresses[link.peer])
         self._check_all_gone()
 
-    def _object_to_one_at(self, host: str, reason: str) -> None:
-        """Somebody there has not said who he is: a member, if it is the only one of whom a link is due from there."""
+    def _attribute_rejection(self, host: str, reason: str) -> None:
+        """Attribute an anonymous peer's rejection to a member, if exactly one is expected to dial from ``host``."""
         due = [peer for peer, address in self.unlinked_above().items() if address.host == host]
         if len(due) == 1:
-            self._objections.refused(due[0], reason)
+            self._rejections.refused(due[0], reason)
 
-    def _nobody_listens(self, peer: int) -> None:
+    def _on_connection_refused(self, peer: int) -> None:
         if peer not in self._up:
             self.receiver.peer_refused(peer)
 
     def _down(self, link: Link, reason: str) -> None:
-        """Tell the receiver, if ``link`` is the one that it knows: so it hears it once."""
+        """Report ``link`` as down, if it is the peer's current link. This ensures that it is reported only once."""
         if self._up.get(link.peer) is not link:
             return
         del self._up[link.peer]
         if link.was_ended:
             self._stopped.add(link.peer)
         self._forget_if_gone(link.peer)
-        self._objections.unlinked(link.peer)
+        self._rejections.unlinked(link.peer)
         if link.peer in self._settling:
             self._settling.pop(link.peer).cancel()
         if link.peer not in self._refused:
             self.log.warn("the link to node {peer} is down: {reason}", peer=link.peer, reason=reason)
         self.receiver.peer_down(link.peer, reason)
 
-    def _trouble(self, whom: str, reason: str) -> None:
-        """Log why there is no link with ``whom``, unless it was told already."""
-        if (whom, reason) in self._troubles:
+    def _log_problem(self, peer_name: str, reason: str) -> None:
+        """Log why there is no link with ``peer_name``, unless the same problem was already logged."""
+        if (peer_name, reason) in self._problems:
             return
-        if len(self._troubles) >= TROUBLES_MAX:
-            self._troubles.clear()
-        self._troubles[whom, reason] = None
-        self.log.warn("no link with {whom}: {reason}", whom=whom, reason=reason)
+        if len(self._problems) >= PROBLEMS_MAX:
+            self._problems.clear()
+        self._problems[peer_name, reason] = None
+        self.log.warn("no link with {whom}: {reason}", whom=peer_name, reason=reason)

@@ -1,4 +1,4 @@
-"""Binds this node's own addresses, which may come up later than the node does: a machine starts, a network follows."""
+"""Bind this node's addresses, waiting for those that are not available yet while the machine boots."""
 
 from __future__ import annotations
 
@@ -18,41 +18,41 @@ from txvbcast.net.resolver import resolve
 
 log = Logger()
 
-#: How long a node waits for an address of its own, and how often it looks.
+#: How long a node waits for one of its addresses to become available, and the interval between attempts.
 WAIT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.5
 
 _ADVICE: Final = {
-    errno.EADDRINUSE: "the port is in use; stop the program that has the port (is this node running already?), "
-    "or choose another",
+    errno.EADDRINUSE: "the port is in use; stop the process that is using it (is this node already running?), "
+    "or choose another port",
     errno.EADDRNOTAVAIL: "no interface of this machine has that address; correct it",
     errno.EACCES: "this user may not use the port; choose one above 1023",
 }
 
 
 class AddressMissing(ConfigError):
-    """This machine has no such address, or the name has none; either may come."""
+    """This machine does not have the address, or the host name does not resolve. Either may be temporary."""
 
 
 def cannot_listen(key: str, error: CannotListenError, kind: str = "") -> ConfigError:
-    """What the operator is told.
+    """Convert a failure to bind into a ConfigError with a remedy.
 
-    :param key: of the configuration: ``listen.peer`` ...
-    :param kind: TCP or UDP, where the address is used for both.
+    :param key: the configuration key of the address, such as ``listen.peer``.
+    :param kind: ``TCP`` or ``UDP``, if the address is used for both.
     """
     address, number = Address(str(error.interface), int(error.port)), error.socketError.errno
     why = _ADVICE.get(number, str(error.socketError))
-    made = AddressMissing if number == errno.EADDRNOTAVAIL else ConfigError
-    return made(f"{key}: cannot listen at {address}{kind and f' ({kind})'}: {why}")
+    error_class = AddressMissing if number == errno.EADDRNOTAVAIL else ConfigError
+    return error_class(f"{key}: cannot listen at {address}{kind and f' ({kind})'}: {why}")
 
 
 def _warn_of_loopback(key: str, name: str, hosts: tuple[str, ...]) -> None:
-    """Some systems give a machine's own name an address of its loopback, under which only itself can reach it."""
+    """Warn if a host name resolves only to loopback addresses, as a machine's own name does on some systems."""
     if name in (*hosts, "localhost") or not all(ip_address(host).is_loopback for host in hosts):
         return
     log.warn(
-        "{key}: the name {name} is {hosts} here, where no other machine can reach this node; if others should, write "
-        "its address in place of the name, or correct /etc/hosts",
+        "{key}: {name} resolves to {hosts}, which other machines cannot reach; if they need to, configure this "
+        "node's IP address instead of the name, or correct /etc/hosts",
         key=key, name=name, hosts=", ".join(hosts),
     )  # fmt: skip
 
@@ -60,14 +60,15 @@ def _warn_of_loopback(key: str, name: str, hosts: tuple[str, ...]) -> None:
 async def listen_when_there(
     reactor: Any, key: str, address: Address, listen: Callable[[tuple[str, ...]], None], is_wanted: Callable[[], bool]
 ) -> None:
-    """Have ``listen`` bind the hosts of ``address``, again and again while it raises :class:`AddressMissing`.
+    """Resolve ``address`` and call ``listen`` with its IP addresses, retrying on :class:`AddressMissing`.
 
     :param reactor: provides IReactorTime and IReactorPluggableNameResolver.
-    :param is_wanted: False ends it without a word.
-    :raises AddressMissing: the address has not come within :data:`WAIT_S`.
-    :raises ConfigError: ``listen`` says so.
+    :param key: the configuration key of the address, for messages.
+    :param is_wanted: polled before each attempt; if it returns False, this returns without listening.
+    :raises AddressMissing: the address did not become available within :data:`WAIT_S`.
+    :raises ConfigError: ``listen`` failed for another reason.
     """
-    began_s, has_told = reactor.seconds(), False
+    began_s, has_warned = reactor.seconds(), False
     while is_wanted():
         hosts = await resolve(reactor, address.host, address.port)
         if not is_wanted():
@@ -75,7 +76,7 @@ async def listen_when_there(
         try:
             if not hosts:
                 raise AddressMissing(
-                    f"{key}: the host name {address.host!r} has no address; "
+                    f"{key}: the host name {address.host!r} does not resolve; "
                     "give an address of this machine, or a name that it can resolve"
                 )
             listen(hosts)
@@ -83,8 +84,9 @@ async def listen_when_there(
             return
         except AddressMissing as error:
             if reactor.seconds() - began_s >= WAIT_S:
-                raise AddressMissing(f"{error}; this node has waited for it for {format_duration(WAIT_S)}") from error
-            if not has_told:
-                log.warn("{error}; it may come: waiting for up to {limit}", error=error, limit=format_duration(WAIT_S))
-                has_told = True
+                raise AddressMissing(f"{error}; gave up after waiting {format_duration(WAIT_S)}") from error
+            if not has_warned:
+                text = "{error}; waiting up to {limit} for the address to become available"
+                log.warn(text, error=error, limit=format_duration(WAIT_S))
+                has_warned = True
         await deferLater(reactor, POLL_INTERVAL_S)

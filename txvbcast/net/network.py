@@ -23,21 +23,22 @@ from txvbcast.security.credentials import Credentials
 from txvbcast.wire.hello import difference
 from txvbcast.wire.messages import MemberLine, Message
 
-#: This machine has no such address, or no such family: of the addresses of one name, one may be missing so.
-_NOT_HERE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
+#: The errors for an address or an address family that this machine lacks. One address of a host name may fail so.
+_UNAVAILABLE: Final = frozenset({errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT})
 
 
 class Network:
-    """What the driver sends by, and hears from.
+    """The transport through which the driver exchanges messages with its peers.
 
-    :ivar receiver: who hears what comes in; to be set before :meth:`start`.
-    :ivar members: this node and the others; told: called when they are others than before.
+    :ivar receiver: receives incoming messages and link events. It must be set before :meth:`start`.
+    :ivar members: the current member list, including this node.
+    :ivar told: called when the member list is replaced or a link comes up.
     :param reactor: provides IReactorTCP, IReactorUDP, IReactorTime and IReactorPluggableNameResolver.
-    :param link_bytes_max: what may wait for one peer before its connection is aborted.
-    :param hello_timeout_s: how long a new connection may take to say Hello.
-    :param turn: the reactor's turns, which others may share.
-    :param credentials: what this node shows of itself; None: it knows no TLS.
-    :param page_key: what this node tells its peers of the passes for its page.
+    :param link_bytes_max: the maximum number of bytes queued for one peer before its connection is aborted.
+    :param hello_timeout_s: how long a new connection may take to send Hello.
+    :param turn: the reactor's end-of-turn queue, if it is shared with other components.
+    :param credentials: this node's TLS credentials; None disables TLS.
+    :param page_key: the key for this node's dashboard viewer tokens, which is sent to its peers.
     """
 
     def __init__(
@@ -61,20 +62,20 @@ class Network:
         self._links = LinkManager(
             config, reactor, self._on_linked, link_bytes_max, hello_timeout_s, turn=turn, encryption=encryption
         )
-        self._links.heard_of = self.know
+        self._links.on_new_members = self.know
         self._links.page_key = page_key
         self.told = told
         self._configured = self.members = configured(config)
-        self._mirror = SelfProbe(config, reactor, self._links)
+        self._self_probe = SelfProbe(config, reactor, self._links)
 
-    # --- life --------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------
 
     def start(self) -> Deferred[None]:
-        """Listen, and dial the members with a lower id.
+        """Listen on the peer address, and dial the members with a lower ID.
 
-        :return: fires when this node listens.
-        :raises ConfigError: through the Deferred: the address cannot be used.  Nothing is left open then.
-        :raises LocalProtocolError: through the Deferred: nobody receives.
+        :return: a Deferred that fires once this node is listening.
+        :raises ConfigError: through the Deferred, if the address cannot be used. Nothing is left open in that case.
+        :raises LocalProtocolError: through the Deferred, if ``receiver`` is not set.
         """
         return Deferred.fromCoroutine(self._start())
 
@@ -92,27 +93,27 @@ class Network:
             return
         self._datagrams.start(self.receiver.received)
         self._links.start(self.receiver)
-        self._mirror.start()
+        self._self_probe.start()
 
     def stop(self) -> Deferred[None]:
-        """Write what waits for the peers, and close everything; may be called again."""
+        """Send the queued frames, and close all connections and sockets. This may be called more than once."""
         self._stopping = True
-        closing = [self._mirror.stop(), self._links.stop(), self._datagrams.stop()]
+        closing = [self._self_probe.stop(), self._links.stop(), self._datagrams.stop()]
         return DeferredList(closing).addCallback(lambda _: None)
 
     def _listen(self, hosts: tuple[str, ...]) -> None:
-        """Bind the first address of each family."""
+        """Bind the first IP address of each address family."""
         chosen = {is_ipv6(host): host for host in reversed(hosts)}
         failures = [failure for host in chosen.values() if (failure := self._bind(host)) is not None]
-        fatal = [failure for failure in failures if failure[1].socketError.errno not in _NOT_HERE]
-        if len(failures) == len(chosen):  # an address may come, a family will not
+        fatal = [failure for failure in failures if failure[1].socketError.errno not in _UNAVAILABLE]
+        if len(failures) == len(chosen):  # report a missing address first: unlike a family, it may appear later
             fatal += sorted(failures, key=lambda failure: failure[1].socketError.errno != errno.EADDRNOTAVAIL)
         if fatal:
             kind, error = fatal[0]
             raise cannot_listen("listen.peer", error, kind)
 
     def _bind(self, host: str) -> tuple[str, CannotListenError] | None:
-        """Bind one address for links and datagrams.  The reason why not, and for which of them."""
+        """Bind ``host`` for TCP and UDP. On failure, return the protocol and the error."""
         for kind, listen in (("TCP", self._links.listen), ("UDP", self._datagrams.listen)):
             try:
                 listen(host, self._address.port)
@@ -120,83 +121,83 @@ class Network:
                 return kind, error
         return None
 
-    # --- use ---------------------------------------------------------------------------
+    # --- sending and status ------------------------------------------------------------
 
     def know(self, members: tuple[MemberLine, ...]) -> None:
-        """These are the members from here on: links with others end."""
+        """Replace the member list. Links to removed members are closed."""
         self.members = members
         self._datagrams.know(members)
         self._links.know(members)
         self.told()
 
     def _on_linked(self, peer: int, host: str) -> None:
-        """A link has come up, on which the peer has said where its clients go."""
+        """Handle a new link, whose Hello may have changed the peer's known client addresses."""
         self._datagrams.linked(peer, host)
         self.told()
 
     @property
     def difference(self) -> str | None:
-        """The first line in which this node's configuration differs from the members as they are; None: none does."""
+        """The first difference between the configured and the current member list, or None if they are equal."""
         return difference(self._configured, self.members, "in this node's configuration", "in the cluster")
 
     def send(self, to: int, message: Message) -> None:
-        """Send over the link to ``to``; dropped when there is none.
+        """Send ``message`` over the link to node ``to``, or drop it if there is no link.
 
-        :raises LocalProtocolError: the message is too long for a frame.
+        :raises LocalProtocolError: the message is too large for a frame.
         """
         self._links.send(to, message)
 
     def send_datagram(self, to: int, message: Message) -> None:
-        """Send as a datagram to ``to``; it may be lost.
+        """Send ``message`` to node ``to`` as a datagram, which may be lost.
 
-        :raises LocalProtocolError: the message may not travel so.
+        :raises LocalProtocolError: the message cannot be sent as a datagram.
         """
         self._datagrams.send(to, message)
 
     def use(self, credentials: Credentials) -> None:
-        """Show and believe these on new links; those that stand go on."""
+        """Use ``credentials`` for new links. Established links are not affected."""
         self._links.encryption.use(credentials)
 
     def let_in_plain(self, has_plain: bool) -> None:
-        """Whether links and datagrams without TLS count from now on; links that stand go on."""
+        """Set whether plaintext links and datagrams are accepted from now on. Established links are not affected."""
         self._links.encryption.has_plain = has_plain
 
     def drop_datagrams(self) -> None:
-        """Throw away the datagrams that wait in the sockets now."""
+        """Discard the datagrams that are waiting in the sockets' receive buffers."""
         self._datagrams.drop()
 
     def reset_links(self, reason: str) -> None:
-        """Abort every link; those that this node dials, and its peers dial, are opened anew at once."""
+        """Abort every link. The dialling sides then reconnect at once."""
         self._links.reset(reason)
 
     def links(self) -> dict[int, bool]:
-        """Every other member's id, and whether there is a link to it."""
+        """Return, for the ID of each other member, whether its link is up."""
         return self._links.links()
 
     def plain(self) -> list[int]:
-        """The members whose links have no TLS."""
+        """Return the IDs of the members whose links are plaintext."""
         return self._links.plain()
 
     def unready(self) -> list[int]:
-        """The members who have not shown a certificate when they were last linked, whether they are away now or not."""
+        """Return the IDs of the members that have not presented a certificate on their current or last link."""
         return sorted(peer for peer in self._links.links() if not self._links.encryption.had_tls(peer))
 
     def stopped(self) -> list[int]:
-        """The members whose processes have ended in order, as far as TLS shows it, and are not back."""
+        """Return the IDs of the members that shut down cleanly and have not returned. This is only known with TLS."""
         return self._links.stopped()
 
     def objections(self) -> dict[int, str]:
-        """Why a member that runs has no link with this node, or what is wrong with its link; a sentence for each."""
+        """Return, by member ID, why a running member's link was rejected or how its settings differ."""
         return self._links.objections()
 
     def client_addresses(self) -> dict[int, str]:
-        """Where clients reach the other members, ``HOST:PORT``; empty for those who have not said it usably."""
+        """Return each peer's client address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
         return self._links.client_addresses()
 
     def etcd_addresses(self) -> dict[int, str]:
-        """The same for programs that speak etcd's protocol."""
+        """Return each peer's etcd API address (``HOST:PORT``) from its last Hello; empty if it gave no usable one."""
         return self._links.etcd_addresses()
 
     def pages(self) -> dict[int, tuple[str, str]]:
-        """Where browsers reach the other members, in the same way, and the key of each for passes to its page."""
+        """Return each other member's dashboard address and viewer token key, from its last Hello."""
         return self._links.pages()

@@ -1,9 +1,9 @@
 """Find out, without using the disk, whether the cluster has a master with a quorum that does not include this node.
 
-The probe links with the peers as a new, empty disk and asks each for a linearizable read.  Only a master answers, and
-only after a quorum of the disks that its log names has confirmed it.  That master holds every committed entry.  It also
-lists this node as a member, because it would otherwise reject the link.  The probe sends nothing else: it does not
-vote, acknowledge entries or answer quorum checks.
+The probe links with the peers as a new, empty disk, and asks each for a linearizable read. Only a master responds, and
+only after a quorum of the registered disks has confirmed it. That master holds every committed entry. It also lists
+this node as a member, because it would otherwise reject the link. The probe sends nothing else: it does not vote,
+acknowledge entries or respond to quorum checks.
 """
 
 from __future__ import annotations
@@ -23,12 +23,12 @@ from txvbcast.wire.messages import NEW_DISK, U64_MAX, Message, Read, ReadAt
 
 #: How long the probe waits for a master.
 TIMEOUT_S: Final = 5.0
-#: Between two requests to the same peer, which may have become master in the meantime.
+#: The interval between requests to the same peer, which may have become master in the meantime.
 RETRY_S: Final = 0.1
 
 
 class QuorumProbe:
-    """One attempt to reach such a master; the :class:`~txvbcast.net.link.Receiver` of its own network."""
+    """One attempt to reach a master that has a quorum without this node. It is the receiver of its own network."""
 
     def __init__(self, config: Config, reactor: Any, credentials: Credentials | None) -> None:
         self._reactor = reactor
@@ -50,23 +50,23 @@ class QuorumProbe:
         """
         await self._network.start()
         timeout = self._reactor.callLater(TIMEOUT_S, self._finish, None)
-        asking = LoopingCall(self._ask)
-        asking.clock = self._reactor
-        asking.start(RETRY_S)
+        retries = LoopingCall(self._send_reads)
+        retries.clock = self._reactor
+        retries.start(RETRY_S)
         try:
             return await self._result
         finally:
-            asking.stop()
+            retries.stop()
             if timeout.active():
                 timeout.cancel()
             await self._network.stop()
 
     def stop(self) -> None:
-        """Give up early."""
+        """Cancel the probe, so that :meth:`find_master` returns None."""
         self._network.stop()  # it may still be waiting for its address
         self._finish(None)
 
-    def _ask(self) -> None:
+    def _send_reads(self) -> None:
         for peer in self._network.links():
             self._network.send(peer, Read(self._nonce))
 
@@ -85,12 +85,12 @@ class QuorumProbe:
     # --- Receiver ---
 
     def received(self, peer: int, message: Message) -> None:
-        """Accept the answer to the read, and ignore every other message."""
+        """Accept the response to the read, and ignore every other message."""
         if isinstance(message, ReadAt) and message.nonce == self._nonce:
             self._finish(peer)
 
     def peer_up(self, peer: int, identity: Identity, vms: tuple[str, ...]) -> None:
-        """Ask the peer at once."""
+        """Send the read request to a newly linked peer."""
         self._network.send(peer, Read(self._nonce))
 
     def peer_down(self, peer: int, reason: str) -> None:
@@ -100,7 +100,7 @@ class QuorumProbe:
         """Do nothing: the network keeps dialling."""
 
     def identity(self) -> Identity:
-        """Return the identity of an empty disk that no log names."""
+        """Return the identity of an empty, unregistered disk."""
         return self._identity
 
     def speaks_for(self, peer: int, identity: Identity) -> bool:

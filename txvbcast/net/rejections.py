@@ -1,4 +1,4 @@
-"""What stands between this node and another that runs: refused links, and settings that should be the same."""
+"""Track problems with running peers for the node's status: rejected links, and settings that differ."""
 
 from __future__ import annotations
 
@@ -8,14 +8,15 @@ from txvbcast.config import HeartbeatConfig
 from txvbcast.config.units import format_duration
 from txvbcast.wire.messages import Hello
 
-#: A refused peer comes again every second or two: one that has not for so long is gone, and its objection with it.
-REFUSAL_COUNTS_S: Final = 10.0
+#: How long a rejection is reported. A rejected peer retries every second or two, so after this long it is gone.
+REJECTION_EXPIRY_S: Final = 10.0
 
 
 class PeerRejections:
-    """The latest that is known of each member.
+    """The latest link rejection or settings mismatch of each member.
 
-    :param own_id: this node; heartbeat: as it is configured.
+    :param own_id: the ID of this node.
+    :param heartbeat: this node's heartbeat settings.
     :param reactor: provides IReactorTime.
     """
 
@@ -27,32 +28,32 @@ class PeerRejections:
         self._differing: dict[int, str] = {}
 
     def refused(self, peer: int, reason: str) -> None:
-        """One of the two sides does not want the link."""
+        """Record that either side has rejected the link to ``peer``."""
         self._refused[peer] = (self._reactor.seconds(), reason)
 
     def linked(self, hello: Hello) -> str | None:
-        """A link is up: what is wrong with it, if anything is."""
+        """Compare the settings of a newly linked peer with this node's. Record and return any mismatch."""
         reason = self._difference(hello)
         if reason is not None:
             self._differing[hello.node_id] = reason
         return reason
 
     def settled(self, peer: int) -> None:
-        """The link was up for long enough to be wanted by both sides."""
+        """Forget the rejection of ``peer``, because its link has lasted long enough to be accepted by both sides."""
         self._refused.pop(peer, None)
 
     def unlinked(self, peer: int) -> None:
-        """The link is gone."""
+        """Forget the settings mismatch of ``peer``, because its link is down."""
         self._differing.pop(peer, None)
 
     def all(self) -> dict[int, str]:
-        """The reason by member, for those of whom there is one."""
-        since_s = self._reactor.seconds() - REFUSAL_COUNTS_S
-        refused = {peer: reason for peer, (told_s, reason) in self._refused.items() if told_s >= since_s}
+        """Return the current problems, by member ID."""
+        since_s = self._reactor.seconds() - REJECTION_EXPIRY_S
+        refused = {peer: reason for peer, (at_s, reason) in self._refused.items() if at_s >= since_s}
         return dict(sorted((refused | self._differing).items()))
 
     def _difference(self, hello: Hello) -> str | None:
-        """Members that take each other for failed after different times do so without need, or late."""
+        """Describe a mismatch of heartbeat settings, which makes failure detection too eager or too slow."""
         theirs_ms = (hello.heartbeat_interval_ms, hello.heartbeat_timeout_ms)
         if theirs_ms in (heartbeat_ms(self._heartbeat), (0, 0)):
             return None
@@ -62,10 +63,10 @@ class PeerRejections:
         )
         return (
             f"heartbeat.interval and heartbeat.timeout are {ours} at node {self._own_id} but {theirs} at node "
-            f"{hello.node_id}: write the same on every node"
+            f"{hello.node_id}; use the same values on every node"
         )
 
 
 def heartbeat_ms(heartbeat: HeartbeatConfig) -> tuple[int, int]:
-    """Interval and timeout as Hello tells them."""
+    """Return the heartbeat interval and timeout in milliseconds, as Hello carries them."""
     return round(heartbeat.interval_s * 1000), round(heartbeat.timeout_s * 1000)

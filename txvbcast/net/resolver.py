@@ -1,4 +1,4 @@
-"""Host names to addresses, in the background."""
+"""Resolve host names without blocking the reactor."""
 
 from __future__ import annotations
 
@@ -12,32 +12,32 @@ from zope.interface import implementer
 
 
 def is_ipv4(host: str) -> bool:
-    """Whether ``host`` is an IPv4 literal."""
+    """Return whether ``host`` is an IPv4 address."""
     return isIPAddress(host)
 
 
 def is_ipv6(host: str) -> bool:
-    """Whether ``host`` is an IPv6 literal, with or without a scope."""
+    """Return whether ``host`` is an IPv6 address, with or without a scope."""
     return isIPv6Address(host)
 
 
 def is_literal(host: str) -> bool:
-    """Whether ``host`` is an address, not a name."""
+    """Return whether ``host`` is an IP address rather than a host name."""
     return is_ipv4(host) or is_ipv6(host)
 
 
 def resolve(reactor: Any, host: str, port: int) -> Deferred[tuple[str, ...]]:
-    """The addresses of ``host``, without repeats and in the resolver's order.
+    """Resolve ``host`` to its IP addresses, without duplicates and in the resolver's order.
 
     :param reactor: provides IReactorPluggableNameResolver.
     :param port: only a hint for the resolver.
-    :return: fires with none for a name that has no address; never fails.
+    :return: a Deferred that fires with the addresses, or with an empty tuple if there are none. It never fails.
     """
     if is_literal(host):
         return succeed((host,))
     try:
         host.encode("idna")
-    except UnicodeError:  # no such name can exist, and a resolver would never answer
+    except UnicodeError:  # the name is invalid, and the resolver would never respond
         return succeed(())
     collector = _Collector()
     reactor.nameResolver.resolveHostName(collector, host, port)
@@ -46,14 +46,14 @@ def resolve(reactor: Any, host: str, port: int) -> Deferred[tuple[str, ...]]:
 
 @implementer(IResolutionReceiver)
 class _Collector:
-    """Gathers what the resolver finds."""
+    """Collects the addresses of one lookup."""
 
     def __init__(self) -> None:
         self.done: Deferred[tuple[str, ...]] = Deferred()
         self._hosts: dict[str, None] = {}
 
     def resolutionBegan(self, resolutionInProgress: IHostResolution) -> None:
-        """Nothing to keep: a lookup is left to its end, its late answer does no harm."""
+        """Do nothing: lookups are never cancelled, because a late result is harmless."""
 
     def addressResolved(self, address: IAddress) -> None:
         if isinstance(address, (IPv4Address, IPv6Address)):

@@ -1,13 +1,14 @@
-"""Finds out whether another process answers where the others dial this node.
+"""Detect that another process is listening at this node's own peer address.
 
-A clone is told by members that are linked with its original.  But of two members the one with the higher id dials,
-and who dials the node reaches the original: the clone hears only of the members that it dials itself, and these may
-be off, and come back to it.  So each node dials its own peer address when it starts, until it hears itself there or
-is linked with every member.  Another process of the node refuses it, as everybody does who hears a Hello with its own
-node id, and says for how long it has been linked.  If that is longer than this one has been running, this one stops.
+A clone is normally rejected by members that are linked with its original. But only the member with the higher ID dials,
+and members that dial this node reach the original. The clone therefore meets only the members that it dials itself,
+which may be down and may link with the clone when they return. So each node dials its own peer address at startup,
+until it reaches itself or is linked with every member. Another process of the same node rejects the probe because of
+the equal node ID, and reports how long it has been linked. If that is longer than this process has been running, this
+process stops.
 
-A node that members with higher ids do not dial goes to them after a while.  They may not know it yet, and learn from
-its Hello where it is; or it was removed from the cluster while it was off, and hears that.
+If members with higher IDs do not dial this node, it contacts them after a while. They may not know of it yet, and learn
+its address from its Hello. Or the node was removed while it was down, and receives a removal notice.
 """
 
 from __future__ import annotations
@@ -31,40 +32,38 @@ from txvbcast.net.tls import Encryption, Securable
 from txvbcast.wire.codec import encode_frame
 from txvbcast.wire.messages import Hello, HelloRefused, Message
 
-#: How long a conversation may take, and the pause behind it.  The machine of a frozen process accepts connections.
-CONVERSATION_TIMEOUT_S: Final = 1.0
+#: The time limit of one exchange, and the pause after it. The kernel of a frozen process still accepts connections.
+EXCHANGE_TIMEOUT_S: Final = 1.0
 PAUSE_S: Final = 1.0
-#: Members that are to dial this node have so long before it goes to them.
-PATIENCE_S: Final = 5.0
+#: How long this node waits to be dialled by the members with higher IDs before it contacts them.
+CONTACT_DELAY_S: Final = 5.0
 
 
 class _ProbeProtocol(Securable):
-    """This node's side of a conversation, with TLS where that is offered.
+    """The dialling side of a probe connection, which uses TLS if the other side offers it.
 
-    :ivar heard: the messages that came, and behind them None: the connection is gone.
+    :ivar messages: the received messages, followed by None when the connection closes.
     """
 
     def __init__(self, encryption: Encryption) -> None:
         super().__init__(encryption, is_dialled=True)
-        self.heard: DeferredQueue[Message | None] = DeferredQueue()
+        self.messages: DeferredQueue[Message | None] = DeferredQueue()
         self._end: Deferred[None] = Deferred()
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: bytes, cut anyhow."""
         try:
             for message in self._decoder.feed(data):
                 if not self._begins_tls(message):
-                    self.heard.put(message)
+                    self.messages.put(message)
         except RemoteProtocolError:
             self.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
-        self.heard.put(None)
+        self.messages.put(None)
         self._end.callback(None)
 
     def leave(self) -> Deferred[None]:
-        """Abort the connection; fires when it is gone."""
+        """Abort the connection, and return a Deferred that fires when it is closed."""
         self.transport.abortConnection()
         return self._end
 
@@ -80,10 +79,10 @@ class _ProbeFactory(Factory):
 
 
 class SelfProbe:
-    """Looks for this node at its own peer address.
+    """Dials this node's own peer address to detect a duplicate, and contacts members that fail to dial this node.
 
     :param reactor: provides IReactorTCP, IReactorTime and IReactorPluggableNameResolver.
-    :param links: of this node; they hear of a rival.
+    :param links: this node's link manager, which is notified of a duplicate.
     """
 
     def __init__(self, config: Config, reactor: Any, links: LinkManager) -> None:
@@ -91,82 +90,82 @@ class SelfProbe:
         self._reactor = reactor
         self._links = links
         self._is_wanted = True
-        self._looking: Deferred[None] = succeed(None)
-        self._visiting: Deferred[None] = succeed(None)
+        self._probing: Deferred[None] = succeed(None)
+        self._contacting: Deferred[None] = succeed(None)
 
     def start(self) -> None:
-        """Begin."""
-        self._looking = Deferred.fromCoroutine(self._look()).addCallbacks(self._done, _given_up)
-        self._visiting = Deferred.fromCoroutine(self._visit()).addErrback(_given_up)
+        """Start probing."""
+        self._probing = Deferred.fromCoroutine(self._probe_own_address()).addCallbacks(self._done, _ignore_cancellation)
+        self._contacting = Deferred.fromCoroutine(self._contact_unlinked()).addErrback(_ignore_cancellation)
 
     def stop(self) -> Deferred[None]:
-        """Give up.
+        """Stop probing.
 
-        :return: fires when nothing of it is open any more.
+        :return: a Deferred that fires when the probe's connections are closed.
         """
-        self._is_wanted = False  # the look-up of a name takes the end for a failure
-        asked = [self._looking, self._visiting]
-        for each in asked:
+        self._is_wanted = False  # a cancelled name lookup looks like an ordinary failure
+        tasks = [self._probing, self._contacting]
+        for each in tasks:
             each.cancel()
-        return DeferredList(asked).addCallback(lambda _: None)
+        return DeferredList(tasks).addCallback(lambda _: None)
 
-    def _done(self, rival_s: float | None) -> None:
-        if rival_s is not None:
+    def _done(self, linked_s: float | None) -> None:
+        if linked_s is not None:
             reason = (
-                f"another process is node {self._node_id}: it answers at {self._links.own_address}, where the others "
-                f"dial node {self._node_id}, and is linked with them; {ADVICE}"
+                f"another process is running as node {self._node_id}: it listens at this node's peer address "
+                f"{self._links.own_address}, and is linked with other members; {ADVICE}"
             )
-            self._links.rivalled(reason, rival_s)
+            self._links.duplicate_reported(reason, linked_s)
 
-    async def _look(self) -> float | None:
-        """For how long another process has been linked as this node; None: it need not be asked any more."""
+    async def _probe_own_address(self) -> float | None:
+        """Return how long a duplicate of this node has been linked, or None once probing is no longer needed."""
         while not all(self._links.links().values()):
-            heard = await self._ask(self._links.own_address, self._node_id)
-            if isinstance(heard, Hello):
+            result = await self._dial(self._links.own_address, self._node_id)
+            if isinstance(result, Hello):
                 return None
-            if isinstance(heard, HelloRefused) and isinstance(heard.rival_ms, int):
-                return heard.rival_ms / 1000
+            if isinstance(result, HelloRefused) and isinstance(result.rival_ms, int):
+                return result.rival_ms / 1000
             if not self._is_wanted:
                 return None
             await deferLater(self._reactor, PAUSE_S)
         return None
 
-    async def _visit(self) -> None:
-        """Go to the members who are to dial this node and do not."""
-        await deferLater(self._reactor, PATIENCE_S)
+    async def _contact_unlinked(self) -> None:
+        """Repeatedly contact the members that should dial this node but do not."""
+        await deferLater(self._reactor, CONTACT_DELAY_S)
         while self._is_wanted and not all(self._links.links().values()):
             for peer, address in self._links.unlinked_above().items():
-                heard = await self._ask(address, peer)
-                if isinstance(heard, HelloRefused) and heard.rival_ms == ALWAYS_MS:
-                    self._links.rivalled(heard.reason, math.inf)
+                result = await self._dial(address, peer)
+                if isinstance(result, HelloRefused) and result.rival_ms == ALWAYS_MS:
+                    self._links.duplicate_reported(result.reason, math.inf)
             await deferLater(self._reactor, PAUSE_S)
 
-    async def _ask(self, address: Address, node_id: int) -> Hello | HelloRefused | None:
-        """This process's own Hello, or what a process of that node answers to it; None: neither was heard."""
+    async def _dial(self, address: Address, node_id: int) -> Hello | HelloRefused | None:
+        """Dial ``address``, and return this process's own Hello, a rejection from node ``node_id``, or None."""
         try:
-            caller: Any = await endpoint(self._reactor, address).connect(_ProbeFactory(self._links.encryption))
+            protocol: Any = await endpoint(self._reactor, address).connect(_ProbeFactory(self._links.encryption))
         except (ConnectError, OSError, ValueError):
             return None
-        deadline = self._reactor.callLater(CONVERSATION_TIMEOUT_S, caller.transport.abortConnection)
+        deadline = self._reactor.callLater(EXCHANGE_TIMEOUT_S, protocol.transport.abortConnection)
         try:
-            return await self._converse(caller, node_id)
+            return await self._exchange_hellos(protocol, node_id)
         finally:
             if deadline.active():
                 deadline.cancel()
-            await caller.leave()
+            await protocol.leave()
 
-    async def _converse(self, caller: _ProbeProtocol, node_id: int) -> Hello | HelloRefused | None:
-        ours, theirs = self._links.hello(), await caller.heard.get()
+    async def _exchange_hellos(self, protocol: _ProbeProtocol, node_id: int) -> Hello | HelloRefused | None:
+        ours, theirs = self._links.hello(), await protocol.messages.get()
         if not isinstance(theirs, Hello) or (theirs.cluster_id, theirs.node_id) != (ours.cluster_id, node_id):
             return None
-        if self._links.encryption.objection(theirs, caller.shown) is not None:
+        if self._links.encryption.objection(theirs, protocol.shown) is not None:
             return None
         if theirs.start == ours.start:
             return theirs
-        caller.transport.write(encode_frame(ours))
-        answer = await caller.heard.get()
-        return answer if isinstance(answer, HelloRefused) else None
+        protocol.transport.write(encode_frame(ours))
+        response = await protocol.messages.get()
+        return response if isinstance(response, HelloRefused) else None
 
 
-def _given_up(failure: Failure) -> None:
+def _ignore_cancellation(failure: Failure) -> None:
     failure.trap(CancelledError, ConnectingCancelledError)

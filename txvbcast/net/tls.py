@@ -1,10 +1,11 @@
-"""TLS between this node and its peers: who offers it, who begins it, and who may go on without it.
+"""Negotiate TLS on links between peers, and seal their datagrams.
 
-The node that accepts a connection speaks first, in plain.  One that knows TLS offers it in its Hello.  One that has
-links with TLS alone says HelloRefused, which offers it too: so a program of before reads why it is refused.  A dialler
-that has a certificate answers StartTls, and both begin anew with Hello, which nobody else can read or write now.
+The accepting node sends first, in plaintext. If it supports TLS, its Hello offers it. A TLS-only node instead sends a
+HelloRefused that also offers TLS, so that a version without TLS support can log why it was rejected. A dialler that has
+a certificate responds with StartTls, and both sides exchange Hello again over the encrypted connection.
 
-A link with TLS gives the keys of datagrams.  They stay when it ends: absences are announced without a new handshake.
+The datagram keys are derived from a TLS link. They outlive the link, so that an absence can be announced without a new
+handshake.
 """
 
 from __future__ import annotations
@@ -26,18 +27,19 @@ from txvbcast.security.transport import start_tls
 from txvbcast.wire.codec import FrameDecoder, encode_frame
 from txvbcast.wire.messages import Hello, HelloRefused, Message, StartTls
 
-#: The longest frame before a Hello is accepted; that of a thousand members has 50 to 500 KiB.
+#: The maximum frame size before a Hello is accepted. The Hello of a cluster with a thousand members is 50 to 500 KiB.
 HELLO_BYTES_MAX: Final = 4 * 1024 * 1024
 
-#: The same in plain, where nobody who dials has more to say than that he begins TLS, or why he does not.
+#: The maximum size of a plaintext frame at a TLS-only node, where a dialler only sends StartTls or a rejection.
 STARTING_BYTES_MAX: Final = 4096
 
 
 class Encryption:
-    """How this node speaks with its peers.
+    """A node's TLS settings for its peers, and the datagram keys of each peer.
 
-    :ivar node_id: this node.
-    :ivar tls: None: it knows no TLS; has_plain: whether links and datagrams in plain count.
+    :ivar node_id: the ID of this node.
+    :ivar tls: the TLS context, or None if this node has no credentials.
+    :ivar has_plain: whether plaintext links and datagrams are accepted.
     """
 
     def __init__(self, node_id: int, credentials: Credentials | None = None, has_plain: bool = True) -> None:
@@ -45,97 +47,99 @@ class Encryption:
         self.tls = None if credentials is None else NodeTLS(credentials)
         self.has_plain = has_plain
         self._seals = Seals()
-        self._had_tls: dict[int, bool] = {}  # the last link with each peer
+        self._had_tls: dict[int, bool] = {}  # whether the last link with each peer used TLS
 
     def use(self, credentials: Credentials) -> None:
-        """Show and believe these on new links."""
+        """Use ``credentials`` for new links."""
         if self.tls is not None:
             self.tls.use(credentials)
 
     # --- links -------------------------------------------------------------------------
 
     @property
-    def _demand(self) -> str:
-        """What a peer reads that comes in plain, and must not."""
+    def _tls_only_reason(self) -> str:
+        """The reason with which a TLS-only node rejects a plaintext peer."""
         return (
-            f"node {self.node_id} has links with TLS alone: the other node needs a program that knows TLS, "
+            f"node {self.node_id} is TLS-only: the other node needs a version that supports TLS, "
             "and 'security:' in its configuration"
         )
 
     def opening(self, hello: Hello) -> Hello | HelloRefused:
-        """What this node says first, in plain, to whoever dials it."""
+        """Return the plaintext message that this node sends first on an accepted connection."""
         if self.has_plain:
             return msgspec.structs.replace(hello, tls=self.tls is not None)
-        return HelloRefused(self._demand, node_id=self.node_id, tls=True)
+        return HelloRefused(self._tls_only_reason, node_id=self.node_id, tls=True)
 
-    def begins_with(self, said: Message, is_dialled: bool) -> bool:
-        """Whether TLS begins when the other end has said that in plain.
+    def begins_with(self, message: Message, is_dialled: bool) -> bool:
+        """Return whether the peer's first plaintext message starts TLS.
 
-        :param is_dialled: whether this node has dialled it.
+        :param is_dialled: whether this node dialled the connection.
         """
         if self.tls is None:
             return False
-        return isinstance(said, Hello | HelloRefused) and said.tls if is_dialled else isinstance(said, StartTls)
+        return (
+            isinstance(message, Hello | HelloRefused) and message.tls if is_dialled else isinstance(message, StartTls)
+        )
 
-    def excuse(self, refusal: HelloRefused) -> bytes:
-        """The frame that tells a peer who cannot do as it demands; empty: it demands nothing of the kind."""
+    def no_certificate_frame(self, refusal: HelloRefused) -> bytes:
+        """Return the frame that tells a TLS-only peer that this node has no certificate; empty for other rejections."""
         if not refusal.tls:
             return b""
-        why = f"node {self.node_id} has no certificate: write 'security:' into its configuration"
+        why = f"node {self.node_id} has no certificate: add 'security:' to its configuration"
         return encode_frame(HelloRefused(why, node_id=self.node_id))
 
     def objection(self, theirs: Hello, shown: Principal | None) -> str | None:
-        """Why that Hello does not count; None: it does.
+        """Return why the connection's security does not fit the peer's Hello, or None if it does.
 
-        :param shown: for whom the other end has shown a certificate; None: it has come in plain.
+        :param shown: the identity in the peer's certificate; None for a plaintext connection.
         """
         if shown is None:
-            return None if self.has_plain else self._demand
+            return None if self.has_plain else self._tls_only_reason
         if shown != NodeIdentity(theirs.cluster_id, theirs.node_id):
-            return f"node {theirs.node_id} shows the certificate of {shown}: name its own in 'security:'"
+            return f"node {theirs.node_id} presented the certificate of {shown}; set its own in 'security:'"
         return None
 
     # --- datagrams ---------------------------------------------------------------------
 
     def linked(self, peer: int, connection: Securable) -> None:
-        """There is a new link: datagrams go the same way from now on."""
+        """Record a new link to ``peer``. From now on, its datagrams are sealed if and only if that link uses TLS."""
         self._had_tls[peer] = connection.shown is not None
         if connection.shown is not None:
             self._seals.renew(peer, keying_material(connection.transport), connection.is_dialled)
 
     def had_tls(self, peer: int) -> bool:
-        """Whether the last link with it had TLS; it may be gone, or there was none yet."""
+        """Return whether the current or last link to ``peer`` used TLS; False if there has been none."""
         return self._had_tls.get(peer, False)
 
     def forget(self, peer: int) -> None:
-        """It is no longer a member."""
+        """Discard the datagram keys of a peer that is no longer a member."""
         self._had_tls.pop(peer, None)
         self._seals.forget(peer)
 
     def seal(self, peer: int, datagram: bytes) -> bytes | None:
-        """The datagram as it travels; None: how is not known before there is a link."""
+        """Return ``datagram`` sealed or in plaintext, as ``peer`` expects it; None if that is unknown before a link."""
         if self.tls is None or self._had_tls.get(peer) is False:
             return datagram
         return self._seals.seal(peer, datagram) if peer in self._had_tls else None
 
     def open(self, datagram: bytes) -> tuple[int, bytes]:
-        """Who has sealed a datagram, and what it was before; the peer is 0 if it came in plain.
+        """Unseal a datagram. Return the ID of the node that sealed it, or 0 if it is plaintext, and its contents.
 
-        :raises RemoteProtocolError: why it does not count.
+        :raises RemoteProtocolError: the datagram is not authentic, is a replay, or is plaintext at a TLS-only node.
         """
         if datagram.startswith(sealing.MAGIC):
             return self._seals.open(datagram)
         if not self.has_plain:
-            raise RemoteProtocolError(f"it came in plain, and node {self.node_id} heeds sealed datagrams alone")
+            raise RemoteProtocolError(f"the datagram is plaintext, but node {self.node_id} is TLS-only")
         return 0, datagram
 
 
 @implementer(IHandshakeListener)
 class Securable(Protocol):
-    """A connection between peer ports, which may go on with TLS.
+    """A connection between peer ports that can be upgraded to TLS.
 
-    :ivar is_dialled: whether this node has made it.
-    :ivar shown: for whom the other end has shown a certificate, once the handshake is done.
+    :ivar is_dialled: whether this node dialled the connection.
+    :ivar shown: the identity in the peer's certificate; None until the handshake has completed.
     """
 
     transport: Any  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
@@ -144,19 +148,19 @@ class Securable(Protocol):
         self.is_dialled = is_dialled
         self.shown: Principal | None = None
         self._encryption = encryption
-        self._has_heard = False
+        self._has_received = False
         self._has_begun_tls = False
-        has_more_to_say = is_dialled or encryption.has_plain
-        self._decoder = FrameDecoder(HELLO_BYTES_MAX if has_more_to_say else STARTING_BYTES_MAX)
+        expects_hello = is_dialled or encryption.has_plain
+        self._decoder = FrameDecoder(HELLO_BYTES_MAX if expects_hello else STARTING_BYTES_MAX)
 
-    def _begins_tls(self, said: Message) -> bool:
-        """Whether the connection goes on with TLS now that the other end has said that; to be asked of each message.
+    def _begins_tls(self, message: Message) -> bool:
+        """Start TLS if ``message`` calls for it, and return whether it did. Call this for every received message.
 
-        Only the first one can lead to it.  What came behind it in plain is no message any more: anybody may have put it
-        there.
+        Only the first message can start TLS. Any plaintext after it is not decoded, because an attacker may have
+        injected it.
         """
-        is_first, self._has_heard = not self._has_heard, True
-        if not (is_first and self._encryption.begins_with(said, self.is_dialled)):
+        is_first, self._has_received = not self._has_received, True
+        if not (is_first and self._encryption.begins_with(message, self.is_dialled)):
             return False
         self._has_begun_tls = True
         if self.is_dialled:
@@ -168,5 +172,5 @@ class Securable(Protocol):
         return True
 
     def handshakeCompleted(self) -> None:
-        """Twisted's: both ends have shown their certificates."""
+        """Record the identity in the peer's certificate."""
         self.shown = peer_of(self.transport)
