@@ -1,1 +1,1 @@
-"""Tests of bytes and messages."""
+"""Tests of the messages and their encoding."""

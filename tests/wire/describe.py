@@ -1,4 +1,4 @@
-"""The tables of ``docs/reference/wire-protocol.md`` that follow from the classes: a test compares them."""
+"""Generate the tables of ``docs/reference/wire-protocol.md`` from the message classes and their docstrings."""
 
 from __future__ import annotations
 
@@ -17,44 +17,44 @@ from txvbcast.wire.client_messages import CLIENT_OPCODES
 from txvbcast.wire.messages import DATAGRAM_TYPES, OPCODES, U64_MAX, Entry
 
 _PLAIN = {bool: "bool", str: "str", bytes: "bin", int: "int"}
-#: What ``X | Y`` is, by what X and Y are.
+#: The possible origins of the annotation ``X | Y``, which depend on X and Y.
 UNIONS = (types.UnionType, Union)
 
 
 def message_tables() -> str:
-    """Markdown: the type numbers, then the fields of every message and part, then the enumerations."""
+    """Return the Markdown for peer messages: type numbers, messages, nested structures and enumerations."""
     roots = [*OPCODES.values(), Entry]
-    return _tables("nodes", _type_numbers(), list(OPCODES.values()), _reached(roots))
+    return _tables("peer", _type_numbers(), list(OPCODES.values()), _reachable(roots))
 
 
 def client_tables() -> str:
-    """The same for what clients and nodes say to each other, without what the other tables have."""
+    """Return the Markdown for client messages, omitting the types that the peer tables describe."""
     messages = list(CLIENT_OPCODES.values())
-    told = _reached([*OPCODES.values(), Entry])
-    return _tables("clients", _client_type_numbers(), messages, _reached(messages) - told)
+    peer_types = _reachable([*OPCODES.values(), Entry])
+    return _tables("client", _client_type_numbers(), messages, _reachable(messages) - peer_types)
 
 
-def _tables(whose: str, numbers: str, messages: Sequence[type], reached: set[type]) -> str:
-    classes = sorted(reached, key=lambda cls: cls.__name__)
+def _tables(family: str, numbers: str, messages: Sequence[type], reachable: set[type]) -> str:
+    classes = sorted(reachable, key=lambda cls: cls.__name__)
     parts = [cls for cls in classes if issubclass(cls, msgspec.Struct) and cls not in messages]
     enums = [cls for cls in classes if issubclass(cls, enum.Enum)]
-    sections = [f"### Type numbers of {whose}", numbers, f"### Fields of the messages of {whose}"]
+    sections = [f"### {family.title()} message types", numbers, f"### {family.title()} messages"]
     sections += [_fields(cls) for cls in messages]
-    sections += [f"### Fields of the parts of messages of {whose}", *(_fields(cls) for cls in parts)]
-    sections += [f"### Enumerations in messages of {whose}", *(_enumeration(cls) for cls in enums)]
+    sections += [f"### Structures in {family} messages", *(_fields(cls) for cls in parts)]
+    sections += [f"### Enumerations in {family} messages", *(_enumeration(cls) for cls in enums)]
     return "\n\n".join(sections) + "\n"
 
 
-def _reached(roots: list[type]) -> set[type]:
-    """The classes that travel in messages: the roots, and what their fields are made of."""
+def _reachable(roots: list[type]) -> set[type]:
+    """Return ``roots`` and all struct and enum classes that their fields use, recursively."""
     found: set[type] = set()
-    waiting = list(roots)
-    while waiting:
-        cls = waiting.pop()
+    pending = list(roots)
+    while pending:
+        cls = pending.pop()
         if cls not in found:
             found.add(cls)
             hints = typing.get_type_hints(cls).values() if issubclass(cls, msgspec.Struct) else ()
-            waiting += [part for hint in hints for part in _named(hint)]
+            pending += [part for hint in hints for part in _named(hint)]
     return found
 
 
@@ -70,25 +70,25 @@ def _type_numbers() -> str:
         (str(number), _link(cls), "yes" if cls in DATAGRAM_TYPES else "", _summary(cls))
         for number, cls in OPCODES.items()
     ]
-    return _table(("type", "message", "datagram too", "says"), rows)
+    return _table(("type", "message", "also as datagram", "purpose"), rows)
 
 
 def _client_type_numbers() -> str:
     rows = [(str(number), _link(cls), _summary(cls)) for number, cls in CLIENT_OPCODES.items()]
-    return _table(("type", "message", "says"), rows)
+    return _table(("type", "message", "purpose"), rows)
 
 
 def _fields(cls: type) -> str:
-    meanings = _meanings(cls)
+    descriptions = _descriptions(cls)
     rows = [
-        (f"`{field.name}`", _shape(field.type), _default(field), meanings.get(field.name, ""))
+        (f"`{field.name}`", _shape(field.type), _default(field), descriptions.get(field.name, ""))
         for field in msgspec.structs.fields(cls)
     ]
-    return f"#### {_title(cls)}\n\n{_summary(cls)}\n\n{_table(('field', 'value', 'if absent', 'meaning'), rows)}"
+    return f"#### {_title(cls)}\n\n{_summary(cls)}\n\n{_table(('field', 'type', 'default', 'description'), rows)}"
 
 
 def _shape(hint: Any) -> str:
-    """In words of MessagePack, what a field of type ``hint`` may hold."""
+    """Describe the type ``hint`` in MessagePack's terms."""
     if typing.get_origin(hint) in UNIONS:
         (inner,) = (arm for arm in typing.get_args(hint) if arm not in (type(None), msgspec.UnsetType))
         return f"{_shape(inner)} or nil" if type(None) in typing.get_args(hint) else _shape(inner)
@@ -105,7 +105,7 @@ def _shape(hint: Any) -> str:
 
 def _default(field: msgspec.structs.FieldInfo) -> str:
     if field.required:
-        return "refused"
+        return "required"
     if field.default is msgspec.UNSET:
         return "absent"
     default = field.default.value if isinstance(field.default, enum.Enum) else field.default
@@ -113,12 +113,12 @@ def _default(field: msgspec.structs.FieldInfo) -> str:
 
 
 def _summary(cls: type) -> str:
-    """The first paragraph of the docstring, as one line."""
+    """Return the first paragraph of the class's docstring, as one line."""
     return _prose((inspect.getdoc(cls) or "").split("\n\n")[0])
 
 
-def _meanings(cls: type) -> dict[str, str]:
-    """What the docstring says of single fields: ``:ivar a, b: text`` speaks of both."""
+def _descriptions(cls: type) -> dict[str, str]:
+    """Return the ``:ivar`` description of each field in the class's docstring."""
     found: dict[str, str] = {}
     for names, text in re.findall(r":ivar ([\w, ]+): (.*?)(?=\n:|\n\n|\Z)", inspect.getdoc(cls) or "", re.DOTALL):
         found |= dict.fromkeys(re.split(r", *", names), _prose(text))
@@ -126,7 +126,7 @@ def _meanings(cls: type) -> dict[str, str]:
 
 
 def _prose(text: str) -> str:
-    """reStructuredText of a docstring as a line of Markdown."""
+    """Convert reStructuredText to one line of Markdown."""
     text = re.sub(r":\w+:`~?(?:[\w]+\.)*(\w+)`", r"`\1`", text)
     return " ".join(text.replace("``", "`").split())
 
@@ -137,7 +137,7 @@ def _enumeration(cls: type[enum.Enum]) -> str:
 
 
 def _title(cls: type) -> str:
-    """A client's message may have the same name as one of the nodes."""
+    """Return a class's heading. Client messages get a prefix, because some share their name with a peer message."""
     return f"client {cls.__name__}" if cls in CLIENT_OPCODES.values() else cls.__name__
 
 
@@ -145,6 +145,6 @@ def _link(cls: type) -> str:
     return f"[{cls.__name__}](#{_title(cls).lower().replace(' ', '-')})"
 
 
-def _table(heads: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
-    lines = [heads, tuple("---" for _ in heads), *rows]
+def _table(headers: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> str:
+    lines = [headers, tuple("---" for _ in headers), *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)

@@ -1,4 +1,4 @@
-"""Messages to try the wire with: typical ones, and the least and greatest that a class allows."""
+"""Sample messages: typical ones, and those with the minimum and maximum values that a class allows."""
 
 from __future__ import annotations
 
@@ -204,7 +204,7 @@ TYPICAL: dict[str, m.Message] = {
     "ReadAt": m.ReadAt(nonce=9, seq=43),
 }
 
-#: The same for what clients and nodes say to each other.
+#: The typical client messages, by vector name.
 CLIENT_TYPICAL: dict[str, c.ClientMessage] = {
     "ClientHello": c.ClientHello(
         version_min=1, version_max=1, session="f3a1b2c4d5e60718", program="loader é", cluster_id=CLUSTER_ID
@@ -276,10 +276,10 @@ CLIENT_TYPICAL: dict[str, c.ClientMessage] = {
     "QueryFailed": c.QueryFailed(query=1, kind=c.FailureKind.NO_QUORUM, reason="no master is known"),
 }
 
-#: A class that holds exactly one of some fields: the greatest sample the first of these, the least one the second.
+#: Classes with mutually exclusive fields. The maximum sample sets the first field, and the minimum sample the second.
 ONE_OF = {m.Entry: ("flight", "standing", "members"), m.Order: ("flight", "standing", "proposal", "members")}
 
-#: Fields whose least value depends on another field's.
+#: Fields whose minimum value depends on another field.
 LEAST_TOGETHER: dict[tuple[type, str], object] = {(c.Submit, "first"): 1}
 
 _LEAST: dict[Any, object] = {bool: False, str: "", bytes: b"", int: 0}
@@ -289,7 +289,7 @@ _GREATEST: dict[Any, object] = {
 
 
 def extreme(cls: type, greatest: bool) -> Any:
-    """The value of ``cls`` whose every field is the least, or the greatest, that is of interest."""
+    """Return an instance of ``cls`` in which every field has its minimum value, or its maximum if ``greatest``."""
     left_out = set(ONE_OF.get(cls, ())) - set(ONE_OF.get(cls, ())[not greatest : 2 - greatest])
     return cls(
         **{
@@ -323,7 +323,7 @@ def _field(hint: Any, greatest: bool, cls: type) -> object:
 
 
 def framed(body: bytes, number: int = 14, version: int = 1, flags: int = 0, length: int | None = None) -> bytes:
-    """A frame made by hand, so that tests can say what the codec never would; its checksum is right."""
+    """Build a frame with a valid checksum and arbitrary contents, which the codec would refuse to produce."""
     checked = struct.pack("!IBBH", len(body) if length is None else length, version, number, flags)
     return checked + struct.pack("!I", zlib.crc32(checked + body)) + body
 
@@ -331,7 +331,7 @@ def framed(body: bytes, number: int = 14, version: int = 1, flags: int = 0, leng
 def enveloped(
     body: bytes, number: int = 61, sender: int = 2, magic: bytes = b"VB", version: int = 1, cluster_id: str = CLUSTER_ID
 ) -> bytes:
-    """A datagram made by hand; its checksum is right."""
+    """Build a datagram with a valid checksum and arbitrary contents."""
     lead = struct.pack("!2sBBH", magic, version, number, sender)
     rest = hashlib.sha256(cluster_id.encode()).digest()[:8] + body
     return lead + struct.pack("!I", zlib.crc32(lead + rest)) + rest

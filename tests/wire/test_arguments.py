@@ -1,4 +1,4 @@
-"""What programs hand in is checked at the call, by name."""
+"""Validation of API arguments. Each error names the argument."""
 
 from __future__ import annotations
 
@@ -14,45 +14,47 @@ from txvbcast.wire.messages import U64_MAX, Label, Mode
 
 
 class Name(str):
-    """A text that is more than that."""
+    """A subclass of str."""
 
 
 class ArgumentTests(unittest.SynchronousTestCase):
-    """Each kind."""
-
     def assert_wrong(self, error: type[Exception], text: str, check: Any, *given: Any) -> None:
-        """It is refused, in these words."""
+        """Assert that ``check(*given)`` raises ``error`` with a message that contains ``text``."""
         with self.assertRaises(error) as caught:
             check(*given)
         self.assertIn(text, str(caught.exception))
 
-    def test_text(self) -> None:
+    def test_text_accepts_only_encodable_str(self) -> None:
         self.assertEqual(arguments.text("rm", "kv"), "kv")
         self.assertIs(type(arguments.text("rm", Name("kv"))), str)
         self.assertEqual(arguments.text("rm", Name("kv")), "kv")
         self.assert_wrong(TypeError, "rm must be a str, got bytes: b'kv'", arguments.text, "rm", b"kv")
         self.assert_wrong(TypeError, "rm must be a str, got NoneType: None", arguments.text, "rm", None)
-        self.assert_wrong(ValueError, "rm must be text that UTF-8 can hold", arguments.text, "rm", "\ud800")
+        self.assert_wrong(ValueError, "rm must be encodable as UTF-8", arguments.text, "rm", "\ud800")
 
-    def test_data(self) -> None:
-        """What a program goes on writing to is taken as it is now."""
+    def test_data_copies_buffers_and_rejects_other_types(self) -> None:
         buffer = bytearray(b"ab")
         taken = arguments.many_data("payloads", [b"x", buffer, memoryview(buffer)])
         buffer[0] = 0
         self.assertEqual((taken, set(map(type, taken))), ((b"x", b"ab", b"ab"), {bytes}))
-        for given, said in (("text", "str: 'text'"), (5, "int: 5"), (None, "NoneType: None"), ([1], "list: [1]")):
-            self.assert_wrong(TypeError, f"payload must be bytes, got {said}", arguments.data, "payload", given)
+        for given, description in (
+            ("text", "str: 'text'"),
+            (5, "int: 5"),
+            (None, "NoneType: None"),
+            ([1], "list: [1]"),
+        ):
+            self.assert_wrong(TypeError, f"payload must be bytes, got {description}", arguments.data, "payload", given)
         self.assert_wrong(TypeError, "payloads[1] must be bytes, got str", arguments.many_data, "payloads", [b"", ""])
         for given in (b"ab", "ab", 5, None):
             self.assert_wrong(TypeError, "a sequence of bytes, got", arguments.many_data, "payloads", given)
         self.assertLess(len(str(self.assertRaises(TypeError, arguments.data, "payload", "x" * 10**6))), 200)
 
-    def test_texts(self) -> None:
+    def test_many_texts_rejects_bare_str_and_wrong_items(self) -> None:
         self.assertEqual(arguments.many_texts("request_ids", ("a", "b")), ("a", "b"))
         self.assert_wrong(TypeError, "a sequence of str, got str: 'ab'", arguments.many_texts, "request_ids", "ab")
         self.assert_wrong(TypeError, "request_ids[1] must be a str", arguments.many_texts, "request_ids", ["a", None])
 
-    def test_seconds(self) -> None:
+    def test_seconds_must_be_positive_and_limited(self) -> None:
         self.assertEqual([arguments.seconds("t", each) for each in (1, 0.5, Decimal("0.5"))], [1.0, 0.5, 0.5])
         for given in ("5", None, b"5"):
             self.assert_wrong(TypeError, "timeout must be a number of seconds", arguments.seconds, "timeout", given)
@@ -63,32 +65,31 @@ class ArgumentTests(unittest.SynchronousTestCase):
 
         self.assert_wrong(ValueError, "timeout must be at most", arguments.seconds, "timeout", 10**400)
 
-    def test_patience(self) -> None:
-        """What is over already is not a mistake: programs subtract."""
+    def test_wait_is_clamped_to_valid_range(self) -> None:
+        """A negative wait is not an error, because callers subtract from deadlines."""
         self.assertEqual([arguments.wait("wait", given) for given in (-1, 0, 2.5)], [0.0, 0.0, 2.5])
         self.assertEqual(arguments.wait("wait", float("inf")), DURATION_S_MAX)
         self.assert_wrong(ValueError, "wait must be a number", arguments.wait, "wait", float("nan"))
         self.assert_wrong(TypeError, "wait must be a number", arguments.wait, "wait", None)
 
-    def test_count(self) -> None:
+    def test_count_must_be_non_negative_integer(self) -> None:
         self.assertEqual(arguments.count("after", 0), 0)
         for wrong in (-1, 2**70):
             self.assert_wrong(ValueError, "after must be from 0", arguments.count, "after", wrong)
         for odd in (None, "5", 5.0):
-            self.assert_wrong(TypeError, "after must be a whole number", arguments.count, "after", odd)
+            self.assert_wrong(TypeError, "after must be an integer", arguments.count, "after", odd)
 
-    def test_mode(self) -> None:
+    def test_mode_accepts_name_or_member(self) -> None:
         self.assertIs(arguments.mode("2pc"), Mode.TWO_PHASE)
         self.assertIs(arguments.mode(Mode.THREE_PHASE), Mode.THREE_PHASE)
-        self.assert_wrong(ValueError, "'4pc' is not a mode; there are: broadcast", arguments.mode, "4pc")
+        self.assert_wrong(ValueError, "'4pc' is not a mode; valid modes: broadcast", arguments.mode, "4pc")
         self.assert_wrong(TypeError, "mode must be a str", arguments.mode, None)
 
-    def test_mapping(self) -> None:
+    def test_mapping_rejects_other_types(self) -> None:
         self.assertEqual(arguments.mapping("facts", {"a": 1}), {"a": 1})
         self.assert_wrong(TypeError, "facts must be a mapping", arguments.mapping, "facts", "text")
 
-    def test_labels(self) -> None:
-        """What could not be read again is refused."""
+    def test_labels_that_cannot_be_decoded_are_rejected(self) -> None:
         self.assertEqual(arguments.labels([Label(1, "kv", "s", 1)]), (Label(1, "kv", "s", 1),))
         for wrong in (Label(0, "kv"), Label(1, 5), Label(1, "kv", b"s"), Label(1, "kv", "s", -1), "kv"):  # type: ignore[arg-type]
             self.assert_wrong(TypeError, "labels must be", arguments.labels, [wrong])
@@ -103,8 +104,7 @@ class KeyValueTests(unittest.SynchronousTestCase):
         self.assertEqual(put_payload("city", bytearray(b"K")), put_payload("city", b"K"))
         self.assertRaises(ValueError, put_payload, "city", "\ud800")
 
-    def test_wrong_types(self) -> None:
-        """By the name of the argument; none of them becomes a payload that the nodes refuse."""
+    def test_wrong_type_is_rejected_with_argument_name(self) -> None:
         for name, arguments_ in (
             ("value", ("k", 5)),
             ("value", ("k", None)),
@@ -119,8 +119,8 @@ class KeyValueTests(unittest.SynchronousTestCase):
         self.assertRaises(ValueError, delete_payload, "k", U64_MAX + 1)
         self.assertIsNotNone(decode_operation(put_payload("k", b"v", True)))
 
-    def test_results_of_others(self) -> None:
-        """``put`` may have asked a manager that is not a key-value store."""
+    def test_foreign_result_raises_value_error(self) -> None:
+        """A put may have been sent to a resource manager that is not a key-value store."""
         for wrong in (b"", b"99 seats left", b"\x94\xc3\x05\x00\xa1\xff"):
             self.assertRaises(ValueError, decode_result, wrong)
             self.assertRaises(ValueError, decode_snapshot, wrong)

@@ -1,4 +1,4 @@
-"""Frames: cut in any way, malformed in every way; stored entries; any bytes at all."""
+"""The frame and entry codecs: fragmented input, malformed input, and property tests."""
 
 from __future__ import annotations
 
@@ -32,30 +32,28 @@ NUMBERS = {cls: number for number, cls in m.OPCODES.items()}
 
 
 def fields(value: object) -> dict[str, Any]:
-    """A message as the map that travels, to be spoilt."""
+    """Return a message as its wire map, so that a test can alter it."""
     found: dict[str, Any] = msgspec.to_builtins(value, builtin_types=(bytes,))
     return found
 
 
 def pack(value: object) -> bytes:
-    """Any value as MessagePack."""
+    """Encode any value as MessagePack."""
     return msgspec.msgpack.encode(value)
 
 
 class FeedTests(unittest.TestCase):
-    """The same messages come out however the bytes come in."""
+    """Decoding gives the same messages however the input is split."""
 
     messages = list(samples.TYPICAL.values())
     stream = b"".join(encode_frame(message) for message in messages)
 
-    def test_whole(self) -> None:
-        """Many frames in one segment."""
+    def test_many_frames_in_one_chunk_are_all_decoded(self) -> None:
         decoder = FrameDecoder()
         self.assertEqual(list(decoder.feed(self.stream)), self.messages)
         self.assertEqual(decoder.buffered_bytes, 0)
 
-    def test_byte_by_byte(self) -> None:
-        """Each message comes with its last byte, not before."""
+    def test_message_is_decoded_with_its_last_byte(self) -> None:
         decoder = FrameDecoder()
         for message in self.messages:
             frame = encode_frame(message)
@@ -65,8 +63,7 @@ class FeedTests(unittest.TestCase):
             self.assertEqual(list(decoder.feed(frame[-1:])), [message])
             self.assertEqual(decoder.buffered_bytes, 0)
 
-    def test_trailing_bytes(self) -> None:
-        """What follows a frame is the beginning of the next."""
+    def test_trailing_bytes_start_next_frame(self) -> None:
         for extra in range(1, 30):
             decoder = FrameDecoder()
             frame = encode_frame(STORED)
@@ -74,20 +71,17 @@ class FeedTests(unittest.TestCase):
             self.assertEqual(decoder.buffered_bytes, extra)
             self.assertEqual(list(decoder.feed(frame[extra:])), [STORED])
 
-    def test_nothing(self) -> None:
-        """An empty segment changes nothing."""
+    def test_empty_chunk_changes_nothing(self) -> None:
         decoder = FrameDecoder()
         self.assertEqual(list(decoder.feed(b"")), [])
         self.assertEqual(list(decoder.feed(encode_frame(STORED))), [STORED])
 
-    def test_left_for_later(self) -> None:
-        """What is not asked for now comes with the next call, once."""
+    def test_unconsumed_messages_are_returned_by_next_feed(self) -> None:
         decoder = FrameDecoder()
         self.assertEqual(next(decoder.feed(self.stream)), self.messages[0])
         self.assertEqual(list(decoder.feed(encode_frame(STORED))), [*self.messages[1:], STORED])
 
-    def test_bytes_are_bytes(self) -> None:
-        """What comes out can be hashed and kept: it is not a view of the buffer."""
+    def test_decoded_payloads_are_bytes_not_buffer_views(self) -> None:
         (message,) = FrameDecoder().feed(encode_frame(samples.TYPICAL["Propose"]))
         assert isinstance(message, m.Propose)
         self.assertEqual([type(item) for item in message.flight.items], [bytes, bytes])
@@ -109,10 +103,10 @@ class FeedTests(unittest.TestCase):
 
 
 class MalformedTests(unittest.TestCase):
-    """Every way in which a frame can be wrong, and what is said about it."""
+    """Malformed frames, and their error messages."""
 
-    def refused(self, data: bytes, *words: str, decoder: FrameDecoder[Any] | None = None) -> str:
-        """Feed ``data``; the error holds ``words``; the decoder keeps nothing and stays failed."""
+    def assert_rejected(self, data: bytes, *words: str, decoder: FrameDecoder[Any] | None = None) -> str:
+        """Assert that ``data`` is rejected with ``words``, and that the decoder then stays empty and failed."""
         decoder = decoder or FrameDecoder()
         with self.assertRaises(RemoteProtocolError) as caught:
             list(decoder.feed(data))
@@ -125,81 +119,73 @@ class MalformedTests(unittest.TestCase):
         self.assertEqual(decoder.buffered_bytes, 0)
         return str(caught.exception)
 
-    def test_length(self) -> None:
-        """Lengths out of bounds are refused at their fourth byte."""
+    def test_invalid_length_is_rejected_at_its_fourth_byte(self) -> None:
         for length in (0, FRAME_BYTES_MAX + 1, 2**32 - 1):
-            self.refused(struct.pack("!I", length), f"body of {length} bytes", f"1 to {FRAME_BYTES_MAX}")
+            self.assert_rejected(struct.pack("!I", length), f"body is {length} bytes", f"1 to {FRAME_BYTES_MAX}")
 
-    def test_length_allowed(self) -> None:
-        """Lengths in bounds are waited for."""
+    def test_valid_length_waits_for_more_data(self) -> None:
         for length in (1, FRAME_BYTES_MAX):
             decoder = FrameDecoder()
             self.assertEqual(list(decoder.feed(struct.pack("!I", length))), [])
             self.assertEqual(decoder.buffered_bytes, 4)
 
-    def test_longest_frame(self) -> None:
-        """A body of exactly the limit goes through, one byte more is refused on both sides."""
+    def test_frame_limit_is_exact_for_sender_and_receiver(self) -> None:
         frame = encode_frame(m.HelloRefused(reason="x" * 100))
         limit = len(frame) - codec.HEADER_BYTES
         self.assertEqual(encode_frame(m.HelloRefused(reason="x" * 100), limit), frame)
         self.assertEqual(list(FrameDecoder(limit).feed(frame)), [m.HelloRefused(reason="x" * 100)])
-        self.refused(frame, f"body of {limit} bytes where 1 to {limit - 1}", decoder=FrameDecoder(limit - 1))
+        self.assert_rejected(
+            frame, f"body is {limit} bytes, but must be 1 to {limit - 1}", decoder=FrameDecoder(limit - 1)
+        )
         with self.assertRaises(LocalProtocolError) as caught:
             encode_frame(m.HelloRefused(reason="x" * 100), limit - 1)
         self.assertIn(f"HelloRefused of {limit} bytes", str(caught.exception))
 
-    def test_default_limit(self) -> None:
-        """The default limit holds for what is sent, too."""
+    def test_default_limit_applies_to_encoding(self) -> None:
         with self.assertRaises(LocalProtocolError):
             encode_frame(m.HelloRefused(reason="x" * FRAME_BYTES_MAX))
 
-    def test_shortest_body(self) -> None:
-        """A body of one byte, an empty map: whole, and lacking its fields."""
-        self.refused(framed(b"\x80"), "not a Stored", "missing required field")
+    def test_empty_map_is_rejected_for_missing_fields(self) -> None:
+        self.assert_rejected(framed(b"\x80"), "not a Stored", "missing required field")
 
-    def test_version(self) -> None:
-        """Another version, before its body is there."""
+    def test_other_version_is_rejected_before_body(self) -> None:
         for version in (0, 2, 255):
-            self.refused(framed(pack(fields(STORED)), version=version)[:12], f"wire version {version}", "version 1")
+            self.assert_rejected(
+                framed(pack(fields(STORED)), version=version)[:12], f"wire version {version}", "version 1"
+            )
 
-    def test_type(self) -> None:
-        """A type that nobody knows, before its body is there."""
+    def test_unknown_type_is_rejected_before_body(self) -> None:
         for number in set(range(256)) - set(m.OPCODES) - set(CLIENT_OPCODES):
-            self.refused(framed(b"\x80", number=number)[:12], f"unknown type {number}")
+            self.assert_rejected(framed(b"\x80", number=number)[:12], f"unknown type {number}")
 
-    def test_other_family(self) -> None:
-        """What belongs to another port is named, with both ports, before its body is there."""
+    def test_type_of_other_family_is_rejected_naming_both_ports(self) -> None:
         for family, other in ((codec.PEERS, codec.CLIENTS), (codec.CLIENTS, codec.PEERS)):
             for number, cls in other.classes.items():
                 decoder: FrameDecoder[Any] = FrameDecoder(family=family)
-                said = f"type {number} ({cls.__name__}) belongs to {other.port}, and one of {family.port} was expected"
-                self.refused(framed(b"\x80", number=number)[:12], said, decoder=decoder)
+                expected = f"type {number} ({cls.__name__}) belongs to {other.port}, not to {family.port}"
+                self.assert_rejected(framed(b"\x80", number=number)[:12], expected, decoder=decoder)
 
-    def test_flags(self) -> None:
-        """Flags, before the body is there."""
+    def test_flags_are_rejected_before_body(self) -> None:
         for flags in (1, 0x8000):
-            self.refused(framed(pack(fields(STORED)), flags=flags)[:12], f"flags {flags:#06x}")
+            self.assert_rejected(framed(pack(fields(STORED)), flags=flags)[:12], f"flags {flags:#06x}")
 
-    def test_checksum(self) -> None:
-        """A body that is not the one that was sent."""
+    def test_altered_body_fails_checksum(self) -> None:
         frame = bytearray(encode_frame(STORED))
         frame[-1] ^= 1
-        self.refused(bytes(frame), "type 14", "CRC-32")
+        self.assert_rejected(bytes(frame), "type 14", "CRC-32")
 
-    def test_checksum_covers_the_length(self) -> None:
-        """A length that grew swallows what follows, and is found out as soon as that is there."""
+    def test_altered_length_fails_checksum(self) -> None:
         frame = encode_frame(STORED)
         grown = struct.pack("!I", len(frame) - 12 + 3) + frame[4:]
         decoder = FrameDecoder()
         self.assertEqual(list(decoder.feed(grown)), [])
-        self.refused(frame, "CRC-32", decoder=decoder)
+        self.assert_rejected(frame, "CRC-32", decoder=decoder)
         body = pack(fields(STORED))
         checked = struct.pack("!IBBH", len(body) + 1, 1, 14, 0)
         forged = struct.pack("!I", len(body)) + checked[4:] + struct.pack("!I", zlib.crc32(checked + body)) + body
-        self.refused(forged, "CRC-32")
+        self.assert_rejected(forged, "CRC-32")
 
-    def test_messages_before(self) -> None:
-        """What came before the bad frame comes out first, and only then the error."""
+    def test_messages_before_bad_frame_are_returned_first(self) -> None:
         stream = encode_frame(STORED) * 3 + framed(b"\xc0") + encode_frame(STORED)
         decoder = FrameDecoder()
         found = []
@@ -210,23 +196,20 @@ class MalformedTests(unittest.TestCase):
         with self.assertRaises(RemoteProtocolError):
             decoder.feed(b"")
 
-    def test_nonsense_bodies(self) -> None:
-        """MessagePack that is not a map, not MessagePack at all, and more than one value."""
+    def test_body_that_is_not_exactly_one_map_is_rejected(self) -> None:
         good = pack(fields(STORED))
         for body in (
             b"\xc0", b"\xc1", b"\x01", b"\x90", b"\xa1x", b"\xc4\x01x", b"\xcb" + b"\0" * 8, b"\xd4\x01\x00",
             good[:-1], good + b"\x80", good + good, b"\xff" * 40, b"\xdf\xff\xff\xff\xff", b"\xdd\xff\xff\xff\xff",
         ):  # fmt: skip
-            self.refused(framed(body), "the body is not a Stored")
+            self.assert_rejected(framed(body), "the body is not a Stored")
 
-    def test_lengths_inside(self) -> None:
-        """A count inside the body that is larger than the body allocates nothing and is refused."""
-        head = b"\x82\xa6flight" + pack({"origin": 1, "incarnation": 1, "number": 1}) + b"\xa8accepted"
+    def test_oversized_count_in_body_is_rejected(self) -> None:
+        prefix = b"\x82\xa6flight" + pack({"origin": 1, "incarnation": 1, "number": 1}) + b"\xa8accepted"
         for count in (b"\xdd\xff\xff\xff\xff", b"\xdd\x0f\xff\xff\xff", b"\xdc\xff\xff", b"\xdb\xff\xff\xff\xff"):
-            self.refused(framed(head + count, number=NUMBERS[m.Decide]), "the body is not a Decide")
+            self.assert_rejected(framed(prefix + count, number=NUMBERS[m.Decide]), "the body is not a Decide")
 
-    def test_field_errors(self) -> None:
-        """Missing fields, wrong types and numbers out of range are named."""
+    def test_error_names_missing_or_invalid_field(self) -> None:
         for changes, words in (
             ({"seq": None}, ("Expected `int`", "$.seq")),
             ({"seq": "1"}, ("Expected `int`", "$.seq")),
@@ -239,13 +222,14 @@ class MalformedTests(unittest.TestCase):
             ({"disk_id": b"d"}, ("Expected `str`", "$.disk_id")),
             ({"disk_id": 1}, ("Expected `str`", "$.disk_id")),
         ):
-            self.refused(framed(pack(fields(STORED) | typing.cast(dict[str, Any], changes))), "not a Stored", *words)
+            self.assert_rejected(
+                framed(pack(fields(STORED) | typing.cast(dict[str, Any], changes))), "not a Stored", *words
+            )
         for name in fields(STORED):
             rest = {key: value for key, value in fields(STORED).items() if key != name}
-            self.refused(framed(pack(rest)), f"missing required field `{name}`")
+            self.assert_rejected(framed(pack(rest)), f"missing required field `{name}`")
 
-    def test_element_errors(self) -> None:
-        """Inside arrays and nested maps the place is named."""
+    def test_error_gives_path_of_invalid_nested_value(self) -> None:
         for name, path, value, word in (
             ("Propose", ("flight", "items", 1), "text", "$.flight.items[1]"),
             ("Propose", ("flight", "mode"), "4pc", "$.flight.mode"),
@@ -262,112 +246,99 @@ class MalformedTests(unittest.TestCase):
             ("Entries", ("entries", 0, "flight", "items"), None, "$.entries[0].flight.items"),
         ):  # fmt: skip
             message = samples.TYPICAL[name]
-            spoilt = fields(message)
-            place: Any = spoilt
+            altered = fields(message)
+            node: Any = altered
             for step in path[:-1]:
-                place[step] = list(place[step]) if isinstance(place[step], tuple) else place[step]
-                place = place[step]
-            place[path[-1]] = value
-            self.refused(framed(pack(spoilt), number=NUMBERS[type(message)]), f"not a {name}", word)
+                node[step] = list(node[step]) if isinstance(node[step], tuple) else node[step]
+                node = node[step]
+            node[path[-1]] = value
+            self.assert_rejected(framed(pack(altered), number=NUMBERS[type(message)]), f"not a {name}", word)
 
-    def test_exactly_one(self) -> None:
-        """Entry and Order hold one thing: two and none are refused."""
+    def test_entry_and_order_need_exactly_one_content_field(self) -> None:
         own = fields(samples.OWN_FLIGHT) | {"id": fields(samples.OWN_FLIGHT.id), "mode": "broadcast"}
         things = {"flight": fields(samples.FLIGHT_ID), "standing": fields(samples.STANDING), "proposal": own}
         nothing = fields(samples.TYPICAL["Order"]) | dict.fromkeys(things)
-        for spoilt in (nothing, *(nothing | dict(two) for two in itertools.combinations(things.items(), 2))):
-            self.refused(framed(pack(spoilt), number=NUMBERS[m.Order]), "an order is of one thing")
+        for altered in (nothing, *(nothing | dict(two) for two in itertools.combinations(things.items(), 2))):
+            self.assert_rejected(framed(pack(altered), number=NUMBERS[m.Order]), "an order must have exactly one of")
         for changes in ({"standing": fields(samples.STANDING)}, {"flight": None}):
             entries = [fields(samples.FLIGHT_ENTRY) | changes]
-            spoilt = fields(samples.TYPICAL["Entries"]) | {"entries": entries}
-            error = self.refused(
-                framed(pack(spoilt), number=NUMBERS[m.Entries]), "one thing: a flight, a standing or members"
+            altered = fields(samples.TYPICAL["Entries"]) | {"entries": entries}
+            error = self.assert_rejected(
+                framed(pack(altered), number=NUMBERS[m.Entries]), "exactly one of flight, standing and members"
             )
             self.assertIn("$.entries[0]", error)
 
-    def test_voted_on_before(self) -> None:
-        """What the members vote on cannot come with its order."""
+    def test_order_with_inline_voted_flight_is_rejected(self) -> None:
         for mode in (m.Mode.TWO_PHASE, m.Mode.THREE_PHASE):
             own = fields(samples.OWN_FLIGHT) | {"id": fields(samples.OWN_FLIGHT.id), "mode": mode.value}
-            spoilt = fields(samples.TYPICAL["Order.proposal"]) | {"proposal": own}
-            words = f"a flight of mode {mode.value} is proposed before it is ordered"
-            self.refused(framed(pack(spoilt), number=NUMBERS[m.Order]), words)
+            altered = fields(samples.TYPICAL["Order.proposal"]) | {"proposal": own}
+            words = f"a flight of mode {mode.value} must be proposed before it is ordered"
+            self.assert_rejected(framed(pack(altered), number=NUMBERS[m.Order]), words)
 
-    def test_a_place_for_each_item(self) -> None:
-        """Whoever performs the flight takes items and places together."""
+    def test_flight_needs_one_index_per_item(self) -> None:
         for indices in ([], [0], [0, 1, 2]):
-            spoilt = fields(samples.TYPICAL["Propose"])
-            spoilt["flight"] = spoilt["flight"] | {"indices": indices}
-            words = f"indices must name a place for each item: {len(indices)} for 2"
-            self.refused(framed(pack(spoilt), number=NUMBERS[m.Propose]), words, "$.flight")
+            altered = fields(samples.TYPICAL["Propose"])
+            altered["flight"] = altered["flight"] | {"indices": indices}
+            words = f"indices must have one index per item: {len(indices)} for 2"
+            self.assert_rejected(framed(pack(altered), number=NUMBERS[m.Propose]), words, "$.flight")
 
-    def test_text_that_is_no_text(self) -> None:
-        """A str that is not UTF-8."""
+    def test_invalid_utf_8_is_rejected(self) -> None:
         body = pack(fields(STORED) | {"disk_id": "dd"}).replace(b"\xa2dd", b"\xa2\xff\xfe")
-        self.refused(framed(body), "not a Stored", "utf-8")
+        self.assert_rejected(framed(body), "not a Stored", "utf-8")
 
-    def test_keys(self) -> None:
-        """Field names must be text."""
+    def test_non_string_field_name_is_rejected(self) -> None:
         for key in (b"\x01", b"\xc0", b"\x90"):
-            self.refused(framed(b"\x81" + key + b"\x01"), "not a Stored")
+            self.assert_rejected(framed(b"\x81" + key + b"\x01"), "not a Stored")
 
-    def test_deep_nesting(self) -> None:
-        """Arrays within arrays without end are refused, also where they would be skipped."""
+    def test_deep_nesting_is_rejected_even_in_unknown_field(self) -> None:
         deep = b"\x91" * 1_000_000 + b"\xc0"
         body = pack(fields(STORED))
-        self.refused(framed(bytes([body[0] + 1]) + body[1:] + b"\xa1z" + deep), "not a Stored", "recursion")
-        self.refused(framed(bytes([body[0] + 1]) + body[1:] + b"\xa3seq" + deep), "not a Stored")
+        self.assert_rejected(framed(bytes([body[0] + 1]) + body[1:] + b"\xa1z" + deep), "not a Stored", "recursion")
+        self.assert_rejected(framed(bytes([body[0] + 1]) + body[1:] + b"\xa3seq" + deep), "not a Stored")
 
-    def test_long_words_are_cut(self) -> None:
-        """An error quotes little of what the peer sent, and nothing that a terminal would obey."""
-        spoilt = fields(samples.TYPICAL["Claim"]) | {"why": "\x1b[2J\n" + "x" * 100_000}
-        error = self.refused(framed(pack(spoilt), number=NUMBERS[m.Claim]), "not a Claim")
+    def test_error_truncates_and_escapes_peer_text(self) -> None:
+        altered = fields(samples.TYPICAL["Claim"]) | {"why": "\x1b[2J\n" + "x" * 100_000}
+        error = self.assert_rejected(framed(pack(altered), number=NUMBERS[m.Claim]), "not a Claim")
         self.assertLess(len(error), DETAIL_CHARS_MAX + 50)
         self.assertTrue(error.isprintable())
 
 
 class ToleranceTests(unittest.TestCase):
-    """What a later version, or another implementation, may do."""
+    """Input that a later version or another implementation may send."""
 
-    def test_unknown_fields(self) -> None:
-        """They are skipped, whatever they hold, on every level."""
-        spoilt = fields(samples.TYPICAL["Propose"])
-        for place in (spoilt, spoilt["flight"], spoilt["flight"]["id"]):
-            place["later"] = {"a": [1, None, b"x", {"b": 1.5}], "c": True}
-        frame = framed(pack(spoilt), number=NUMBERS[m.Propose])
+    def test_unknown_fields_are_skipped_at_every_depth(self) -> None:
+        altered = fields(samples.TYPICAL["Propose"])
+        for node in (altered, altered["flight"], altered["flight"]["id"]):
+            node["later"] = {"a": [1, None, b"x", {"b": 1.5}], "c": True}
+        frame = framed(pack(altered), number=NUMBERS[m.Propose])
         self.assertEqual(list(FrameDecoder().feed(frame)), [samples.TYPICAL["Propose"]])
 
-    def test_defaults(self) -> None:
-        """A field with a default may be absent."""
+    def test_field_with_default_may_be_absent(self) -> None:
         decide = fields(samples.TYPICAL["Decide.all"])
         del decide["accepted"]
         frame = framed(pack(decide), number=NUMBERS[m.Decide])
         self.assertEqual(list(FrameDecoder().feed(frame)), [samples.TYPICAL["Decide.all"]])
 
-    def test_order_and_width(self) -> None:
-        """Fields in any order, numbers in any width."""
+    def test_any_field_order_and_integer_width_is_accepted(self) -> None:
         body = b"\x83\xa3seq\xcf" + (42).to_bytes(8, "big") + b"\xa5epoch\xd3" + samples.EPOCH.to_bytes(8, "big")
         frame = framed(body + b"\xa7disk_id\xdb\0\0\0\x02d2")
         self.assertEqual(list(FrameDecoder().feed(frame)), [STORED])
 
-    def test_last_of_two(self) -> None:
-        """Of a field that is there twice the last counts."""
+    def test_last_duplicate_field_wins(self) -> None:
         body = pack(fields(STORED) | {"seq": 1})
         frame = framed(bytes([body[0] + 1]) + body[1:] + b"\xa3seq\x2a")
         self.assertEqual(list(FrameDecoder().feed(frame)), [STORED])
 
 
 class LocalTests(unittest.TestCase):
-    """Our own mistakes are not sent."""
+    """Local errors are raised instead of being sent."""
 
-    def test_not_a_message(self) -> None:
-        """A part of a message has no type number."""
+    def test_nested_structure_cannot_be_sent_as_message(self) -> None:
         with self.assertRaises(LocalProtocolError) as caught:
             encode_frame(typing.cast(m.Message, samples.FLIGHT))
         self.assertIn("Flight is not a message", str(caught.exception))
 
-    def test_not_encodable(self) -> None:
-        """Half a surrogate pair, a number without bounds, an object."""
+    def test_unencodable_field_raises_local_error(self) -> None:
         for reason in ("\ud800", 2**64, object()):
             with self.assertRaises(LocalProtocolError) as caught:
                 encode_frame(m.HelloRefused(reason=typing.cast(str, reason)))
@@ -375,10 +346,10 @@ class LocalTests(unittest.TestCase):
 
 
 class EntryTests(unittest.TestCase):
-    """Entries as the store keeps them."""
+    """The stored form of log entries."""
 
     def corrupt(self, data: bytes, *words: str) -> None:
-        """The store is told, by an error of its own family."""
+        """Assert that decoding ``data`` raises CorruptEntry, a StoreError, with ``words``."""
         with self.assertRaises(CorruptEntry) as caught:
             decode_entry(data)
         self.assertIsInstance(caught.exception, StoreError)
@@ -386,17 +357,15 @@ class EntryTests(unittest.TestCase):
             self.assertIn(word, str(caught.exception))
 
     def stored(self, body: bytes, version: int = 1) -> bytes:
-        """A stored entry made by hand."""
+        """Build a stored entry with a valid checksum and an arbitrary body."""
         return bytes([version]) + struct.pack("!I", zlib.crc32(bytes([version]) + body)) + body
 
-    def test_round_trip(self) -> None:
-        """Both kinds."""
+    def test_flight_and_standing_entries_round_trip(self) -> None:
         for entry in (samples.FLIGHT_ENTRY, samples.STANDING_ENTRY):
             self.assertEqual(decode_entry(encode_entry(entry)), entry)
             self.assertEqual(encode_entry(entry), self.stored(encode_entry(entry)[5:]))
 
-    def test_damage(self) -> None:
-        """Cut off, longer, changed, of another version, and not an entry."""
+    def test_truncated_altered_or_invalid_entry_is_corrupt(self) -> None:
         good = encode_entry(samples.FLIGHT_ENTRY)
         self.corrupt(b"", "0 bytes")
         self.corrupt(good[:4], "4 bytes")
@@ -407,10 +376,9 @@ class EntryTests(unittest.TestCase):
         self.corrupt(self.stored(good[5:], version=2), "version 2", "version 1")
         self.corrupt(self.stored(b""), "not a log entry")
         self.corrupt(self.stored(good[5:] + b"\0"), "not a log entry", "trailing")
-        self.corrupt(self.stored(pack(fields(samples.FLIGHT_ENTRY) | {"flight": None})), "an entry holds one thing")
+        self.corrupt(self.stored(pack(fields(samples.FLIGHT_ENTRY) | {"flight": None})), "must have exactly one")
 
-    def test_not_encodable(self) -> None:
-        """An entry with half a surrogate pair in it."""
+    def test_entry_with_lone_surrogate_cannot_be_encoded(self) -> None:
         entry = msgspec.structs.replace(
             samples.STANDING_ENTRY, standing=msgspec.structs.replace(samples.STANDING, reason="\ud800")
         )
@@ -422,7 +390,7 @@ class EntryTests(unittest.TestCase):
 
 
 def values(cls: type) -> st.SearchStrategy[Any]:
-    """Any value of a class of messages or parts."""
+    """Return a strategy for instances of a message or structure class."""
     parts = {field.name: field_values(field.type) for field in msgspec.structs.fields(cls)}
     if cls is m.Flight:
         parts["indices"] = st.none()
@@ -438,12 +406,12 @@ def values(cls: type) -> st.SearchStrategy[Any]:
 
 
 def with_indices(flight: m.Flight) -> m.Flight:
-    """One of whose items some were refused: every other place of the proposal."""
+    """Return ``flight`` as if every second transaction of its proposal had been rejected."""
     return msgspec.structs.replace(flight, indices=tuple(range(0, 2 * len(flight.items), 2)))
 
 
 def field_values(hint: Any) -> st.SearchStrategy[Any]:
-    """Any value of a field."""
+    """Return a strategy for the values of a field of type ``hint``."""
     if typing.get_origin(hint) in UNIONS:
         inner, nothing = typing.get_args(hint)
         return st.just(None if nothing is type(None) else msgspec.UNSET) | field_values(inner)
@@ -469,12 +437,11 @@ ANY_VALUE: st.SearchStrategy[Any] = st.recursive(
 
 
 class PropertyTests(unittest.TestCase):
-    """What holds for any message, and for any bytes."""
+    """Properties of arbitrary messages and arbitrary bytes."""
 
     @QUICK
     @given(ANY_MESSAGE)
-    def test_identity(self, message: m.Message) -> None:
-        """Decoding what was encoded gives the same, and the same bytes again."""
+    def test_any_message_round_trips_to_same_bytes(self, message: m.Message) -> None:
         frame = encode_frame(message)
         (found,) = FrameDecoder().feed(frame)
         self.assertEqual(found, message)
@@ -483,14 +450,12 @@ class PropertyTests(unittest.TestCase):
 
     @QUICK
     @given(values(m.Entry))
-    def test_entry_identity(self, entry: m.Entry) -> None:
-        """So for stored entries."""
+    def test_any_entry_round_trips(self, entry: m.Entry) -> None:
         self.assertEqual(decode_entry(encode_entry(entry)), entry)
 
     @QUICK
     @given(st.lists(ANY_MESSAGE, max_size=6), st.data())
-    def test_any_cut(self, messages: list[m.Message], data: st.DataObject) -> None:
-        """The cuts between segments do not matter."""
+    def test_any_split_of_stream_gives_same_messages(self, messages: list[m.Message], data: st.DataObject) -> None:
         stream = b"".join(encode_frame(message) for message in messages)
         cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=12)))
         decoder = FrameDecoder()
@@ -501,8 +466,7 @@ class PropertyTests(unittest.TestCase):
 
     @QUICK
     @given(st.binary(max_size=200), st.integers(0, 200))
-    def test_any_bytes(self, data: bytes, cut: int) -> None:
-        """No bytes make anything else than messages and RemoteProtocolError."""
+    def test_any_bytes_raise_only_protocol_error(self, data: bytes, cut: int) -> None:
         decoder = FrameDecoder()
         try:
             list(decoder.feed(data[:cut]))
@@ -512,28 +476,26 @@ class PropertyTests(unittest.TestCase):
 
     @QUICK
     @given(st.sampled_from(sorted(m.OPCODES)), st.binary(max_size=100))
-    def test_any_body(self, number: int, body: bytes) -> None:
-        """Nor does any body with a right header."""
+    def test_any_body_raises_only_protocol_error(self, number: int, body: bytes) -> None:
         self.only_remote_error(number, body)
 
     @QUICK
     @given(st.sampled_from(sorted(m.OPCODES)), ANY_VALUE)
-    def test_any_value(self, number: int, value: Any) -> None:
-        """Nor any MessagePack value."""
+    def test_any_msgpack_value_raises_only_protocol_error(self, number: int, value: Any) -> None:
         self.only_remote_error(number, pack(value))
 
     @QUICK
     @given(ANY_MESSAGE, ANY_VALUE, st.data())
-    def test_any_spoilt_field(self, message: m.Message, value: Any, data: st.DataObject) -> None:
-        """Nor a message with anything at all in the place of a field."""
-        spoilt = fields(message)
-        spoilt[data.draw(st.sampled_from(sorted(spoilt)))] = value
-        self.only_remote_error(NUMBERS[type(message)], pack(spoilt))
+    def test_any_field_value_raises_only_protocol_error(
+        self, message: m.Message, value: Any, data: st.DataObject
+    ) -> None:
+        altered = fields(message)
+        altered[data.draw(st.sampled_from(sorted(altered)))] = value
+        self.only_remote_error(NUMBERS[type(message)], pack(altered))
 
     @QUICK
     @given(st.binary(max_size=100), st.booleans())
-    def test_any_stored_bytes(self, data: bytes, checked: bool) -> None:
-        """Nor do bytes in the store make anything else than entries and CorruptEntry."""
+    def test_any_stored_bytes_raise_only_corrupt_entry(self, data: bytes, checked: bool) -> None:
         stored = b"\x01" + struct.pack("!I", zlib.crc32(b"\x01" + data)) + data if checked else data
         try:
             self.assertIsInstance(decode_entry(stored), m.Entry)
@@ -541,7 +503,7 @@ class PropertyTests(unittest.TestCase):
             self.assertIn("a stored entry", str(error))
 
     def only_remote_error(self, number: int, body: bytes) -> None:
-        """The frame gives a message of its type or a RemoteProtocolError."""
+        """Assert that the frame gives either a message of its type or a RemoteProtocolError."""
         try:
             for message in FrameDecoder().feed(framed(body, number=number)):
                 self.assertIs(type(message), m.OPCODES[number])

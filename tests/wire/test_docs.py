@@ -1,6 +1,6 @@
-"""``docs/reference/wire-protocol.md`` says what the code does.
+"""Check that ``docs/reference/wire-protocol.md`` matches the code.
 
-``TXVBCAST_REWRITE_DOCS=1`` writes the generated part anew.
+``TXVBCAST_REWRITE_DOCS=1`` regenerates its tables.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from txvbcast.wire.messages import OPCODES
 PAGE = ROOT / "docs" / "reference/wire-protocol.md"
 END = "<!-- generated: end -->\n"
 
-#: The mark before each generated part, and what makes the part.
+#: The marker before each generated section, and the function that generates it.
 PARTS = {
     "<!-- generated from txvbcast/wire/messages.py: begin -->\n": message_tables,
     "<!-- generated from txvbcast/wire/client_messages.py: begin -->\n": client_tables,
@@ -31,7 +31,7 @@ PARTS = {
 
 
 def rewrite() -> None:
-    """Put the tables of today between the marks."""
+    """Regenerate the tables between the markers."""
     for begin, tables in PARTS.items():
         before, _, rest = PAGE.read_text().partition(begin)
         _, _, after = rest.partition(END)
@@ -43,22 +43,17 @@ if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
 
 
 class PageTests(unittest.TestCase):
-    """Tables, example and numbers."""
-
     def setUp(self) -> None:
-        """Read the page."""
         self.page = PAGE.read_text()
 
-    def test_tables(self) -> None:
-        """The generated parts are what the classes give today."""
+    def test_generated_tables_are_up_to_date(self) -> None:
         for mark, tables in PARTS.items():
             _, begin, rest = self.page.partition(mark)
             generated, end, _ = rest.partition(END)
             self.assertEqual((begin, end), (mark, END))
             self.assertEqual(generated.strip(), tables().strip())
 
-    def test_everything_is_there(self) -> None:
-        """Every message has its row and its own table, and every link leads somewhere."""
+    def test_every_message_is_listed_and_every_link_resolves(self) -> None:
         tables = message_tables()
         for number, cls in OPCODES.items():
             self.assertIn(f"| {number} | [{cls.__name__}](#{cls.__name__.lower()}) |", tables)
@@ -72,30 +67,31 @@ class PageTests(unittest.TestCase):
         self.assertLessEqual({cls.__name__.lower() for cls in OPCODES.values()}, targets)
         self.assertLessEqual(targets, headings)
 
-    def test_rules_are_told(self) -> None:
-        """Of each kind of field one row, as it should read."""
+    def test_every_field_has_a_description(self) -> None:
+        rows = (message_tables() + client_tables()).splitlines()
+        self.assertEqual([row for row in rows if row.startswith("| `") and row.endswith("|  |")], [])
+
+    def test_each_kind_of_field_is_rendered_correctly(self) -> None:
         tables = message_tables()
         for row in (
-            "| `node_id` | int 1 to 65535 | refused |",
+            "| `node_id` | int 1 to 65535 | required |",
             "| `accepted` | array of int 0 to 2^63-1 or nil | nil |",
-            "| `items` | array of bin | refused | the payload of one transaction each",
+            "| `items` | array of bin | required | one opaque payload per transaction",
             "| `flight` | map [FlightId](#flightid) or nil | nil |",
             "| `refused` | array of map [Refusal](#refusal) | [] |",
-            "| `mode` | str [Mode](#mode) | refused |",
+            "| `mode` | str [Mode](#mode) | required |",
             "| `sticky` | bool | false |",
             '| `source` | str | "self" |',
             '`"broadcast"`, `"2pc"`, `"3pc"`',
         ):
             self.assertIn(row, tables)
 
-    def test_example(self) -> None:
-        """The annotated bytes are those of the messages that the text speaks of."""
+    def test_annotated_examples_match_encoded_messages(self) -> None:
         blocks = re.findall(r"```\n(00 .*?)```", self.page, re.DOTALL)
         found = [bytes.fromhex("".join(re.split(r"  +", line)[0] for line in block.splitlines())) for block in blocks]
         self.assertEqual(found, [codec.encode_frame(TYPICAL["Stored"]), codec.encode_frame(CLIENT_TYPICAL["Leaving"])])
 
-    def test_numbers(self) -> None:
-        """Limits, sizes and the known digest."""
+    def test_limits_sizes_and_digest_match_code(self) -> None:
         for words in (
             f"1 to {FRAME_BYTES_MAX} ",
             f"at most {DATAGRAM_BYTES_MAX} bytes",

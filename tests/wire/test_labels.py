@@ -1,4 +1,4 @@
-"""What a flight says of its transactions: read, cut and told one by one."""
+"""Parsing, slicing and expanding the labels of a flight."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ BATCH = Label(5, "kv", "a", first=7, done=3)
 SINGLE = Label(1, "counter", "order")
 UNNAMED = Label(3, "kv")
 
-#: Labels of which each makes sense.
+#: Lists of valid labels.
 LABELS = st.lists(
     st.builds(Label, st.integers(1, 4), st.sampled_from(["kv", "counter"]), st.just("a"), st.integers(1, 20))
     | st.builds(Label, st.integers(1, 4), st.just("kv"))
@@ -29,15 +29,12 @@ Single = tuple[str, Request | None]
 
 
 def one_by_one(labels: tuple[Label, ...]) -> list[Single]:
-    """Resource manager and name of each transaction."""
+    """Return the resource manager and the request ID of each transaction."""
     return [(label.rm, request) for label in labels for request in requests((label,))]
 
 
 class LabelTests(unittest.SynchronousTestCase):
-    """One label speaks of many transactions."""
-
-    def test_names(self) -> None:
-        """As people write them, and back."""
+    def test_request_ids_round_trip_through_strings(self) -> None:
         for text, request in (("order", Request("order")), ("a#7", Request("a", 7)), ("a#b#1", Request("a#b", 1))):
             self.assertEqual((Request.parse(text), request.text), (request, text))
             self.assertEqual(list(requests([label_of_one("kv", text)])), [request])
@@ -45,47 +42,43 @@ class LabelTests(unittest.SynchronousTestCase):
             self.assertEqual(Request.parse(text), Request(text))
         self.assertEqual(list(requests([label_of_one("kv", None)])), [None])
 
-    def test_cut(self) -> None:
-        """Each piece has its own numbers; what is whole stays what it is."""
-        pieces = (range(2), range(2, 6), range(7, 9), range(20, 22))
-        first, second, third, none = cut((BATCH, SINGLE, UNNAMED), pieces)
+    def test_cut_renumbers_partial_labels_and_reuses_whole_ones(self) -> None:
+        ranges = (range(2), range(2, 6), range(7, 9), range(20, 22))
+        first, second, third, none = cut((BATCH, SINGLE, UNNAMED), ranges)
         self.assertEqual(first, (Label(2, "kv", "a", first=7, done=3),))
         self.assertEqual(second, (Label(3, "kv", "a", first=9, done=3), SINGLE))
         self.assertIs(second[1], SINGLE)
         self.assertEqual((third, none), ((Label(2, "kv"),), ()))
 
-    def test_neighbours(self) -> None:
+    def test_neighbours_groups_consecutive_numbers(self) -> None:
         self.assertEqual(list(neighbours(())), [])
         self.assertEqual(list(neighbours((0, 1, 4, 5, 6, 3))), [range(2), range(4, 7), range(3, 4)])
 
     @examples(200)
     @given(LABELS, st.sets(st.integers(0, 19)))
-    def test_refused_in_part(self, labels: list[Label], refused: set[int]) -> None:
-        """What is left in the log is called as it was when it was proposed."""
+    def test_accepted_transactions_keep_their_request_ids(self, labels: list[Label], refused: set[int]) -> None:
         singles = one_by_one(tuple(labels))
-        accepted = tuple(place for place in range(len(singles)) if place not in refused)
+        accepted = tuple(index for index in range(len(singles)) if index not in refused)
         whole = flight(items=(b"",) * len(singles), labels=tuple(labels))
         self.assertEqual(tuple(labels_of(whole)), whole.labels)
         found = one_by_one(tuple(labels_of(accepted_part(whole, accepted))))
-        self.assertEqual(found, [singles[place] for place in accepted])
+        self.assertEqual(found, [singles[index] for index in accepted])
 
     @examples(200)
     @given(
         st.lists(st.builds(Label, st.integers(1, U64_MAX), st.just("kv"), st.just("a"), st.integers(0, U64_MAX))),
         st.lists(st.integers(0, U64_MAX), max_size=9) | st.integers(0, 9),
     )
-    def test_whatever_comes(self, labels: list[Label], places: list[int] | int) -> None:
-        """Every item belongs to somebody or nobody, and every name has a number that can be."""
-        items = (b"",) * (places if isinstance(places, int) else len(places))
-        indices = None if isinstance(places, int) else tuple(places)
+    def test_any_labels_cover_every_item_with_valid_numbers(self, labels: list[Label], shape: list[int] | int) -> None:
+        items = (b"",) * (shape if isinstance(shape, int) else len(shape))
+        indices = None if isinstance(shape, int) else tuple(shape)
         some = flight(items=items, labels=tuple(labels), indices=indices)
         found = tuple(labels_of(some))
         self.assertEqual(sum(label.count for label in found), len(items))
         for request in requests(found):
             self.assertTrue(request is None or request.number <= U64_MAX)
 
-    def test_no_sense(self) -> None:
-        """Numbers beyond all numbers, or many transactions of one name: they belong to nobody."""
+    def test_invalid_labels_get_placeholder_manager(self) -> None:
         some = flight(items=(b"",) * 6, labels=(Label(2, "kv", "a"), Label(2, "kv", "a", first=U64_MAX), SINGLE))
         self.assertEqual(tuple(labels_of(some)), (Label(2, NOBODY), Label(2, NOBODY), SINGLE, Label(1, NOBODY)))
         self.assertEqual(tuple(labels_of(accepted_part(some, (1, 4)))), (Label(1, NOBODY), SINGLE))

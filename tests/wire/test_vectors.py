@@ -1,6 +1,6 @@
-"""The bytes of every message, as ``tests/wire/vectors`` tells them to other implementations.
+"""Check every message against its golden vector in ``tests/wire/vectors``, which other implementations can use.
 
-``TXVBCAST_REWRITE_VECTORS=1`` writes the files anew: read the difference before you commit it.
+``TXVBCAST_REWRITE_VECTORS=1`` regenerates the files. Review the diff before you commit it.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LINE_BYTES = 32
 
 @attrs.frozen
 class Vector:
-    """A file's name without its ending, what it means, and both ways between that and bytes; the family of a frame."""
+    """A golden vector: its file stem, its value, its encoder and decoder and, for a frame, its message family."""
 
     name: str
     value: Any
@@ -41,32 +41,32 @@ class Vector:
 
     @property
     def path(self) -> Path:
-        """Where the vector is kept."""
+        """The path of the vector's file."""
         return FOLDER / f"{self.name}.hex"
 
     @property
     def text(self) -> str:
-        """The file as it should be."""
+        """The expected contents of the file."""
         meaning = msgspec.json.encode(self.value, order="sorted").decode()
         data = self.encode(self.value)
         rows = [data[at : at + _LINE_BYTES].hex() for at in range(0, len(data), _LINE_BYTES)]
         return "\n".join((f"# {self.comment}", f"# {meaning}", *rows)) + "\n"
 
     def read(self) -> bytes:
-        """The bytes that the file holds."""
+        """Return the bytes that the file specifies."""
         lines = self.path.read_text().splitlines()
         return bytes.fromhex("".join(line for line in lines if not line.startswith("#")))
 
 
 def decode_frame(data: bytes, family: codec.Family[Any]) -> Any:
-    """The one message of one whole frame; what claims to be longer than it is is refused, not waited for."""
+    """Decode exactly one frame. A frame that declares a larger length is rejected instead of awaited."""
     decoder: codec.FrameDecoder[Any] = codec.FrameDecoder(len(data) - codec.HEADER_BYTES, family=family)
     (message,) = decoder.feed(data)
     return message
 
 
 def with_extremes(typical: Mapping[str, Any], classes: Iterable[type]) -> dict[str, Any]:
-    """Every message to make a vector of."""
+    """Return ``typical`` together with the minimum and maximum sample of each class."""
     found = dict(typical)
     for cls in classes:
         found[f"{cls.__name__}.min"] = samples.extreme(cls, greatest=False)
@@ -75,12 +75,12 @@ def with_extremes(typical: Mapping[str, Any], classes: Iterable[type]) -> dict[s
 
 
 def messages() -> dict[str, Message]:
-    """Those of the nodes to each other."""
+    """Return the samples of all peer messages."""
     return with_extremes(samples.TYPICAL, OPCODES.values())
 
 
 def frame_vectors() -> list[Vector]:
-    """One of each message of each family."""
+    """Return the frame vectors of all peer and client messages."""
     clients = with_extremes(samples.CLIENT_TYPICAL, CLIENT_OPCODES.values())
     return [
         Vector(
@@ -93,7 +93,7 @@ def frame_vectors() -> list[Vector]:
 
 
 def datagram_vectors() -> list[Vector]:
-    """The same for those that travel as datagrams."""
+    """Return the vectors of the messages that may be sent as datagrams."""
     return [
         Vector(
             f"{name}.datagram",
@@ -108,7 +108,7 @@ def datagram_vectors() -> list[Vector]:
 
 
 def stored_vectors() -> list[Vector]:
-    """Log entries as the store keeps them."""
+    """Return the vectors of stored log entries."""
     found = {"flight": samples.FLIGHT_ENTRY, "standing": samples.STANDING_ENTRY, "members": samples.MEMBERS_ENTRY}
     return [
         Vector(f"Entry.{name}.stored", entry, "stored entry", codec.encode_entry, codec.decode_entry)
@@ -120,7 +120,7 @@ VECTORS = frame_vectors() + datagram_vectors() + stored_vectors()
 
 
 def rewrite() -> None:
-    """Make the folder what the code says."""
+    """Regenerate all vector files."""
     FOLDER.mkdir(exist_ok=True)
     for path in FOLDER.glob("*.hex"):
         path.unlink()
@@ -133,44 +133,36 @@ if os.environ.get("TXVBCAST_REWRITE_VECTORS") == "1":
 
 
 class VectorTests(unittest.TestCase):
-    """Bytes and meaning agree, both ways, and damage is noticed."""
-
-    def test_files(self) -> None:
-        """There is a file for every vector, and no other."""
+    def test_folder_has_exactly_one_file_per_vector(self) -> None:
         self.assertEqual(sorted(path.name for path in FOLDER.iterdir()), sorted(vector.path.name for vector in VECTORS))
 
-    def test_every_message(self) -> None:
-        """No message of the registry is without a typical, a least and a greatest vector."""
+    def test_every_message_has_typical_minimum_and_maximum_vector(self) -> None:
         names = {vector.name for vector in frame_vectors()}
         for prefix, classes in (("", OPCODES), ("client-", CLIENT_OPCODES)):
             for cls in classes.values():
                 found = f"{prefix}{cls.__name__}"
                 self.assertLessEqual({found, f"{found}.min", f"{found}.max"}, names)
 
-    def test_meaning_to_bytes(self) -> None:
-        """Encoding gives the bytes of the file."""
+    def test_encoding_gives_bytes_of_file(self) -> None:
         for vector in VECTORS:
             self.assertEqual(vector.encode(vector.value), vector.read(), vector.name)
             self.assertEqual(vector.text, vector.path.read_text(), vector.name)
 
-    def test_bytes_to_meaning(self) -> None:
-        """Decoding the bytes of the file gives the value."""
+    def test_decoding_file_gives_value(self) -> None:
         for vector in VECTORS:
             self.assertEqual(vector.decode(vector.read()), vector.value, vector.name)
 
-    def test_flipped_byte(self) -> None:
-        """Any one byte changed, in one bit or in all: nothing comes out."""
+    def test_any_flipped_byte_is_rejected(self) -> None:
         for vector in VECTORS:
             whole = vector.read()
             for at in range(len(whole)):
                 for flip in (0x01, 0xFF):
-                    damaged = bytearray(whole)
-                    damaged[at] ^= flip
+                    corrupt = bytearray(whole)
+                    corrupt[at] ^= flip
                     with self.assertRaises((RemoteProtocolError, codec.CorruptEntry), msg=f"{vector.name} byte {at}"):
-                        vector.decode(bytes(damaged))
+                        vector.decode(bytes(corrupt))
 
-    def test_cut_off(self) -> None:
-        """The beginning of a datagram or stored entry is refused; that of a frame is waited for."""
+    def test_truncated_datagram_or_entry_is_rejected_and_truncated_frame_waits(self) -> None:
         for vector in datagram_vectors() + stored_vectors():
             whole = vector.read()
             for size in range(len(whole)):

@@ -1,4 +1,7 @@
-"""What programs hand in, checked at the call: what could not be read at the other end never travels."""
+"""Validate the arguments of API calls, so that a value which the receiver could not decode is never sent.
+
+In each function, ``name`` is the argument's name for the error message, and ``given`` is its value.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +16,13 @@ import msgspec
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.wire.messages import U64_MAX, Label, Mode
 
-#: Characters of a client's name for a transaction.
+#: The maximum length of a request ID from a client, in characters.
 REQUEST_ID_CHARS_MAX: Final = 128
-#: The same for a program on the node itself, in bytes.
+#: The maximum size of a request ID from an application that embeds the node, in bytes.
 SESSION_BYTES_MAX: Final = 1 << 16
 
 _BYTES_LIKE = (bytes, bytearray, memoryview)
-_BYTES_ALONE = {bytes}
+_ONLY_BYTES = {bytes}
 
 _encoder = msgspec.msgpack.Encoder()
 _labels = msgspec.msgpack.Decoder(tuple[Label, ...])
@@ -30,25 +33,24 @@ def _wrong_type(name: str, wanted: str, given: object) -> TypeError:
 
 
 def text(name: str, given: object) -> str:
-    """``given``, which must be a str that UTF-8 can hold.
+    """Return ``given`` as a plain str that can be encoded as UTF-8.
 
-    :param name: of the argument, for the error.
-    :raises TypeError: it is something else.
-    :raises ValueError: it holds half a surrogate pair.
+    :raises TypeError: the value is not a str.
+    :raises ValueError: the value contains a lone surrogate.
     """
     if not isinstance(given, str):
         raise _wrong_type(name, "a str", given)
     try:
         given.encode()
     except UnicodeEncodeError as error:
-        raise ValueError(f"{name} must be text that UTF-8 can hold, this is not: {error.reason}") from error
-    return str.__str__(given)  # of a subclass, the plain text
+        raise ValueError(f"{name} must be encodable as UTF-8: {error.reason}") from error
+    return str.__str__(given)  # converts a subclass to str
 
 
 def data(name: str, given: object) -> bytes:
-    """``given``, which must be bytes, or a bytearray or memoryview, of which the present content is taken.
+    """Return ``given`` as bytes. A bytearray or memoryview is copied.
 
-    :raises TypeError: it is something else.
+    :raises TypeError: the value is not bytes, a bytearray or a memoryview.
     """
     if not isinstance(given, _BYTES_LIKE):
         raise _wrong_type(name, "bytes", given)
@@ -56,23 +58,23 @@ def data(name: str, given: object) -> bytes:
 
 
 def many_data(name: str, given: object) -> tuple[bytes, ...]:
-    """The same for each of a sequence.
+    """Validate each item of a sequence with :func:`data`, and return the results as a tuple.
 
-    :raises TypeError: it is not a sequence, or something else is in it.
+    :raises TypeError: the value is not a sequence, or an item has the wrong type.
     """
     many = _sequence(name, "bytes", given)
-    if set(map(type, many)) <= _BYTES_ALONE:
+    if set(map(type, many)) <= _ONLY_BYTES:
         return many  # type: ignore[return-value]
-    return tuple([data(f"{name}[{place}]", each) for place, each in enumerate(many)])
+    return tuple([data(f"{name}[{index}]", each) for index, each in enumerate(many)])
 
 
 def many_texts(name: str, given: object) -> tuple[str, ...]:
-    """As :func:`text`, for each of a sequence.
+    """Validate each item of a sequence with :func:`text`, and return the results as a tuple.
 
-    :raises TypeError: it is not a sequence, or something else is in it.
-    :raises ValueError: one holds half a surrogate pair.
+    :raises TypeError: the value is not a sequence, or an item is not a str.
+    :raises ValueError: an item contains a lone surrogate.
     """
-    return tuple([text(f"{name}[{place}]", each) for place, each in enumerate(_sequence(name, "str", given))])
+    return tuple([text(f"{name}[{index}]", each) for index, each in enumerate(_sequence(name, "str", given))])
 
 
 def _sequence(name: str, of: str, given: object) -> tuple[object, ...]:
@@ -82,9 +84,9 @@ def _sequence(name: str, of: str, given: object) -> tuple[object, ...]:
 
 
 def mapping(name: str, given: object) -> Mapping[str, object]:
-    """``given``, which must be a dict or the like.
+    """Return ``given`` after checking that it is a mapping.
 
-    :raises TypeError: it is something else.
+    :raises TypeError: the value is not a mapping.
     """
     if not isinstance(given, Mapping):
         raise _wrong_type(name, "a mapping", given)
@@ -92,13 +94,13 @@ def mapping(name: str, given: object) -> Mapping[str, object]:
 
 
 def seconds(name: str, given: object) -> float:
-    """``given``, which must be a positive number of seconds, up to a year.
+    """Return ``given`` as a positive number of seconds, of at most one year.
 
-    :raises TypeError: it is not a number.
-    :raises ValueError: it is not positive, or too large.
+    :raises TypeError: the value is not a number.
+    :raises ValueError: the value is not positive, or is too large.
     """
     value = _number_of_seconds(name, given)
-    if not value > 0:  # NaN is not, either
+    if not value > 0:  # also rejects NaN
         raise ValueError(f"{name} must be positive, got {given}")
     if value > DURATION_S_MAX:
         raise ValueError(f"{name} must be at most {DURATION_S_MAX:.0f} s, got {given}")
@@ -106,10 +108,10 @@ def seconds(name: str, given: object) -> float:
 
 
 def wait(name: str, given: object) -> float:
-    """``given``, a number of seconds to wait at most: 0 if it is negative, and never more than a year.
+    """Return ``given`` as a time to wait in seconds, clamped to the range from 0 to one year.
 
-    :raises TypeError: it is not a number.
-    :raises ValueError: it is NaN.
+    :raises TypeError: the value is not a number.
+    :raises ValueError: the value is NaN.
     """
     value = _number_of_seconds(name, given)
     if math.isnan(value):
@@ -123,24 +125,24 @@ def _number_of_seconds(name: str, given: object) -> float:
     try:
         return float(given)
     except OverflowError:
-        raise ValueError(f"{name} must be at most {DURATION_S_MAX:.0f} s, got more") from None
+        raise ValueError(f"{name} must be at most {DURATION_S_MAX:.0f} s, got a number too large for a float") from None
 
 
 def whole_number(name: str, given: object) -> int:
-    """``given``, which must be a whole number.
+    """Return ``given`` as an int.
 
-    :raises TypeError: it is something else.
+    :raises TypeError: the value is not an integer.
     """
     if not hasattr(given, "__index__"):
-        raise _wrong_type(name, "a whole number", given)
+        raise _wrong_type(name, "an integer", given)
     return int(operator.index(given))
 
 
 def count(name: str, given: object) -> int:
-    """``given``, which must be a whole number that is not negative.
+    """Return ``given`` as an int from 0 to U64_MAX.
 
-    :raises TypeError: it is something else.
-    :raises ValueError: it is negative, or too large.
+    :raises TypeError: the value is not an integer.
+    :raises ValueError: the value is negative, or too large.
     """
     value = whole_number(name, given)
     if not 0 <= value <= U64_MAX:
@@ -149,10 +151,10 @@ def count(name: str, given: object) -> int:
 
 
 def mode(given: object) -> Mode:
-    """The mode that ``given`` names.
+    """Return the :class:`Mode` that ``given`` is or names.
 
-    :raises TypeError: it is neither a str nor a mode.
-    :raises ValueError: there is none of that name.
+    :raises TypeError: the value is neither a str nor a Mode.
+    :raises ValueError: no mode has that name.
     """
     if isinstance(given, Mode):
         return given
@@ -162,21 +164,21 @@ def mode(given: object) -> Mode:
         return Mode(given)
     except ValueError:
         names = ", ".join(each.value for each in Mode)
-        raise ValueError(f"{shortened(given)} is not a mode; there are: {names}") from None
+        raise ValueError(f"{shortened(given)} is not a mode; valid modes: {names}") from None
 
 
 def labels(given: Sequence[Label]) -> tuple[Label, ...]:
-    """``given``, which must be labels that can be read again wherever they are sent or stored.
+    """Return ``given`` as a tuple of labels, after checking that they can be encoded and decoded again.
 
-    :raises TypeError: something else is in it.
-    :raises ValueError: a field of one holds what it must not.
+    :raises TypeError: an item is not a valid :class:`Label`.
+    :raises ValueError: a string cannot be encoded, or a request ID is too long.
     """
     many = tuple(given)
     try:
         found = _labels.decode(_encoder.encode(many))
     except (msgspec.ValidationError, OverflowError, TypeError) as error:
-        raise TypeError(f"labels must be of the class Label, with its types: {error}") from error
+        raise TypeError(f"labels must be Label objects with valid fields: {error}") from error
     longest = max((len(label.session.encode()) for label in found if label.session is not None), default=0)
     if longest > SESSION_BYTES_MAX:
-        raise ValueError(f"a request id of {longest} bytes is above the limit, {SESSION_BYTES_MAX} bytes")
+        raise ValueError(f"request ID must be at most {SESSION_BYTES_MAX} bytes, got {longest}")
     return found

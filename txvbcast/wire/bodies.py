@@ -1,8 +1,7 @@
-"""The MessagePack bodies that frames, datagrams and stored entries have in common.
+"""Encode and decode the MessagePack bodies of frames, datagrams and stored entries.
 
-A body is a map from field names to values.  It is checked against the class field by
-field while it is read: a missing field, a wrong type, a number out of its range are
-refused; a field that the class does not know is skipped, so that later versions may add some.
+A body is a map from field names to values, and is validated against its class while it is decoded. A missing field, a
+wrong type or a number out of range is an error. Unknown fields are skipped, so that later versions can add fields.
 """
 
 from __future__ import annotations
@@ -29,10 +28,11 @@ def _decoders_of(family: Family[M]) -> dict[int, msgspec.msgpack.Decoder[M]]:
 
 @attrs.frozen(eq=False)
 class Family(Generic[M]):
-    """The messages that may come over one kind of connection; no two families have a type number in common.
+    """The set of messages that one kind of connection carries. No two families share a type number.
 
-    :ivar port: who listens for them, and under which key of the configuration, in words.
-    :ivar classes: the message class of each type number.
+    :ivar port: a description of the port that receives these messages, with its configuration key.
+    :ivar classes: the message class for each type number.
+    :ivar decoders: the decoder for each type number.
     """
 
     port: str
@@ -42,8 +42,8 @@ class Family(Generic[M]):
     )
 
 
-PEERS: Final[Family[Message]] = Family("the port for nodes (listen.peer)", OPCODES)
-CLIENTS: Final[Family[ClientMessage]] = Family("the port for clients (listen.client)", CLIENT_OPCODES)
+PEERS: Final[Family[Message]] = Family("the peer port (listen.peer)", OPCODES)
+CLIENTS: Final[Family[ClientMessage]] = Family("the client port (listen.client)", CLIENT_OPCODES)
 
 _type_numbers: dict[type, int] = {
     **{cls: number for number, cls in OPCODES.items()},
@@ -52,25 +52,25 @@ _type_numbers: dict[type, int] = {
 
 
 def check_number(number: int, family: Family[Any]) -> None:
-    """Refuse a type number that is not of ``family``.
+    """Check that a type number belongs to ``family``.
 
-    :raises RemoteProtocolError: the text says so, and of which other family it is.
+    :raises RemoteProtocolError: the number is unknown, or belongs to another family, which the message then names.
     """
     if number in family.classes:
         return
     for other in (PEERS, CLIENTS):
         if number in other.classes:
             raise RemoteProtocolError(
-                f"a frame of type {number} ({other.classes[number].__name__}) belongs to {other.port}, and one of "
-                f"{family.port} was expected: correct the address that was dialled"
+                f"a frame of type {number} ({other.classes[number].__name__}) belongs to {other.port}, not to "
+                f"{family.port}; check the address that was dialled"
             )
-    raise RemoteProtocolError(f"a frame has the unknown type {number}")
+    raise RemoteProtocolError(f"received a frame of unknown type {number}")
 
 
 def type_number(message: Message | ClientMessage) -> int:
-    """The number that stands for the class of ``message``.
+    """Return the type number of ``message``.
 
-    :raises LocalProtocolError: it is not a message.
+    :raises LocalProtocolError: the object is not a message.
     """
     number = _type_numbers.get(type(message))
     if number is None:
@@ -79,9 +79,9 @@ def type_number(message: Message | ClientMessage) -> int:
 
 
 def encode(value: Message | ClientMessage | Entry) -> bytes:
-    """The body of ``value``: the same value always gives the same bytes.
+    """Encode ``value`` deterministically: equal values give identical bytes.
 
-    :raises LocalProtocolError: a field holds what MessagePack cannot carry.
+    :raises LocalProtocolError: a field has a value that MessagePack cannot represent.
     """
     try:
         return _encoder.encode(value)
@@ -90,9 +90,9 @@ def encode(value: Message | ClientMessage | Entry) -> bytes:
 
 
 def decode(decoder: msgspec.msgpack.Decoder[T], body: bytes | bytearray, name: str) -> T:
-    """The value in ``body``; ``name`` says in an error what it should have been.
+    """Decode ``body``. ``name`` describes the expected value in the error message.
 
-    :raises RemoteProtocolError: it is not one value of the decoder's class and nothing more.
+    :raises RemoteProtocolError: the body is not exactly one value of the decoder's class.
     """
     try:
         return decoder.decode(body)
@@ -101,9 +101,9 @@ def decode(decoder: msgspec.msgpack.Decoder[T], body: bytes | bytearray, name: s
 
 
 def decode_message(family: Family[M], number: int, body: bytes | bytearray) -> M:
-    """The message of type ``number``, which must be of ``family``, in ``body``.
+    """Decode ``body`` as the message of type ``number``, which must belong to ``family``.
 
-    :raises RemoteProtocolError: the body does not fit that type.
+    :raises RemoteProtocolError: the body does not match that type.
     """
     return decode(family.decoders[number], body, family.classes[number].__name__)
 

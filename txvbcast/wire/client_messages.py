@@ -1,8 +1,10 @@
-"""Every message between a client and a node, as frozen classes, and the registry of their type numbers.
+"""The messages between a client and a node, and their type numbers.
 
-A client names its **batches** (of transactions) and its **queries** (everything else that is answered) by
-numbers that rise with each and are never used twice on one connection.  Transactions are named
-for all connections and nodes by (session, number), see :class:`txvbcast.wire.labels.Request`.
+A client numbers its **batches** (of transactions) and its **queries** (all other requests that get a response). The
+numbers increase, and are never reused on a connection. Across connections and nodes, a transaction is identified by
+(session, number); see :class:`txvbcast.wire.labels.Request`.
+
+The docstrings of the classes generate the tables in ``docs/reference/wire-protocol.md``.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from txvbcast.wire.messages import U64_MAX, Count, Mode, NodeId, Positive, Signe
 
 
 class FailureKind(enum.Enum):
-    """Why a transaction or a query was not answered as hoped; the classes of :mod:`txvbcast.errors`."""
+    """Why a transaction or a query failed. The values correspond to the client's exception classes."""
 
     ABORTED = "aborted"
     OUTCOME_UNKNOWN = "outcome-unknown"
@@ -27,13 +29,15 @@ class FailureKind(enum.Enum):
     FORBIDDEN = "forbidden"
 
 
-# --- a connection ------------------------------------------------------------------------
+# --- connections -------------------------------------------------------------------------
 
 
 class NodeLine(msgspec.Struct, frozen=True):
-    """A node that clients may turn to.
+    """A node that clients can connect to.
 
-    :ivar client: where it listens for clients, ``host:port``; empty when that is not known.
+    :ivar node_id: the node's ID.
+    :ivar name: the node's name.
+    :ivar client: the node's client address as ``host:port``; empty if unknown.
     """
 
     node_id: NodeId
@@ -42,14 +46,15 @@ class NodeLine(msgspec.Struct, frozen=True):
 
 
 class ClientHello(msgspec.Struct, frozen=True):
-    """The client's first message.
+    """The client's first message on a connection.
 
-    :ivar version_min, version_max: the versions of this format that it speaks.
-    :ivar session: names the client for all its connections; unguessable, and made anew with each client.
-    :ivar program: what it says of itself, for logs.
-    :ivar cluster_id: the cluster that it wants, empty for any.
-    :ivar standby: it uses another node, and wants this one only at hand.
-    :ivar token: says who it is, over TLS; empty: its certificate does, or nothing.
+    :ivar version_min: the lowest protocol version that the client supports.
+    :ivar version_max: the highest protocol version that the client supports.
+    :ivar session: an unguessable ID that each client instance generates, and uses on all its connections.
+    :ivar program: a description of the client application, for logs.
+    :ivar cluster_id: the ID of the cluster that the client expects; empty to accept any.
+    :ivar standby: whether this is a standby connection of a client that is using another node.
+    :ivar token: the token that authenticates the client over TLS; empty if it uses a certificate, or is anonymous.
     """
 
     version_min: Positive
@@ -62,16 +67,21 @@ class ClientHello(msgspec.Struct, frozen=True):
 
 
 class Welcome(msgspec.Struct, frozen=True):
-    """The node's answer.
+    """The node's response to :class:`ClientHello`.
 
-    :ivar version: of the format, from now on.
-    :ivar serving: it is normal and takes transactions; else another node is the better one.
-    :ivar payload_bytes_max: of one transaction.
-    :ivar outstanding_max: transactions that may be unanswered on this connection; one more is Overloaded.
-    :ivar nodes: all nodes of the cluster, this one too.
-    :ivar passes_on: it is not serving, but hands what it is asked to a node that is: for want of a better one.
-    :ivar heartbeat_timeout_ms: after so long a silence the nodes take each other for failed. 0: nothing is told.
-    :ivar newest: the highest type number of a message that the node understands; 0: :data:`FIRST_NEWEST`.
+    :ivar version: the protocol version for the rest of the connection.
+    :ivar cluster_id: the cluster's ID.
+    :ivar cluster_name: the cluster's name.
+    :ivar node_id: the ID of this node.
+    :ivar serving: whether the node is normal and accepts transactions. If not, the client should prefer another node.
+    :ivar payload_bytes_max: the maximum payload size of one transaction.
+    :ivar outstanding_max: the maximum number of outstanding transactions on this connection; further ones fail as
+        ``overloaded``.
+    :ivar nodes: all nodes of the cluster, including this one.
+    :ivar passes_on: whether the node, though not serving, forwards requests to one that is. Clients use it as a last
+        resort.
+    :ivar heartbeat_timeout_ms: the silence after which nodes consider each other failed; 0 if not reported.
+    :ivar newest: the highest message type number that the node supports; 0 means 162.
     """
 
     version: Positive
@@ -88,9 +98,10 @@ class Welcome(msgspec.Struct, frozen=True):
 
 
 class Refused(msgspec.Struct, frozen=True):
-    """Why the node closes the connection; its last message.
+    """The node's last message, which gives its reason for closing the connection.
 
-    :ivar nodes: all nodes of the cluster, if another one may take this client; else none.
+    :ivar reason: a human-readable explanation.
+    :ivar nodes: all nodes of the cluster if another node may accept this client; otherwise empty.
     """
 
     reason: str
@@ -98,9 +109,10 @@ class Refused(msgspec.Struct, frozen=True):
 
 
 class Leaving(msgspec.Struct, frozen=True):
-    """The node is about to be away, or to stop: a client should go to another one now.
+    """Notifies the client that the node is about to be absent or to stop, so that it switches to another node.
 
-    :ivar expected_ms: how long it expects to be away, 0 when that is not known.
+    :ivar reason: a human-readable explanation.
+    :ivar expected_ms: the expected duration of the absence; 0 if unknown.
     """
 
     reason: str
@@ -108,9 +120,10 @@ class Leaving(msgspec.Struct, frozen=True):
 
 
 class Ping(msgspec.Struct, frozen=True):
-    """Is the node there?
+    """A liveness check, to which the node responds with :class:`Pong`.
 
-    :ivar standby: as in :class:`ClientHello`, from now on.
+    :ivar number: a number that the response echoes.
+    :ivar standby: whether this is a standby connection from now on; see :class:`ClientHello`.
     """
 
     number: Count
@@ -118,9 +131,10 @@ class Ping(msgspec.Struct, frozen=True):
 
 
 class Pong(msgspec.Struct, frozen=True):
-    """It is.  Number 0 was not asked for: the client should know of other nodes than it was told before.
+    """The response to :class:`Ping`, or an unsolicited update of the node list.
 
-    :ivar nodes: all nodes of the cluster then; else none.
+    :ivar number: the number from the Ping; 0 for an update of the node list.
+    :ivar nodes: all nodes of the cluster if ``number`` is 0; otherwise empty.
     """
 
     number: Count
@@ -131,11 +145,17 @@ class Pong(msgspec.Struct, frozen=True):
 
 
 class Submit(msgspec.Struct, frozen=True):
-    """Transactions of one resource manager, one mode and one time limit.
+    """Submits a batch of transactions that share a resource manager, a mode and a timeout.
 
-    :ivar first: the request number of the first one; those of the others follow without a gap.
-    :ivar done: the client has heard the outcome of every number up to this one.
-    :ivar request_ids: names that the client's user gave instead, one each; then ``first`` and ``done`` mean nothing.
+    :ivar batch: the number that the client gives this batch.
+    :ivar rm: the name of the resource manager.
+    :ivar mode: the commit mode.
+    :ivar timeout_ms: the time after which the node fails the transactions that are still outstanding.
+    :ivar first: the request number of the first transaction; the others are numbered consecutively.
+    :ivar done: the client has received the outcome of every request number up to this one.
+    :ivar payloads: one payload per transaction.
+    :ivar request_ids: one application-chosen request ID per transaction. If present, ``first`` and ``done`` are
+        ignored.
     """
 
     batch: Positive
@@ -151,21 +171,23 @@ class Submit(msgspec.Struct, frozen=True):
         if self.request_ids is not None:
             if len(self.request_ids) != len(self.payloads):
                 raise ValueError(
-                    f"request_ids must name each payload: {len(self.request_ids)} for {len(self.payloads)}"
+                    f"request_ids must have one ID per payload: {len(self.request_ids)} for {len(self.payloads)}"
                 )
         elif not self.done < self.first <= U64_MAX - len(self.payloads):
             raise ValueError(
-                f"first must be above done and at most 2^63-1 less the {len(self.payloads)} payloads, "
+                f"first must be above done and at most 2^63-1 minus the {len(self.payloads)} payloads, "
                 f"got first {self.first}, done {self.done}"
             )
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """Transactions of a batch that are committed, side by side in one entry of the log.
+    """Reports that consecutive transactions of a batch were committed in one log entry.
 
-    :ivar place: of the first one in its batch, from 0.
-    :ivar seq, index: its place in the log.
-    :ivar results: one for each of them.
+    :ivar batch: the number of the batch.
+    :ivar place: the offset of the first of these transactions in the batch, from 0.
+    :ivar seq: the seq of the log entry.
+    :ivar index: the index of the first of these transactions in the log entry.
+    :ivar results: one result per transaction.
     """
 
     batch: Positive
@@ -176,9 +198,13 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class Failed(msgspec.Struct, frozen=True):
-    """Transactions of a batch that are not committed, or nobody knows.
+    """Reports that transactions of a batch failed, or that their outcome is unknown.
 
-    :ivar who: the node ids that the reason speaks of.
+    :ivar batch: the number of the batch.
+    :ivar places: the offsets of these transactions in the batch.
+    :ivar kind: the kind of failure.
+    :ivar reason: a human-readable explanation.
+    :ivar who: the IDs of the nodes that the reason refers to.
     """
 
     batch: Positive
@@ -192,9 +218,13 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class GetKeys(msgspec.Struct, frozen=True):
-    """The values of some keys of a key-value store; answered by :class:`Values`.
+    """Requests the values of keys in a key-value store. The response is :class:`Values`.
 
-    :ivar linearizable: as of a moment after the question; otherwise what this node has applied.
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar keys: the keys to read.
+    :ivar linearizable: whether the read is linearizable; otherwise it returns the data that this node has applied.
+    :ivar timeout_ms: the time after which the node fails the query.
     """
 
     query: Positive
@@ -205,14 +235,23 @@ class GetKeys(msgspec.Struct, frozen=True):
 
 
 class Value(msgspec.Struct, frozen=True):
-    """A key's value; ``version`` is the seq that wrote it, 0 (and no bytes) when it is not there."""
+    """The value of one key.
+
+    :ivar value: the value; empty if the key does not exist.
+    :ivar version: the seq of the entry that last wrote the key; 0 if the key does not exist.
+    """
 
     value: bytes
     version: Count
 
 
 class Values(msgspec.Struct, frozen=True):
-    """One for each key that was asked for; ``applied`` is the seq of the state that they are from."""
+    """The response to :class:`GetKeys`.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar applied: the seq at which the keys were read.
+    :ivar values: one value per requested key.
+    """
 
     query: Positive
     applied: Count
@@ -220,9 +259,15 @@ class Values(msgspec.Struct, frozen=True):
 
 
 class ListKeys(msgspec.Struct, frozen=True):
-    """The keys that start with ``prefix``, in order, from the first one behind ``after``; answered by :class:`Items`.
+    """Requests the keys with a prefix, in order. The response is :class:`Items`.
 
-    :ivar limit: so many at most.
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar prefix: the prefix of the keys to list.
+    :ivar after: only keys that sort after this one are listed.
+    :ivar limit: the maximum number of keys.
+    :ivar linearizable: whether the read is linearizable; otherwise it returns the data that this node has applied.
+    :ivar timeout_ms: the time after which the node fails the query.
     """
 
     query: Positive
@@ -235,7 +280,12 @@ class ListKeys(msgspec.Struct, frozen=True):
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A key with its value and version."""
+    """One key in a listing.
+
+    :ivar key: the key.
+    :ivar value: the key's value.
+    :ivar version: the seq of the entry that last wrote the key.
+    """
 
     key: str
     value: bytes
@@ -243,7 +293,13 @@ class Item(msgspec.Struct, frozen=True):
 
 
 class Items(msgspec.Struct, frozen=True):
-    """A part of a listing; ``more``: there are further keys behind the last one."""
+    """The response to :class:`ListKeys`: one page of a listing.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar applied: the seq at which the keys were read.
+    :ivar items: the keys, in order.
+    :ivar more: whether more keys follow the last item.
+    """
 
     query: Positive
     applied: Count
@@ -252,8 +308,16 @@ class Items(msgspec.Struct, frozen=True):
 
 
 class KeyState(msgspec.Struct, frozen=True):
-    """All that is known of a key, see ``docs/development/key-value-store.md``; ``version`` 0: it is not there any
-    more."""
+    """A key with its value and metadata.
+
+    :ivar key: the key.
+    :ivar value: the key's value.
+    :ivar version: the seq of the entry that last wrote the key; 0 if the key was deleted.
+    :ivar revision: the store revision of the key's last change (etcd's ``mod_revision``).
+    :ivar create_revision: the store revision at which the key was created.
+    :ivar writes: the number of writes since the key was created (etcd's ``version``).
+    :ivar lease: the ID of the key's lease; 0 if it has none.
+    """
 
     key: bytes
     value: bytes
@@ -265,18 +329,25 @@ class KeyState(msgspec.Struct, frozen=True):
 
 
 class Changed(msgspec.Struct, frozen=True):
-    """What an entry of the log has done to some keys, in order."""
+    """The key events of one log entry.
+
+    :ivar seq: the seq of the log entry.
+    :ivar keys: the state of each key after its change, in the order of the changes.
+    """
 
     seq: Positive
     keys: tuple[KeyState, ...]
 
 
 class AskChanges(msgspec.Struct, frozen=True):
-    """What becomes of the keys that start with ``prefix``; answered by :class:`Changes` as soon as there is something.
+    """Watches the keys with a prefix. The node responds with :class:`Changes` as soon as it has something to report.
 
-    :ivar first: the first entry of the log that is wanted; 0: the first that is known.  None: the next one, which is
-        answered at once.
-    :ivar told: so many changes of that entry were looked at already.
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar prefix: the prefix of the keys to watch.
+    :ivar first: the first seq of interest. 0 means the oldest in the key history. Nil means the next entry, and gets an
+        immediate response.
+    :ivar told: the number of key events of entry ``first`` to skip, because an earlier response covered them.
     """
 
     query: Positive
@@ -287,12 +358,15 @@ class AskChanges(msgspec.Struct, frozen=True):
 
 
 class Changes(msgspec.Struct, frozen=True):
-    """Entries that have changed such keys, or none: it may be told only how far the node has looked.
+    """The response to :class:`AskChanges`. It may have no entries, and only report progress.
 
-    :ivar next: the first entry that was not looked at: ask from there on.
-    :ivar lost: the entries from the one that was wanted to before ``next`` are not known any more.
-    :ivar told: so many changes of the entry ``next`` were looked at, and the keys among them are the last ones here;
-        the others are left, because they are too many.
+    :ivar query: the number of the query that this message responds to.
+    :ivar next: the first seq that has not been fully examined; use it as ``first`` in the next request.
+    :ivar entries: the log entries that changed matching keys.
+    :ivar lost: whether the entries from the requested seq up to, but excluding, ``next`` were compacted from the key
+        history.
+    :ivar told: the number of key events of entry ``next`` that were examined, if that entry is too large for one
+        response. Its matching keys come last in ``entries``.
     """
 
     query: Positive
@@ -303,9 +377,11 @@ class Changes(msgspec.Struct, frozen=True):
 
 
 class KeySpan(msgspec.Struct, frozen=True):
-    """Keys from ``key`` to before ``end``, None: all that follow.
+    """A key range to read.
 
-    :ivar place: as they were after so many changes of the store; None: as they are.
+    :ivar key: the first key of the range.
+    :ivar end: the exclusive end of the range; nil means all keys from ``key`` on.
+    :ivar place: the position in the key history to read at, as a count of key events; nil means the current data.
     """
 
     key: bytes
@@ -314,9 +390,13 @@ class KeySpan(msgspec.Struct, frozen=True):
 
 
 class ReadSpans(msgspec.Struct, frozen=True):
-    """All that is known of some keys, as of a moment after the question; answered by :class:`Spans`.
+    """Requests a linearizable read of key ranges, with metadata. The response is :class:`Spans`.
 
-    :ivar transaction: one that changes nothing; what comes of it is wanted, too.
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar spans: the key ranges to read.
+    :ivar timeout_ms: the time after which the node fails the query.
+    :ivar transaction: an encoded read-only transaction, whose result is also returned.
     """
 
     query: Positive
@@ -327,10 +407,11 @@ class ReadSpans(msgspec.Struct, frozen=True):
 
 
 class SpanRead(msgspec.Struct, frozen=True):
-    """The first keys of a span.
+    """The result of reading one key range.
 
-    :ivar more: there are others.
-    :ivar forgotten: what was there is not known any more.
+    :ivar keys: the first keys of the range.
+    :ivar more: whether the range has more keys.
+    :ivar forgotten: whether the requested position was compacted from the key history.
     """
 
     keys: tuple[KeyState, ...] = ()
@@ -339,10 +420,12 @@ class SpanRead(msgspec.Struct, frozen=True):
 
 
 class Spans(msgspec.Struct, frozen=True):
-    """One for each span that was asked for, or for the first of them: ask again for the others.
+    """The response to :class:`ReadSpans`.
 
-    :ivar applied: the seq of the state that they follow from.
-    :ivar result: of the transaction that was asked for.
+    :ivar query: the number of the query that this message responds to.
+    :ivar applied: the seq at which the keys were read.
+    :ivar spans: one result per requested range, in order. If there are fewer, request the remaining ranges again.
+    :ivar result: the result of the request's ``transaction``, if it had one.
     """
 
     query: Positive
@@ -352,9 +435,13 @@ class Spans(msgspec.Struct, frozen=True):
 
 
 class AskLease(msgspec.Struct, frozen=True):
-    """How long a lease has still to run; answered by :class:`LeaseLeft`, once a master can say.
+    """Requests a lease's remaining time, or renews it. :class:`LeaseLeft` follows once the master has responded.
 
-    :ivar renews: give it its full time anew.
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar lease: the lease ID.
+    :ivar renews: whether to renew the lease for its full TTL.
+    :ivar timeout_ms: the time after which the node fails the query.
     """
 
     query: Positive
@@ -365,7 +452,12 @@ class AskLease(msgspec.Struct, frozen=True):
 
 
 class LeaseLeft(msgspec.Struct, frozen=True):
-    """The full time of a lease and what is left of it; 0: there is no such lease."""
+    """The response to :class:`AskLease`.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar full_s: the lease's TTL; 0 if the lease does not exist.
+    :ivar left_ms: the time until the lease expires.
+    """
 
     query: Positive
     full_s: Count
@@ -373,12 +465,16 @@ class LeaseLeft(msgspec.Struct, frozen=True):
 
 
 class AskWork(msgspec.Struct, frozen=True):
-    """A program serves a resource manager: what has it to do?  Answered by :class:`Work` as soon as there is something.
+    """Polls for an external resource manager's work. The node responds with :class:`Work` as soon as there is any.
 
-    :ivar applied: it has performed the log up to this entry.
-    :ivar life: names what the node knows of it; empty: nothing yet.
-    :ivar heard: it has heard every order up to that number.
-    :ivar state_seq, pieces: so much it has got of the state as of that entry.
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar applied: the last seq that the external manager has applied.
+    :ivar life: the registration ID from the last :class:`Work`; empty in the first request.
+    :ivar heard: the number of the last instruction that the external manager has received; see ``newest`` in
+        :class:`Work`.
+    :ivar state_seq: the seq of the snapshot that the external manager is receiving.
+    :ivar pieces: the number of chunks of that snapshot received so far.
     """
 
     query: Positive
@@ -391,22 +487,31 @@ class AskWork(msgspec.Struct, frozen=True):
 
 
 class TxName(msgspec.Struct, frozen=True):
-    """Names a transaction, as in :class:`txvbcast.interfaces.Tx`."""
+    """The ID of a transaction, as in :class:`txvbcast.interfaces.Tx`.
+
+    :ivar flight: the ID of the transaction's flight.
+    :ivar index: the transaction's index in that flight.
+    """
 
     flight: str
     index: Count
 
 
 class Work(msgspec.Struct, frozen=True):
-    """What a program has to do, in this order: release, take over a state, perform, vote.
+    """Work for an external resource manager, to do in this order: release, restore a snapshot, apply, vote.
 
-    :ivar life: another one than before: this node knows of nothing that the program has prepared.
-    :ivar newest: the number of the last order among these.
-    :ivar given_up: what it has to release.
-    :ivar state_seq: of the state that these are the next ``pieces`` of; 0: it needs none.  ``more``: there are others.
-    :ivar performed: what was performed; up to the entry ``applied`` there is nothing else.
-    :ivar asked: on what it should vote; answered by :class:`CastVotes`.
-    :ivar state_above: it may offer its state: more than so many bytes are kept.  0: none is wanted.
+    :ivar query: the number of the query that this message responds to.
+    :ivar life: the registration ID. If it has changed, the node has no record of transactions that the manager prepared
+        earlier.
+    :ivar applied: the seq up to which ``performed`` is complete.
+    :ivar newest: the number of the last instruction, to vote or to release, in this message.
+    :ivar given_up: the prepared transactions to release.
+    :ivar state_seq: the seq of the snapshot that ``pieces`` belong to; 0 if no snapshot is needed.
+    :ivar pieces: the next chunks of that snapshot.
+    :ivar more: whether more chunks follow.
+    :ivar performed: the committed transactions to apply.
+    :ivar asked: the transactions to vote on with :class:`CastVotes`.
+    :ivar state_above: if not 0, the node retains more than this many bytes, and the manager may offer a snapshot.
     """
 
     query: Positive
@@ -423,7 +528,12 @@ class Work(msgspec.Struct, frozen=True):
 
 
 class ProgramVote(msgspec.Struct, frozen=True):
-    """A program's vote; ``refusal`` is why not, None: it agrees."""
+    """An external resource manager's vote on one transaction.
+
+    :ivar flight: the ID of the transaction's flight.
+    :ivar index: the transaction's index in that flight.
+    :ivar refusal: the reason for rejecting the transaction; nil is a yes vote.
+    """
 
     flight: str
     index: Count
@@ -431,7 +541,13 @@ class ProgramVote(msgspec.Struct, frozen=True):
 
 
 class CastVotes(msgspec.Struct, frozen=True):
-    """The votes of a program that serves a resource manager; answered by :class:`VotesCast`."""
+    """Sends the votes of an external resource manager. The response is :class:`VotesCast`.
+
+    :ivar query: the number that the client gives this query.
+    :ivar rm: the name of the resource manager.
+    :ivar life: the registration ID from :class:`Work`.
+    :ivar votes: the votes.
+    """
 
     query: Positive
     rm: str
@@ -440,20 +556,34 @@ class CastVotes(msgspec.Struct, frozen=True):
 
 
 class VotesCast(msgspec.Struct, frozen=True):
-    """They were heard."""
+    """Acknowledges :class:`CastVotes`.
+
+    :ivar query: the number of the query that this message responds to.
+    """
 
     query: Positive
 
 
 class AskOutcome(msgspec.Struct, frozen=True):
-    """What became of the transaction of that request id, as far as this node has applied the log."""
+    """Requests a transaction's outcome from the log that this node has applied. The response is :class:`Outcome`.
+
+    :ivar query: the number that the client gives this query.
+    :ivar request_id: the request ID of the transaction.
+    """
 
     query: Positive
     request_id: str
 
 
 class Outcome(msgspec.Struct, frozen=True):
-    """The answer; ``seq`` 0: this node knows of no committed one, which is not a No."""
+    """The response to :class:`AskOutcome`.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar seq: the seq of the transaction's log entry. 0 means that this node has no record of a commit, which does not
+        prove that there was none.
+    :ivar index: the transaction's index in that entry.
+    :ivar result: the transaction's result.
+    """
 
     query: Positive
     seq: Count
@@ -462,25 +592,33 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class AskStatus(msgspec.Struct, frozen=True):
-    """The document behind ``GET /v1/status``; answered by :class:`Status`."""
+    """Requests the node's status, as ``GET /v1/status`` does. The response is :class:`Status`.
+
+    :ivar query: the number that the client gives this query.
+    """
 
     query: Positive
 
 
 class Status(msgspec.Struct, frozen=True):
-    """JSON."""
+    """The response to :class:`AskStatus`.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar document: the node's status, as JSON.
+    """
 
     query: Positive
     document: bytes
 
 
 class Place(msgspec.Struct, frozen=True):
-    """How far a follower has come: by the log, which all nodes have in common, and by the count of one node.
+    """A subscriber's cursor in the event stream: a position in the log, and one in a single node's event IDs.
 
-    :ivar life: names the life of the node that counts; its events up to ``event`` were told.
-    :ivar seq: the first entry of the log of which nothing was told yet; 0: nobody has said anything of the log.
-    :ivar epoch: the first one whose master was not told yet.
-    :ivar inactive: the members that were told to be inactive, which may be before the log says so.
+    :ivar life: an ID of the node incarnation that numbered the events.
+    :ivar event: the ID of the last event received from that incarnation.
+    :ivar seq: the first seq for which no event has been received; 0 if the log position is unknown.
+    :ivar epoch: the first epoch whose master has not been reported.
+    :ivar inactive: the members that were last reported as inactive, which can happen before the log records it.
     """
 
     life: str = ""
@@ -491,12 +629,13 @@ class Place(msgspec.Struct, frozen=True):
 
 
 class Follow(msgspec.Struct, frozen=True):
-    """The node's events from now on, or from the first one behind ``after`` that is still kept.
+    """Subscribes to the node's events. Each one arrives as an :class:`Event`.
 
-    The ids are the node's own, and begin anew when it is started.
-
-    :ivar place: answer with :class:`Following`.  If its ``seq`` is not 0, it counts instead of ``after``: go on
-        from there, whichever node has told the events so far.
+    :ivar query: the number that the client gives this query.
+    :ivar after: resume with the first retained event after this ID; nil means only new events. Event IDs are local to a
+        node, and start again when it restarts.
+    :ivar place: a cursor. If present, the node first responds with :class:`Following`. If the cursor's ``seq`` is not
+        0, it overrides ``after``, and may come from any node.
     """
 
     query: Positive
@@ -505,20 +644,32 @@ class Follow(msgspec.Struct, frozen=True):
 
 
 class Following(msgspec.Struct, frozen=True):
-    """Events for that query come behind this place; first those of the log that were not told yet."""
+    """Confirms a subscription with a cursor. Events from the log that the subscriber has missed are sent first.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar place: the cursor after which the events begin.
+    """
 
     query: Positive
     place: Place
 
 
 class Unfollow(msgspec.Struct, frozen=True):
-    """No more events for that query, which may also be one for changes."""
+    """Cancels an event subscription, or an outstanding :class:`AskChanges`.
+
+    :ivar query: the number of the query to cancel.
+    """
 
     query: Positive
 
 
 class Event(msgspec.Struct, frozen=True):
-    """An event of the node, as JSON; ``missed``: how many right before it are not kept any more."""
+    """One event of a subscription.
+
+    :ivar query: the number of the :class:`Follow` query.
+    :ivar document: the event, as JSON.
+    :ivar missed: the number of events immediately before this one that are no longer retained.
+    """
 
     query: Positive
     document: bytes
@@ -526,7 +677,12 @@ class Event(msgspec.Struct, frozen=True):
 
 
 class QueryFailed(msgspec.Struct, frozen=True):
-    """A query that is not answered, and why."""
+    """Reports that a query failed.
+
+    :ivar query: the number of the query that this message responds to.
+    :ivar kind: the kind of failure.
+    :ivar reason: a human-readable explanation.
+    """
 
     query: Positive
     kind: FailureKind
@@ -541,7 +697,7 @@ ToClient = Union[
 ]  # fmt: skip
 ClientMessage = Union[ToNode, ToClient]
 
-#: The type number of every message of this family; never used again for another one, and none is a peer's.
+#: The type numbers of client messages. They are never reused, and do not overlap with those of peer messages.
 CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     128: ClientHello, 129: Welcome, 130: Refused, 131: Leaving, 132: Ping, 133: Pong,
     140: Submit, 141: Committed, 142: Failed,
@@ -550,5 +706,5 @@ CLIENT_OPCODES: Final[dict[int, type[ClientMessage]]] = {
     163: AskChanges, 164: Changes, 165: ReadSpans, 166: Spans, 167: AskLease, 168: LeaseLeft,
     169: AskWork, 170: Work, 171: CastVotes, 172: VotesCast,
 }  # fmt: skip
-#: What nodes understand that do not say it.
+#: The highest type number that is supported by nodes that do not report one in their Welcome.
 FIRST_NEWEST: Final = 162

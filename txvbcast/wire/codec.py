@@ -1,6 +1,6 @@
-"""Bytes to frames and back, for links; and log entries as the store keeps them.
+"""Encode and decode the frames of TCP connections, and the stored form of log entries.
 
-A frame is a header of 12 bytes and a body; ``docs/reference/wire-protocol.md`` has them byte by byte.
+A frame is a 12-byte header and a body. See ``docs/reference/wire-protocol.md`` for the layout.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from txvbcast.wire.messages import Entry, Message
 
 __all__ = (
     "CLIENTS", "ENTRY_VERSION", "HEADER_BYTES", "PEERS", "CorruptEntry", "Family", "FrameDecoder",
-    "decode_entry", "encode_entry", "encode_frame", "is_whole_entry",
+    "decode_entry", "encode_entry", "encode_frame", "is_intact_entry",
 )  # fmt: skip
 
 _LENGTH = struct.Struct("!I")
 _CHECKED = struct.Struct("!IBBH")  # the part of the header that the checksum covers: length, version, type, flags
 _CHECKSUM = struct.Struct("!I")
-_HEADER = struct.Struct("!IBBHI")  # both
+_HEADER = struct.Struct("!IBBHI")  # the checked part and the checksum
 HEADER_BYTES: Final = _HEADER.size
 
 ENTRY_VERSION: Final = 1
@@ -36,35 +36,35 @@ _entry_decoder = msgspec.msgpack.Decoder(Entry)
 
 
 class CorruptEntry(CorruptStore):
-    """The bytes of a stored log entry are not those that were written."""
+    """A stored log entry is corrupt, or cannot be decoded."""
 
 
 def encode_frame(message: Message | ClientMessage, frame_bytes_max: int = FRAME_BYTES_MAX) -> bytes:
-    """The frame that carries ``message``.
+    """Encode ``message`` as a frame.
 
-    :param message: of any family; its class tells the type number.
-    :param frame_bytes_max: the longest body that the other side reads.
-    :raises LocalProtocolError: it is not a message, or its body is too long.
+    :param message: a peer or client message; its class determines the type number.
+    :param frame_bytes_max: the maximum body size that the receiver accepts.
+    :raises LocalProtocolError: the object is not a message, or its body is too large.
     """
     number = bodies.type_number(message)
     body = bodies.encode(message)
     if len(body) > frame_bytes_max:
         raise LocalProtocolError(
-            f"a {type(message).__name__} of {len(body)} bytes does not fit a frame of at most {frame_bytes_max}"
+            f"a {type(message).__name__} of {len(body)} bytes exceeds the frame limit of {frame_bytes_max}"
         )
     checked = _CHECKED.pack(len(body), VERSION, number, 0)
     return checked + _CHECKSUM.pack(crc32(body, crc32(checked))) + body
 
 
 class FrameDecoder(Generic[M]):
-    """Finds the messages in what arrives over one connection, in pieces of any size.
+    """An incremental decoder for the frames of one connection, which may arrive in chunks of any size.
 
-    The length of a frame is checked as soon as its four bytes are there, version, type
-    and flags with the rest of the header: nothing of a body that will be refused is waited for.  The
-    cost is linear in the bytes fed, however they are cut.
+    A frame's length is checked as soon as its four bytes arrive, and its version, type and flags as soon as the header
+    is complete, so the decoder never waits for a body that it will reject. The cost is linear in the number of bytes,
+    however they are split.
 
-    :ivar frame_bytes_max: the longest body that is read; may be changed between two calls.
-    :param family: the messages that may come; by default those of the nodes to each other.
+    :ivar frame_bytes_max: the maximum body size. It may be changed between calls.
+    :param family: the messages to accept; by default, peer messages.
     """
 
     @overload
@@ -77,19 +77,20 @@ class FrameDecoder(Generic[M]):
         self.frame_bytes_max = frame_bytes_max
         self._family: Family[M] = family
         self._buffer = bytearray()
-        self._start = 0  # of the frame that comes next; what lies before it is done with
+        self._start = 0  # the offset of the next frame; earlier bytes are consumed
         self._failure: str | None = None
 
     @property
     def buffered_bytes(self) -> int:
-        """How much has been fed and not come out as a message yet; 0 between two frames."""
+        """The number of bytes that were fed but not yet returned as a message; 0 between frames."""
         return len(self._buffer) - self._start
 
     @property
     def begun_bytes(self) -> int:
-        """How long the frame is of which only a part is there, once all before it were asked for; 0: there is none.
+        """The total size of the partially received frame, or 0 if there is none.
 
-        Its header's length until that is there.
+        This is only valid once all complete frames were consumed. Until the length field has arrived, it is the size of
+        a header.
         """
         left = self.buffered_bytes
         if left < _LENGTH.size:
@@ -97,13 +98,13 @@ class FrameDecoder(Generic[M]):
         return HEADER_BYTES + int(_LENGTH.unpack_from(self._buffer, self._start)[0])
 
     def feed(self, data: bytes) -> Iterator[M]:
-        """Take in ``data``; iterate to get the messages that are now complete.
+        """Buffer ``data``, and return an iterator over the messages that are now complete.
 
-        Each message is decoded when it is asked for, so those before a malformed frame
-        come out first, and what is not asked for now comes with the next call.
+        Messages are decoded lazily, so those before a malformed frame are returned first. Messages that are not
+        consumed are returned by the next call.
 
-        :raises RemoteProtocolError: from the iterator at the malformed frame; from here
-            at every call after it, because nothing that follows can be trusted.
+        :raises RemoteProtocolError: from the iterator when it reaches a malformed frame, and from every later call of
+            this method, because the rest of the stream cannot be trusted.
         """
         if self._failure is not None:
             raise RemoteProtocolError(self._failure)
@@ -113,7 +114,7 @@ class FrameDecoder(Generic[M]):
         return self._messages()
 
     def take_rest(self) -> bytes:
-        """What has been fed and not come out as a message; it is not the decoder's any more."""
+        """Remove and return the buffered bytes that have not been decoded."""
         rest = bytes(self._buffer[self._start :])
         self._buffer.clear()
         self._start = 0
@@ -139,40 +140,40 @@ class FrameDecoder(Generic[M]):
         length, version, number, flags, checksum = _HEADER.unpack_from(buffer, start)
         self._check_length(length)
         if version != VERSION or flags != 0 or number not in self._family.classes:
-            self._refuse_header(version, number, flags)
+            self._reject_header(version, number, flags)
         end = body_start + length
         if len(buffer) < end:
             return None
         body = buffer[body_start:end]
         if checksum != crc32(body, crc32(buffer[start : start + _CHECKED.size])):
-            raise RemoteProtocolError(f"a frame of type {number} was damaged on its way: its CRC-32 does not match")
+            raise RemoteProtocolError(f"a frame of type {number} is corrupt: its CRC-32 does not match")
         self._start = end
         return bodies.decode_message(self._family, number, body)
 
     def _check_length(self, length: int) -> None:
         if not 1 <= length <= self.frame_bytes_max:
             raise RemoteProtocolError(
-                f"a frame has a body of {length} bytes where 1 to {self.frame_bytes_max} are allowed"
+                f"invalid frame: its body is {length} bytes, but must be 1 to {self.frame_bytes_max}"
             )
 
-    def _refuse_header(self, version: int, number: int, flags: int) -> None:
+    def _reject_header(self, version: int, number: int, flags: int) -> None:
         if version != VERSION:
-            raise RemoteProtocolError(f"a frame has wire version {version}, this program reads version {VERSION}")
+            raise RemoteProtocolError(f"a frame has wire version {version}, but only version {VERSION} is supported")
         bodies.check_number(number, self._family)
-        raise RemoteProtocolError(f"a frame of type {number} has flags {flags:#06x} where none are known")
+        raise RemoteProtocolError(f"a frame of type {number} has unknown flags {flags:#06x}")
 
 
 def encode_entry(entry: Entry) -> bytes:
-    """The bytes by which the store keeps ``entry``: version, CRC-32, body.
+    """Encode ``entry`` for storage: a version byte, a CRC-32 and the body.
 
-    :raises LocalProtocolError: a field holds what MessagePack cannot carry.
+    :raises LocalProtocolError: a field has a value that MessagePack cannot represent.
     """
     body = bodies.encode(entry)
     return _ENTRY_HEADER.pack(ENTRY_VERSION, _entry_checksum(ENTRY_VERSION, body)) + body
 
 
-def is_whole_entry(data: bytes) -> bool:
-    """Whether these are the very bytes that :func:`encode_entry` made."""
+def is_intact_entry(data: bytes) -> bool:
+    """Return whether ``data`` is an intact result of :func:`encode_entry`, according to its checksum."""
     if len(data) < _ENTRY_HEADER.size:
         return False
     version, checksum = _ENTRY_HEADER.unpack_from(data)
@@ -180,22 +181,22 @@ def is_whole_entry(data: bytes) -> bool:
 
 
 def decode_entry(data: bytes) -> Entry:
-    """The entry in what :func:`encode_entry` made.
+    """Decode an entry that :func:`encode_entry` has encoded.
 
-    :raises CorruptEntry: the bytes were damaged, or written by another version.
+    :raises CorruptEntry: the bytes are corrupt, or have an unsupported version.
     """
     if len(data) < _ENTRY_HEADER.size:
-        raise CorruptEntry(f"a stored entry was cut off: {len(data)} bytes are left of it")
+        raise CorruptEntry(f"a stored entry is truncated to {len(data)} bytes")
     version, checksum = _ENTRY_HEADER.unpack_from(data)
     body = data[_ENTRY_HEADER.size :]
     if checksum != _entry_checksum(version, body):
-        raise CorruptEntry("a stored entry was damaged: its CRC-32 does not match")
+        raise CorruptEntry("a stored entry is corrupt: its CRC-32 does not match")
     if version != ENTRY_VERSION:
-        raise CorruptEntry(f"a stored entry has version {version}, this program reads version {ENTRY_VERSION}")
+        raise CorruptEntry(f"a stored entry has version {version}, but only version {ENTRY_VERSION} is supported")
     try:
         return bodies.decode(_entry_decoder, body, "log entry")
     except RemoteProtocolError as error:
-        raise CorruptEntry(f"a stored entry cannot be read: {error}") from error
+        raise CorruptEntry(f"a stored entry cannot be decoded: {error}") from error
 
 
 def _entry_checksum(version: int, body: bytes) -> int:

@@ -1,7 +1,7 @@
-"""Bytes to datagrams and back: heartbeats, and announcements that cannot wait for a link.
+"""Encode and decode datagrams, which carry heartbeats and absence announcements that cannot wait for a link.
 
-A datagram carries one message and says who sent it, in which cluster.  It may be lost,
-repeated, late, or come from a stranger: what cannot be read is dropped, and hurts nobody.
+A datagram holds one message, and identifies its sender and cluster. It may be lost, duplicated, delayed or sent by an
+unknown host, so receivers simply drop any that they cannot decode.
 """
 
 from __future__ import annotations
@@ -30,10 +30,10 @@ _types = frozenset(number for number, cls in OPCODES.items() if cls in DATAGRAM_
 
 
 def encode_datagram(sender: int, cluster_id: str, message: Message) -> bytes:
-    """The datagram by which node ``sender`` of the cluster tells ``message``.
+    """Encode ``message`` as a datagram from node ``sender`` of the given cluster.
 
-    :raises LocalProtocolError: the message may not travel so, is too long for a datagram,
-        or ``sender`` is not a node id.
+    :raises LocalProtocolError: the message type is not allowed in datagrams, the message is too large, or ``sender`` is
+        not a valid node ID.
     """
     name = type(message).__name__
     number = bodies.type_number(message)
@@ -45,37 +45,37 @@ def encode_datagram(sender: int, cluster_id: str, message: Message) -> bytes:
     rest = _cluster_mark(cluster_id) + bodies.encode(message)
     size = _CLUSTER_START + len(rest)
     if size > DATAGRAM_BYTES_MAX:
-        raise LocalProtocolError(f"a {name} of {size} bytes does not fit a datagram of at most {DATAGRAM_BYTES_MAX}")
+        raise LocalProtocolError(f"a {name} of {size} bytes exceeds the datagram limit of {DATAGRAM_BYTES_MAX}")
     return lead + _CHECKSUM.pack(crc32(rest, crc32(lead))) + rest
 
 
 def decode_datagram(data: bytes, cluster_id: str) -> tuple[int, Message]:
-    """Who sent the datagram, and its message.
+    """Decode a datagram, and return the sender's node ID and the message.
 
-    :raises RemoteProtocolError: it is malformed, damaged, or of another cluster.
+    :raises RemoteProtocolError: the datagram is malformed, corrupt, or from another cluster.
     """
     _check_size(len(data))
     magic, version, number, sender = _LEAD.unpack_from(data)
     if magic != MAGIC:
-        raise RemoteProtocolError("a datagram is not of this protocol: it does not begin with VB")
+        raise RemoteProtocolError("a datagram belongs to another protocol: it does not begin with VB")
     if version != VERSION:
-        raise RemoteProtocolError(f"a datagram has wire version {version}, this program reads version {VERSION}")
+        raise RemoteProtocolError(f"a datagram has wire version {version}, but only version {VERSION} is supported")
     (checksum,) = _CHECKSUM.unpack_from(data, _LEAD.size)
     if checksum != crc32(data[_CLUSTER_START:], crc32(data[: _LEAD.size])):
-        raise RemoteProtocolError("a datagram was damaged on its way: its CRC-32 does not match")
+        raise RemoteProtocolError("a datagram is corrupt: its CRC-32 does not match")
     if data[_CLUSTER_START:HEADER_BYTES] != _cluster_mark(cluster_id):
-        raise RemoteProtocolError(f"a datagram of node {sender} belongs to another cluster")
+        raise RemoteProtocolError(f"a datagram from node {sender} belongs to another cluster")
     if number not in _types:
-        raise RemoteProtocolError(f"a datagram of node {sender} has type {number}, which may not travel so")
+        raise RemoteProtocolError(f"a datagram from node {sender} has type {number}, which is not allowed in datagrams")
     if sender < 1:
-        raise RemoteProtocolError(f"a datagram names node {sender} as its sender")
+        raise RemoteProtocolError(f"a datagram has the invalid sender ID {sender}")
     return sender, bodies.decode_message(bodies.PEERS, number, data[HEADER_BYTES:])
 
 
 def _check_size(size: int) -> None:
     if not HEADER_BYTES < size <= DATAGRAM_BYTES_MAX:
         raise RemoteProtocolError(
-            f"a datagram has {size} bytes where {HEADER_BYTES + 1} to {DATAGRAM_BYTES_MAX} are allowed"
+            f"invalid datagram: it is {size} bytes, but must be {HEADER_BYTES + 1} to {DATAGRAM_BYTES_MAX}"
         )
 
 

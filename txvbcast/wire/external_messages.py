@@ -1,4 +1,4 @@
-"""What programs that serve a resource manager get, and how they give their state: through the log, as transactions."""
+"""The transactions that external resource managers receive, and those with which they upload snapshots to the log."""
 
 from __future__ import annotations
 
@@ -8,17 +8,21 @@ import msgspec
 
 from txvbcast.wire.messages import Count, Mode, Positive
 
-#: A piece of a state, which has to fit into a transaction of any cluster.
+#: The size of a snapshot chunk, which must fit into one transaction in any cluster.
 CHUNK_BYTES: Final = 256 << 10
-#: A state may have so many bytes: every node keeps it in memory.
+#: The maximum size of an external manager's snapshot, which every node keeps in memory.
 STATE_BYTES_MAX: Final = 256 << 20
 
 
 class ExternalTx(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transaction that a program votes on, or performs.
+    """A transaction that an external resource manager votes on or applies.
 
-    :ivar flight, index: name it, as in :class:`txvbcast.interfaces.Tx`.
-    :ivar seq: its entry of the log; 0 while it is only voted on.
+    :ivar flight: the ID of the transaction's flight.
+    :ivar index: the transaction's index in that flight.
+    :ivar mode: the commit mode.
+    :ivar payload: the transaction's payload.
+    :ivar request_id: the transaction's request ID, if it has one.
+    :ivar seq: the seq of the transaction's log entry; 0 while it is being voted on.
     """
 
     flight: str
@@ -30,10 +34,10 @@ class ExternalTx(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """A program would like to give its state; the result is not empty if it may.
+    """An external manager's offer to upload a snapshot. A non-empty result accepts the offer.
 
-    :ivar giver: names this one attempt.
-    :ivar keep_bytes: a state is wanted if more than that is kept.
+    :ivar giver: a unique ID of this upload.
+    :ivar keep_bytes: the offer is accepted only if the nodes retain more than this many bytes.
     """
 
     giver: str
@@ -41,10 +45,11 @@ class Offer(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A part of a state; the result is empty if nobody wants it any more.
+    """One chunk of a snapshot upload. An empty result means that the upload is no longer wanted.
 
-    :ivar place: from 0 on, without a gap.
-    :ivar seq: the state stands for the log up to this entry.
+    :ivar giver: the ID of the upload.
+    :ivar place: the chunk's number, counting consecutively from 0.
+    :ivar seq: the last seq that the snapshot covers.
     """
 
     giver: str
@@ -61,17 +66,17 @@ _decoder: msgspec.msgpack.Decoder[StateMessage] = msgspec.msgpack.Decoder(StateM
 
 
 def state_manager(rm: str) -> str:
-    """The name of the resource manager that takes the states of ``rm``."""
+    """Return the name of the resource manager that receives the snapshot uploads of ``rm``."""
     return f"{rm} (state)"
 
 
 def encode_state_message(message: StateMessage) -> bytes:
-    """As the payload of a transaction."""
+    """Encode a snapshot offer or chunk as a transaction payload."""
     return _encoder.encode(message)
 
 
 def decode_state_message(payload: bytes) -> StateMessage | None:
-    """None: it is something else."""
+    """Decode a snapshot offer or chunk. Return None if ``payload`` is neither."""
     try:
         return _decoder.decode(payload)
     except msgspec.MsgspecError:

@@ -1,6 +1,6 @@
-"""What two nodes compare before they believe each other: the first message of a link.
+"""Validate the Hello messages that two nodes exchange at the start of a link.
 
-Both sides call :func:`check_hello`; each that finds a reason tells it and closes.
+Both sides call :func:`check_hello`. A side that finds a problem sends the reason and closes the connection.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _QUOTED_CHARS_MAX: Final = 80
 
 
 def members_digest(lines: tuple[MemberLine, ...]) -> str:
-    """SHA-256 of a member list, 64 lower-case hex digits; the order of the lines does not count."""
+    """Return the SHA-256 of a member list as 64 lower-case hex digits. The order of the members is irrelevant."""
     rows = [_order(line) for line in _sorted(lines)]
     return hashlib.sha256(msgspec.msgpack.encode(rows)).hexdigest()
 
@@ -25,9 +25,10 @@ def members_digest(lines: tuple[MemberLine, ...]) -> str:
 def difference(
     ours: tuple[MemberLine, ...], theirs: tuple[MemberLine, ...], here: str = "here", there: str = "there"
 ) -> str | None:
-    """The first entry, by node id, in which two member lists differ; None when they say the same.
+    """Describe the first difference between two member lists, in node ID order. Return None if they are equal.
 
-    :param here: names in the text the side that ``ours`` is from, as ``there`` does for ``theirs``.
+    :param here: the phrase for the origin of ``ours`` in the description.
+    :param there: the phrase for the origin of ``theirs``.
     """
     for one, other in zip_longest(_sorted(ours), _sorted(theirs)):
         if one == other:
@@ -35,20 +36,20 @@ def difference(
         if one is not None and other is not None and one.id == other.id:
             return _changed(one, other, here, there)
         first = min((line for line in (one, other) if line is not None), key=_order)
-        return _lone(first, here, there) if first is one else _lone(first, there, here)
+        return _missing(first, here, there) if first is one else _missing(first, there, here)
     return None
 
 
 def check_hello(ours: Hello, theirs: Hello) -> str | None:
-    """Why the link must be refused, as a sentence that both sides' operators understand; None: it need not."""
+    """Return a human-readable reason for rejecting the link, or None if the two Hello messages are compatible."""
     if theirs.version_max < ours.version_min or ours.version_max < theirs.version_min:
         return (
-            f"no common protocol version: node {ours.node_id} speaks {ours.version_min} to {ours.version_max}, "
-            f"node {theirs.node_id} speaks {theirs.version_min} to {theirs.version_max}"
+            f"no common protocol version: node {ours.node_id} supports {ours.version_min} to {ours.version_max}, "
+            f"node {theirs.node_id} supports {theirs.version_min} to {theirs.version_max}"
         )
     reason = _check_cluster(ours, theirs) or _check_sender(ours, theirs)
     if reason or ours.names_members or theirs.names_members:
-        return reason  # a log says who the members are: what somebody is configured with, or knows so far, may be old
+        return reason  # the log defines the members, so either side's list may be outdated
     return _check_members(ours, theirs)
 
 
@@ -67,9 +68,9 @@ def _check_cluster(ours: Hello, theirs: Hello) -> str | None:
 
 def _check_sender(ours: Hello, theirs: Hello) -> str | None:
     if theirs.node_id == ours.node_id:
-        return f"both sides say that they are node {ours.node_id}: give each node its own id"
+        return f"both sides claim to be node {ours.node_id}: give each node its own id"
     if theirs.members_digest != members_digest(theirs.members):
-        return f"the member list of node {theirs.node_id} does not have the digest that came with it"
+        return f"the member list of node {theirs.node_id} does not match its digest"
     return None
 
 
@@ -86,7 +87,7 @@ def _changed(one: MemberLine, other: MemberLine, here: str, there: str) -> str:
     return f"member {one.id} has the peer address {_quoted(one.peer)} {here} but {_quoted(other.peer)} {there}"
 
 
-def _lone(line: MemberLine, where: str, not_where: str) -> str:
+def _missing(line: MemberLine, where: str, not_where: str) -> str:
     return f"member {line.id} ({_quoted(line.name)}, {_quoted(line.peer)}) is listed {where} but not {not_where}"
 
 
@@ -99,5 +100,5 @@ def _order(line: MemberLine) -> tuple[int, str, str]:
 
 
 def _quoted(text: str) -> str:
-    """As a literal, so that no control character of a peer's reaches a log, and cut to a bound."""
+    """Truncate and quote a peer's string, so that its control characters cannot reach a log."""
     return repr(text if len(text) <= _QUOTED_CHARS_MAX else f"{text[:_QUOTED_CHARS_MAX]}...")

@@ -1,7 +1,8 @@
-"""Keys are bytes, and the store keeps them as text: most are, and text is what its states have always held.
+"""Map keys, which are bytes, to the strings (**names**) under which the key-value store keeps them.
 
-A key that is no text, or begins with the character that marks those, is kept behind that character, each byte as one
-character.  So both kinds have the order of their bytes, each among its own.
+Most keys are UTF-8, and snapshots have always stored keys as strings, so such a key is its own name. Any other key, and
+any key that begins with :data:`MARK`, is stored as MARK followed by one character per byte. Within each of the two
+kinds, names sort in the byte order of their keys.
 """
 
 from __future__ import annotations
@@ -9,14 +10,14 @@ from __future__ import annotations
 import sys
 from typing import Final
 
-#: Before a key that is kept byte by byte.
+#: The prefix of a name that holds its key byte by byte.
 MARK: Final = "\0"
-#: The first name that is the key itself.
+#: The smallest name that is equal to its key.
 FIRST_TEXT: Final = "\1"
 
 
 def name_of(key: bytes) -> str:
-    """By which the store keeps ``key``."""
+    """Return the name under which the store keeps ``key``."""
     try:
         text = key.decode()
     except UnicodeDecodeError:
@@ -25,17 +26,17 @@ def name_of(key: bytes) -> str:
 
 
 def name_of_text(text: str) -> str:
-    """By which it keeps a key that is ``text``."""
+    """Return the name under which the store keeps the UTF-8 key ``text``."""
     return text if text >= FIRST_TEXT else MARK + text.encode().decode("latin-1")
 
 
 def key_of(name: str) -> bytes:
-    """What :func:`name_of` was given."""
+    """Return the key for ``name``; the inverse of :func:`name_of`."""
     return name[1:].encode("latin-1") if name.startswith(MARK) else name.encode()
 
 
 def text_of(name: str) -> str | None:
-    """The key as text, None if it is none."""
+    """Return the key for ``name`` as a string, or None if the key is not valid UTF-8."""
     if not name.startswith(MARK):
         return name
     try:
@@ -45,7 +46,7 @@ def text_of(name: str) -> str | None:
 
 
 def first_text(key: bytes) -> str | None:
-    """The first text, in the order of texts, whose bytes do not come before ``key``; None: there is none."""
+    """Return the smallest string whose UTF-8 encoding is not less than ``key``, or None if there is none."""
     try:
         return key.decode()
     except UnicodeDecodeError as error:
@@ -61,17 +62,17 @@ def first_text(key: bytes) -> str | None:
 
 
 def range_of(key: bytes) -> tuple[bytes, bytes]:
-    """That of a single key."""
+    """Return the start and the exclusive end of the range that contains only ``key``."""
     return key, key + b"\0"
 
 
 def range_of_prefix(prefix: bytes) -> tuple[bytes, bytes | None]:
-    """The first key that can start with ``prefix``, and the first behind all that do; None: there is none."""
+    """Return the start and the exclusive end of the range of keys with ``prefix``. An end of None is unbounded."""
     stem = prefix.rstrip(b"\xff")
     return prefix or b"\0", stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
 def behind(prefix: str) -> str | None:
-    """The first text that comes after all that start with ``prefix``; None: there is none."""
+    """Return the smallest string that sorts after all strings with ``prefix``, or None if there is none."""
     stem = prefix.rstrip(chr(sys.maxunicode))
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

@@ -1,6 +1,6 @@
-"""What the built-in key-value store is asked to do, and what it answers, as bytes.
+"""Encode and decode the single-key payloads and results of the built-in key-value store.
 
-Clients write these payloads and read these results; :mod:`txvbcast.kv.manager` performs them.
+Clients create these payloads and read these results; :mod:`txvbcast.kv.manager` applies them.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from txvbcast.wire import arguments
 from txvbcast.wire.kv_operations import Command
 from txvbcast.wire.messages import U64_MAX
 
-#: Characters of a key; 0 is too few.
+#: The maximum length of a key, in characters. A key must not be empty.
 KEY_CHARS_MAX = 512
 
 _Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_CHARS_MAX)]
@@ -24,7 +24,9 @@ _Version = Annotated[int, msgspec.Meta(ge=0)]
 
 
 class Put(msgspec.Struct, frozen=True, array_like=True, tag="put", forbid_unknown_fields=True, gc=False):
-    """Sets ``key``; with ``if_version`` only if the key has that version, 0 for "is not there"."""
+    """Sets ``key``. If ``if_version`` is given, the key must have that version, where 0 means that it must not
+    exist.
+    """
 
     key: _Key
     value: bytes
@@ -32,7 +34,7 @@ class Put(msgspec.Struct, frozen=True, array_like=True, tag="put", forbid_unknow
 
 
 class Delete(msgspec.Struct, frozen=True, array_like=True, tag="delete", forbid_unknown_fields=True, gc=False):
-    """Removes ``key``."""
+    """Deletes ``key``. If ``if_version`` is given, the key must have that version."""
 
     key: _Key
     if_version: _Version | None
@@ -50,12 +52,12 @@ _snapshots = msgspec.msgpack.Decoder(tuple[tuple[_Key, bytes, _Version], ...])
 
 @attrs.frozen
 class KvResult:
-    """What came of a transaction on a key.
+    """The result of a put or a delete.
 
-    :ivar ok: it did what it was asked to; False when ``if_version`` did not match.
-    :ivar version: the key's version afterwards, 0 when it is not there.
-    :ivar found_version: the key's version before, 0 when it was not there.
-    :ivar reason: why not ``ok``, else empty.
+    :ivar ok: whether the operation succeeded; False if ``if_version`` did not match.
+    :ivar version: the key's version after the operation; 0 if it does not exist.
+    :ivar found_version: the key's version before the operation; 0 if it did not exist.
+    :ivar reason: why the operation failed; empty if ``ok``.
     """
 
     ok: bool
@@ -65,7 +67,10 @@ class KvResult:
 
 
 def mismatch(key: str, wanted: int | None, version: int) -> str:
-    """Why ``if_version`` forbids to write a key of ``version``; empty when it does not."""
+    """Return why ``version`` fails the condition ``wanted``, or an empty string if it passes.
+
+    The text becomes part of a transaction's result, which is replicated state, so it must never change.
+    """
     if wanted is None or wanted == version:
         return ""
     found = f"has version {version}" if version else "is not there"
@@ -74,14 +79,14 @@ def mismatch(key: str, wanted: int | None, version: int) -> str:
 
 
 def checked_key(key: str) -> str:
-    """``key``, which can be one.
+    """Validate ``key``, and return it.
 
-    :raises TypeError: it is not a str.
-    :raises ValueError: it is too short or too long, or no Unicode text.
+    :raises TypeError: the key is not a str.
+    :raises ValueError: the key is empty, too long, or cannot be encoded as UTF-8.
     """
     key = arguments.text("key", key)
     if not 1 <= len(key) <= KEY_CHARS_MAX:
-        raise ValueError(f"a key has 1 to {KEY_CHARS_MAX} characters, this one has {len(key)}")
+        raise ValueError(f"key must be 1 to {KEY_CHARS_MAX} characters, got {len(key)}")
     return key
 
 
@@ -90,32 +95,36 @@ def _checked_version(if_version: int | None) -> int | None:
         return None
     version = arguments.whole_number("if_version", if_version)
     if not 0 <= version <= U64_MAX:
-        raise ValueError(f"if_version is 0 (there must be no such key) or a version, got {version}")
+        raise ValueError(f"if_version must be a version, or 0 if the key must not exist, got {version}")
     return version
 
 
 def put_payload(key: str, value: bytes | str, if_version: int | None = None) -> bytes:
-    """The payload that sets ``key``; with ``if_version`` only if the key has that version, 0 for "is not there".
+    """Return the payload of a transaction that sets ``key``.
 
-    :param value: text is kept as UTF-8.
-    :raises TypeError: an argument has another type.
-    :raises ValueError: the key or the version cannot be one, or the value is text that UTF-8 cannot hold.
+    :param value: the new value. A str is stored as UTF-8.
+    :param if_version: if given, set the key only if it has this version; 0 means only if it does not exist.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: the key or the version is invalid, or the value cannot be encoded as UTF-8.
     """
     kept = arguments.text("value", value).encode() if isinstance(value, str) else arguments.data("value", value)
     return _encoder.encode(Put(checked_key(key), kept, _checked_version(if_version)))
 
 
 def delete_payload(key: str, if_version: int | None = None) -> bytes:
-    """The payload that removes ``key``; deleting what is not there is no failure (``found_version`` is 0).
+    """Return the payload of a transaction that deletes ``key``.
 
-    :raises TypeError: an argument has another type.
-    :raises ValueError: the key or the version cannot be one.
+    Deleting a missing key succeeds, with a ``found_version`` of 0.
+
+    :param if_version: if given, delete the key only if it has this version.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: the key or the version is invalid.
     """
     return _encoder.encode(Delete(checked_key(key), _checked_version(if_version)))
 
 
 def decode_operation(payload: bytes) -> Operation | Command | None:
-    """The operation in ``payload``, or None: it came over the network and may be anything."""
+    """Decode an untrusted payload. Return None if it is not a valid operation or command."""
     try:
         return _operations.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -123,7 +132,7 @@ def decode_operation(payload: bytes) -> Operation | Command | None:
 
 
 def decode_operations(payloads: Sequence[bytes]) -> Sequence[Operation | Command | None]:
-    """As :func:`decode_operation`, of each of ``payloads``."""
+    """Decode each of ``payloads`` as :func:`decode_operation` does."""
     try:
         return list(map(_operations.decode, payloads))
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -131,12 +140,12 @@ def decode_operations(payloads: Sequence[bytes]) -> Sequence[Operation | Command
 
 
 def encode_result(ok: bool, version: int, found_version: int, reason: str = "") -> bytes:
-    """The bytes of a :class:`KvResult`."""
+    """Encode the fields of a :class:`KvResult`."""
     return _encoder.encode((ok, version, found_version, reason))
 
 
 def decode_result(result: bytes) -> KvResult:
-    """What a transaction of the key-value store has returned.
+    """Decode the result of a transaction from :func:`put_payload` or :func:`delete_payload`.
 
     :raises ValueError: the bytes are not a result of the key-value store.
     """
@@ -144,12 +153,12 @@ def decode_result(result: bytes) -> KvResult:
 
 
 def encode_snapshot(items: Sequence[tuple[str, bytes, int]]) -> bytes:
-    """All keys, values and versions as bytes."""
+    """Encode (key, value, version) tuples as a snapshot."""
     return _encoder.encode(items)
 
 
 def decode_snapshot(state: bytes) -> tuple[tuple[str, bytes, int], ...]:
-    """What :func:`encode_snapshot` was given.
+    """Decode a snapshot that :func:`encode_snapshot` has encoded.
 
     :raises ValueError: ``state`` is not a snapshot of a key-value store.
     """

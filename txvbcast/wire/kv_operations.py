@@ -1,10 +1,10 @@
-"""What the key-value store can do to several keys in one transaction, and what comes of it, as bytes.
+"""Encode and decode the key-value store's multi-key commands and their results.
 
-A **span** of keys is its first key and the first one behind it; None: there is nothing behind it.  Keys are bytes, in
-their order.  The store has a revision, which rises by one with each transaction that changes something.
+A **key range** is given by its first key and its exclusive end, where None means no upper limit. Keys are bytes, and
+sort bytewise. The store's revision increases by one with each transaction that changes something.
 
-Results say what was changed, and where in the order of all changes something was read: what was there follows from the
-store's history.  So nothing that was read has to be kept for those who ask again.
+A result records what was changed, and the position in the key history at which each read happened. The data that was
+read can be recovered from the history, so it need not be stored for duplicate requests.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from typing import Annotated, Union
 
 import msgspec
 
-#: Of compares, of what is done then, and of what is done else.
+#: The maximum number of comparisons, and of operations in each branch, of a Txn.
 OPERATIONS_MAX = 128
-#: Of choices within choices.
+#: The maximum nesting depth of Txn operations.
 DEPTH_MAX = 130
-#: Ids of leases, and numbers to compare with.
+#: The maximum value of a lease ID or a numeric operand.
 NUMBER_MAX = (1 << 63) - 1
 
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -31,7 +31,11 @@ class _Operation(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fi
 
 
 class Target(StrEnum):
-    """What of a key is compared; SEQ: of the entry that wrote it, which other interfaces call its version."""
+    """The attribute of a key that a comparison tests.
+
+    SEQ is the seq of the entry that wrote the key, which txvbcast's own APIs call its version. VERSION is etcd's
+    version, the number of writes.
+    """
 
     SEQ = "seq"
     VERSION = "version"
@@ -42,7 +46,7 @@ class Target(StrEnum):
 
 
 class Relation(StrEnum):
-    """How it has to be."""
+    """The operator of a comparison."""
 
     EQUAL = "="
     NOT_EQUAL = "!="
@@ -51,7 +55,10 @@ class Relation(StrEnum):
 
 
 class Compare(_Operation, frozen=True):
-    """Holds if it does for every key of a span; without any, numbers are 0 and no value is like another."""
+    """A condition that must hold for every key in a range.
+
+    If the range has no keys, numeric targets are 0 and comparisons of the value fail.
+    """
 
     key: bytes
     end: bytes | None
@@ -60,18 +67,19 @@ class Compare(_Operation, frozen=True):
     operand: Signed | bytes
 
     def check(self) -> None:
-        """See that the operand is of the kind that it is compared with.
+        """Check that the operand's type matches the target.
 
-        :raises ValueError: it is not.
+        :raises ValueError: the types do not match.
         """
         if isinstance(self.operand, bytes) is not (self.target is Target.VALUE):
-            raise ValueError(f"the {self.target.value} of a key is compared with {self.operand!r}")
+            raise ValueError(f"cannot compare the {self.target.value} of a key with {self.operand!r}")
 
 
 class PutOp(_Operation, frozen=True, tag="set"):
     """Writes a key.
 
-    :ivar value: None: it stays as it is; lease: the id of one, 0 for none, None: it stays.
+    :ivar value: the new value; None keeps the current value.
+    :ivar lease: the ID of the lease to attach; 0 for no lease, or None to keep the current one.
     """
 
     key: _Key
@@ -80,9 +88,9 @@ class PutOp(_Operation, frozen=True, tag="set"):
 
 
 class RangeOp(_Operation, frozen=True, tag="read"):
-    """Looks at a span of keys.
+    """Reads a key range.
 
-    :ivar revision: as they were then; 0: as they are.
+    :ivar revision: the revision to read at; 0 means the current one.
     """
 
     key: bytes
@@ -91,16 +99,17 @@ class RangeOp(_Operation, frozen=True, tag="read"):
 
 
 class DeleteRangeOp(_Operation, frozen=True, tag="remove"):
-    """Deletes a span of keys."""
+    """Deletes a key range."""
 
     key: bytes
     end: bytes | None
 
 
 class Txn(_Operation, frozen=True, tag="if"):
-    """Does one thing or another, which follow it.
+    """A conditional operation. Its two branches follow it in the flat list of operations.
 
-    :ivar then: so many steps are done if all compares hold; otherwise: if not, so many behind those.
+    :ivar then: the number of following operations that run if all comparisons hold.
+    :ivar otherwise: the number of operations after those that run if any comparison fails.
     """
 
     compares: tuple[Compare, ...]
@@ -112,25 +121,25 @@ Step = Union[PutOp, RangeOp, DeleteRangeOp, Txn]
 
 
 class TxnCommand(_Operation, frozen=True, tag="txn"):
-    """Steps that are one change.  All compares are made before anything is written."""
+    """A list of operations that is applied atomically. All comparisons are evaluated before any write."""
 
     steps: tuple[Step, ...]
 
     @property
     def changes_nothing(self) -> bool:
-        """Whether it only looks."""
+        """Whether the transaction is read-only."""
         return not any(isinstance(step, (PutOp, DeleteRangeOp)) for step in self.steps)
 
     def chosen(self, succeeded: bool) -> tuple[Step, ...]:
-        """The steps that the first choice leads to, if it has all others."""
+        """Return the operations of one branch. The first operation must be a Txn that contains all the others."""
         choice, *steps = self.steps
         assert isinstance(choice, Txn)
         return tuple(steps[: choice.then] if succeeded else steps[choice.then :])
 
     def check(self) -> None:
-        """See that each choice has what it speaks of, that none is nested too deeply, and that compares make sense.
+        """Check that each Txn's branches fit, that the nesting is not too deep, and that all comparisons are valid.
 
-        :raises ValueError: it is not so.
+        :raises ValueError: the transaction is malformed.
         """
         ends = [len(self.steps)]
         for place, step in enumerate(self.steps, start=1):
@@ -141,35 +150,35 @@ class TxnCommand(_Operation, frozen=True, tag="txn"):
                     compare.check()
                 end = place + step.then + step.otherwise
                 if end > ends[-1]:
-                    raise ValueError(f"step {place} speaks of {end - place} others, and there are {ends[-1] - place}")
+                    raise ValueError(f"operation {place} needs {end - place} more, but only {ends[-1] - place} follow")
                 ends += [end, place + step.then]
                 if len(ends) > 2 * DEPTH_MAX:
-                    raise ValueError(f"more than {DEPTH_MAX} choices are nested")
+                    raise ValueError(f"transactions are nested more than {DEPTH_MAX} deep")
 
 
 class Compact(_Operation, frozen=True, tag="compact"):
-    """Forgets what was before ``revision``."""
+    """Discards the key history before ``revision``."""
 
     revision: Signed
 
 
 class GrantLease(_Operation, frozen=True, tag="grant"):
-    """Begins a lease."""
+    """Creates a lease."""
 
     lease: Signed
     ttl_s: Annotated[int, msgspec.Meta(ge=1)]
 
 
 class RevokeLease(_Operation, frozen=True, tag="revoke"):
-    """Ends a lease: its keys go with it."""
+    """Revokes a lease, and deletes its keys."""
 
     lease: Signed
 
 
 class ExpireLeases(_Operation, frozen=True, tag="expire"):
-    """Ends leases that have run out by the clock of a master: only if that one has ordered it, too.
+    """Revokes leases that have expired by the clock of the master of ``epoch``.
 
-    Another master has given every lease its full time anew.
+    This takes effect only if the same master ordered the entry, because a new master renews every lease.
     """
 
     epoch: Count
@@ -180,7 +189,7 @@ Command = Union[PutOp, DeleteRangeOp, TxnCommand, Compact, GrantLease, RevokeLea
 
 
 class CommandFailure(StrEnum):
-    """Why a command has changed nothing."""
+    """The reason why a command failed without changing anything."""
 
     NONE = ""
     NO_SUCH_KEY = "no-such-key"
@@ -192,23 +201,25 @@ class CommandFailure(StrEnum):
 
 
 _REASONS = {
-    CommandFailure.NO_SUCH_KEY: "there is no such key",
-    CommandFailure.NO_SUCH_LEASE: "there is no such lease: it has run out, was revoked, or never was",
-    CommandFailure.LEASE_EXISTS: "there is a lease of that id: leave the id out to be given a free one",
+    CommandFailure.NO_SUCH_KEY: "the key does not exist",
+    CommandFailure.NO_SUCH_LEASE: "lease not found: it has expired, was revoked, or never existed",
+    CommandFailure.LEASE_EXISTS: "a lease with that ID already exists; omit the ID to get an unused one",
 }
 
 
 def why(failure: CommandFailure) -> str:
-    """Why a command has changed nothing, for people."""
-    return _REASONS.get(failure, f"the store refuses this: {failure.value}")
+    """Return a human-readable description of ``failure``."""
+    return _REASONS.get(failure, f"the key-value store rejected the command: {failure.value}")
 
 
 class OpResponse(msgspec.Struct, frozen=True, array_like=True):
-    """What a step has led to.
+    """The result of one operation.
 
-    :ivar place: how many changes there had ever been before it; revision: that of the store after it.
-    :ivar count: how many keys it has changed.
-    :ivar succeeded: of a choice: whether all compares held; steps: what came of those that were done then.
+    :ivar place: the position in the key history before the operation, as a count of key events.
+    :ivar revision: the store's revision after the operation.
+    :ivar count: the number of keys that the operation changed.
+    :ivar succeeded: for a Txn, whether all comparisons held.
+    :ivar steps: for a Txn, the results of the branch that ran.
     """
 
     place: Count
@@ -219,9 +230,11 @@ class OpResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 class CommandResult(msgspec.Struct, frozen=True, array_like=True):
-    """What came of a command.
+    """The result of a command.
 
-    :ivar revision: that of the store after it.
+    :ivar revision: the store's revision after the command.
+    :ivar failure: why the command failed, or NONE.
+    :ivar done: the result of the command's operation, if it has one.
     """
 
     revision: Count
@@ -230,10 +243,10 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 def not_yet(what: str) -> str:
-    """Why a store does not have it as long as an entry of the log could reach a node that does not understand it."""
+    """Return the error message for a feature that is unavailable until every member supports its log entries."""
     return (
-        f"there are no {what} yet, because a node has run an older version so far; "
-        "start every node with the version that this one has"
+        f"{what} are not available yet, because a member last ran an older version; "
+        "upgrade every node to this node's version"
     )
 
 
@@ -242,21 +255,21 @@ _results = msgspec.msgpack.Decoder(CommandResult)
 
 
 def encode_command(command: Command) -> bytes:
-    """The payload that asks for it."""
+    """Encode ``command`` as a transaction payload."""
     return _encoder.encode(command)
 
 
 def encode_outcome(result: CommandResult) -> bytes:
-    """As bytes, for the client."""
+    """Encode a command's result for the client."""
     return _encoder.encode(result)
 
 
 def decode_outcome(result: bytes) -> CommandResult:
-    """What a command has led to.
+    """Decode the result of a command.
 
-    :raises ValueError: the bytes are not the result of one.
+    :raises ValueError: the bytes are not the result of a command.
     """
     try:
         return _results.decode(result)
     except msgspec.MsgspecError as error:
-        raise ValueError(f"this is not the result of a command to a key-value store: {error}") from error
+        raise ValueError(f"not a result of a key-value store command: {error}") from error

@@ -1,4 +1,4 @@
-"""What the key-value store knows of a key, and of a change of one, as all who serve it read it."""
+"""The records of keys and key events that the key-value store shares with its APIs."""
 
 from __future__ import annotations
 
@@ -6,12 +6,13 @@ import msgspec
 
 
 class StoredValue(msgspec.Struct, array_like=True, gc=False):
-    """What is kept of a key, or was; nothing in it is changed, since others may hold it.
+    """A current or past value of a key, with its metadata. Instances are shared, so they must not be modified.
 
-    :ivar version: the seq of the entry that wrote it.
-    :ivar created, modified: revisions of the store; 0: it was written before there were any, and they are ``version``.
-    :ivar count: how often it was written since it was created, from 1; 0: the key is gone, with that change.
-    :ivar lease: with which it goes; 0: with none.
+    :ivar version: the seq of the entry that wrote the value.
+    :ivar created: the revision at which the key was created. 0 means that it predates revisions; use ``version`` then.
+    :ivar modified: the revision of this write. 0 means that it predates revisions; use ``version`` then.
+    :ivar count: the number of writes since the key was created, from 1; 0 marks a deletion.
+    :ivar lease: the ID of the key's lease; 0 if it has none.
     """
 
     value: bytes
@@ -23,7 +24,7 @@ class StoredValue(msgspec.Struct, array_like=True, gc=False):
 
 
 class KeyEvent(msgspec.Struct, frozen=True):
-    """A key and what became of it; ``before`` is None where it was not there."""
+    """A change of one key. ``before`` is None if the key did not exist."""
 
     name: str
     after: StoredValue

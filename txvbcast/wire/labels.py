@@ -1,8 +1,8 @@
-"""Whose the transactions of a flight are, and what their clients call them.
+"""Labels: the resource manager and the request ID of each transaction in a flight.
 
-A client's batch has one resource manager and numbers without a gap, so this is said once for many
-transactions, by a :class:`~txvbcast.wire.messages.Label`.  The protocol carries and cuts labels; only the nodes that
-prepare or perform the transactions heed them.
+The transactions of a client's batch have one resource manager and consecutive request numbers, so a single
+:class:`~txvbcast.wire.messages.Label` describes many of them. The replication protocol only carries and slices labels.
+They are interpreted when transactions are prepared or applied.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ import msgspec
 
 from txvbcast.wire.messages import U64_MAX, Flight, Label
 
-#: No resource manager has this name: it stands where a flight says nothing of an item, or nothing that makes sense.
+#: The placeholder resource manager for transactions whose label is missing or invalid. No real manager has this name.
 NOBODY = ""
 #: A transaction for this name changes nothing. It makes every node checksum its data after the entry.
 CHECK_MARKER = "(corruption check)"
 
-#: At most 18 digits: all of them are numbers that a label holds.
+#: At most 18 digits, so that every match fits into a label.
 _NUMBER = re.compile("[1-9][0-9]{0,17}")
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A client's name for a transaction, so that a repeat takes effect once.
+    """A transaction's request ID, by which a retry is applied only once.
 
-    :ivar session: who names it; a request id that is not numbered is a session of its own.
-    :ivar number: its number there, 0 where transactions are not numbered.
+    :ivar session: the client's session ID, or the whole request ID if it is not numbered.
+    :ivar number: the request number in that session; 0 if the request ID is not numbered.
     """
 
     session: str
@@ -37,12 +37,12 @@ class Request(msgspec.Struct, frozen=True):
 
     @property
     def text(self) -> str:
-        """As people and interfaces write it: ``session#number``, or the session alone."""
+        """The request ID as a string: ``session#number``, or only the session if it is not numbered."""
         return f"{self.session}#{self.number}" if self.number else self.session
 
     @classmethod
     def parse(cls, text: str) -> Request:
-        """The request that ``text`` names."""
+        """Parse a request ID from its string form."""
         session, _, number = text.rpartition("#")
         if session and _NUMBER.fullmatch(number):
             return cls(session, int(number))
@@ -50,60 +50,60 @@ class Request(msgspec.Struct, frozen=True):
 
 
 def label_of_one(rm: str, request_id: str | None) -> Label:
-    """Of a transaction that stands by itself."""
+    """Return the label of a single transaction."""
     if request_id is None:
         return Label(1, rm)
     request = Request.parse(request_id)
     return Label(1, rm, request.session, request.number)
 
 
-def cut(labels: Sequence[Label], pieces: Iterable[range]) -> Iterator[tuple[Label, ...]]:
-    """The labels of each of ``pieces``, which are ranges of the places that ``labels`` speak of."""
+def cut(labels: Sequence[Label], ranges: Iterable[range]) -> Iterator[tuple[Label, ...]]:
+    """Yield the labels for each of ``ranges``, which are ranges of offsets into the labelled transactions."""
     ends = list(accumulate(label.count for label in labels))
-    for piece in pieces:
-        place, at = piece.start, bisect_right(ends, piece.start)
+    for offsets in ranges:
+        offset, at = offsets.start, bisect_right(ends, offsets.start)
         found = []
-        while place < piece.stop and at < len(labels):
-            end = min(piece.stop, ends[at])
-            found.append(_part(labels[at], place - ends[at] + labels[at].count, end - place))
-            place, at = end, at + 1
+        while offset < offsets.stop and at < len(labels):
+            end = min(offsets.stop, ends[at])
+            found.append(_part(labels[at], offset - ends[at] + labels[at].count, end - offset))
+            offset, at = end, at + 1
         yield tuple(found)
 
 
 def _part(label: Label, begin: int, count: int) -> Label:
-    """``label`` for ``count`` of its transactions, from the one in the place ``begin`` on."""
+    """Return ``label`` restricted to ``count`` of its transactions, starting at offset ``begin``."""
     if count == label.count:
         return label
     return msgspec.structs.replace(label, count=count, first=label.first + begin if label.first else 0)
 
 
 def labels_of(flight: Flight) -> Sequence[Label]:
-    """Of all items that ``flight`` still has, in their order."""
+    """Return the labels of the transactions that remain in ``flight``, in order."""
     labels, count = flight.labels, len(flight.items)
-    if flight.indices is None and sum([label.count for label in labels]) == count and all(map(_makes_sense, labels)):
-        return labels  # as it mostly is
-    return tuple(_labels_of_the_rest(flight))
+    if flight.indices is None and sum([label.count for label in labels]) == count and all(map(_is_valid, labels)):
+        return labels  # the common case
+    return tuple(_remaining_labels(flight))
 
 
-def _labels_of_the_rest(flight: Flight) -> Iterator[Label]:
+def _remaining_labels(flight: Flight) -> Iterator[Label]:
     whole = (range(len(flight.items)),)
-    pieces = whole if flight.indices is None else tuple(neighbours(flight.indices))
-    labels = [label if _makes_sense(label) else Label(label.count, NOBODY) for label in flight.labels]
-    for piece, found in zip(pieces, cut(labels, pieces), strict=True):
+    ranges = whole if flight.indices is None else tuple(neighbours(flight.indices))
+    labels = [label if _is_valid(label) else Label(label.count, NOBODY) for label in flight.labels]
+    for offsets, found in zip(ranges, cut(labels, ranges), strict=True):
         yield from found
-        unlabelled = len(piece) - sum(label.count for label in found)
+        unlabelled = len(offsets) - sum(label.count for label in found)
         if unlabelled:
             yield Label(unlabelled, NOBODY)
 
 
-def _makes_sense(label: Label) -> bool:
+def _is_valid(label: Label) -> bool:
     if label.session is None:
         return True
     return label.first + label.count - 1 <= U64_MAX if label.first else label.count == 1
 
 
 def neighbours(numbers: Iterable[int]) -> Iterator[range]:
-    """The numbers as ranges, each as long as one follows the other."""
+    """Group ``numbers`` into maximal ranges of consecutive values."""
     begin = end = 0
     for number in numbers:
         if number != end:
@@ -116,7 +116,7 @@ def neighbours(numbers: Iterable[int]) -> Iterator[range]:
 
 
 def requests(labels: Iterable[Label]) -> Iterator[Request | None]:
-    """What the client of each single transaction calls it; None: it has no name."""
+    """Yield the request ID of each labelled transaction, or None if it has none."""
     for label in labels:
-        for place in range(label.count):
-            yield None if label.session is None else Request(label.session, label.first and label.first + place)
+        for offset in range(label.count):
+            yield None if label.session is None else Request(label.session, label.first and label.first + offset)

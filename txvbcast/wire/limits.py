@@ -1,20 +1,20 @@
-"""The version of the wire format, and its bounds."""
+"""The version and the limits of the wire format."""
 
 from __future__ import annotations
 
 from typing import Final
 
-#: The version in every frame and datagram; :class:`~txvbcast.wire.messages.Hello` names a range of them.
+#: The version in every frame and datagram. :class:`~txvbcast.wire.messages.Hello` gives the supported range.
 VERSION: Final = 1
 
-#: The longest body of a frame.  The longest message is an Entries or a Propose, whose size its sender bounds to a few
-#: MiB; what claims to be longer than this is not read at all.
+#: The maximum size of a frame's body. The largest messages are Entries and Propose, which senders limit to a few MiB. A
+#: frame that declares a larger size is rejected without being read.
 FRAME_BYTES_MAX: Final = 32 * 1024 * 1024
 
-#: The longest datagram, header and body: it passes an Ethernet of 1500 bytes over IPv6, with room for a tunnel.
+#: The maximum size of a datagram, including its header. It fits a 1500-byte MTU over IPv6, even in a tunnel.
 DATAGRAM_BYTES_MAX: Final = 1400
 
-#: How much of a decoder's own words goes into an error, since they may quote what the peer sent.
+#: The maximum length of a decoder's message in an error, because it may quote the peer's data.
 DETAIL_CHARS_MAX: Final = 200
 
 #: The maximum length of a request ID, in characters.

@@ -1,8 +1,10 @@
-"""Every message of the protocol as a frozen class, and the registry of their type numbers.
+"""The messages between nodes, and their type numbers.
 
-Units are last in the names; ``seq`` counts log entries from 1 and 0 means "none yet";
-an ``epoch`` is the number made by :func:`txvbcast.core.epochs.pair`.  The meaning of
-each message is told in ``docs/design/replication.md``, its bytes in ``docs/reference/wire-protocol.md``.
+Field names end with their unit. A ``seq`` is a log position (Raft's log index), counted from 1, where 0 means none. An
+``epoch`` (Raft's term) is a number from :func:`txvbcast.core.epochs.pair`.
+
+``docs/design/replication.md`` describes the protocol. The docstrings of the classes generate the tables in
+``docs/reference/wire-protocol.md``.
 """
 
 from __future__ import annotations
@@ -17,40 +19,40 @@ NODE_ID_MAX = 65535
 U64_MAX = 2**63 - 1
 #: The ``source`` of an absence that the member itself has announced.
 SELF = "self"
-#: How the ids of disks begin that programs of level 2 and above have made; those of level 1 are 32 hexadecimal digits.
+#: The prefix of disk IDs created at feature level 2 and above. IDs from feature level 1 are 32 hexadecimal digits.
 NEW_DISK = "new-"
-#: The highest set of log entries that this program understands, see "Levels" in ``docs/design/disk-identity.md``.
+#: The highest feature level that this version supports; see ``docs/design/disk-identity.md``.
 LEVEL = 8
-#: From this level on a member may be sent a state, so entries need not be kept for ever.
+#: From this feature level on, members can receive snapshots, so the log can be compacted.
 SNAPSHOTS_LEVEL = 3
-#: From this level on the log says who the members are, and they may change.
+#: From this feature level on, the log defines the members, and membership can change.
 MEMBERS_LEVEL = 4
-#: From this level on the log may change who the users are, and what they may do.
+#: From this feature level on, the log can change users and their permissions.
 USERS_LEVEL = 5
-#: From this level on nodes keep the log in files beside their databases.
+#: From this feature level on, nodes store the log in segment files.
 SEGMENTS_LEVEL = 6
-#: From this level on states have each value of a key-value store's history once.
+#: From this feature level on, snapshots store each value of the key history only once.
 BRIEF_HISTORY_LEVEL = 7
 #: From this feature level on the log has a hash chain, and nodes check their disks and compare their data.
 INTEGRITY_LEVEL = 8
 
 
 class Mode(enum.Enum):
-    """How a flight is agreed upon."""
+    """The commit mode of a flight: ordered without a vote, or by two-phase or three-phase commit."""
 
     BROADCAST = "broadcast"
     TWO_PHASE = "2pc"
     THREE_PHASE = "3pc"
 
     def __init__(self, value: str) -> None:
-        #: Whether the members are asked before the flight is ordered.
+        #: Whether the members vote before the flight is ordered.
         self.voted = value != "broadcast"
 
-    __hash__ = object.__hash__  # that of Enum is written in Python
+    __hash__ = object.__hash__  # faster than Enum's, which is written in Python
 
 
 class Standing(enum.Enum):
-    """A member's state in the replicated table: who is waited for follows it."""
+    """A member's status in the membership table, which decides whether the others wait for it."""
 
     NORMAL = "normal"
     INACTIVE = "inactive"
@@ -59,7 +61,7 @@ class Standing(enum.Enum):
 
 
 class Role(enum.Enum):
-    """What a member is there for."""
+    """A member's role: a full member, a non-voting learner, or a witness that votes but applies nothing."""
 
     MEMBER = "member"
     LEARNER = "learner"
@@ -67,7 +69,7 @@ class Role(enum.Enum):
 
 
 class MemberChange(enum.Enum):
-    """What an operator may change in the list of members."""
+    """The kind of a membership change."""
 
     ADD = "add"
     REMOVE = "remove"
@@ -76,14 +78,14 @@ class MemberChange(enum.Enum):
 
 
 class ClaimWhy(enum.Enum):
-    """Why a candidate claims an epoch."""
+    """The reason why a candidate claims an epoch."""
 
     SILENCE = "silence"
     HANDOVER = "handover"
 
 
 class HandoverWhy(enum.Enum):
-    """Why a master hands mastership over."""
+    """The reason why a master hands over to another member."""
 
     ABSENCE = "absence"
     HANDBACK = "handback"
@@ -92,7 +94,7 @@ class HandoverWhy(enum.Enum):
 
 
 class ForwardFailure(enum.Enum):
-    """What is known of a forwarded transaction that was not heard as committed."""
+    """The kind of failure of a forwarded transaction."""
 
     ABORTED = "aborted"
     NO_QUORUM = "no_quorum"
@@ -110,7 +112,12 @@ Positive = Annotated[int, msgspec.Meta(ge=1, le=U64_MAX)]
 
 
 class FlightId(msgspec.Struct, frozen=True, order=True):
-    """Names a flight for all time: who proposed it, in which life, and its number there."""
+    """The globally unique ID of a flight.
+
+    :ivar origin: the node that proposed the flight, which is its coordinator.
+    :ivar incarnation: the origin's incarnation at that time.
+    :ivar number: the flight's number within that incarnation.
+    """
 
     origin: NodeId
     incarnation: Positive
@@ -118,12 +125,15 @@ class FlightId(msgspec.Struct, frozen=True, order=True):
 
 
 class Label(msgspec.Struct, frozen=True):
-    """What ``count`` transactions side by side in a proposed flight have in common.
+    """The resource manager and the request IDs of consecutive transactions in a flight.
 
-    :ivar rm: the configured name of their resource manager.
-    :ivar session: the client that has named them, so that a repeat takes effect once; None: nobody has.
-    :ivar first: the number of the first one in that session, the others' follow; 0 where the session names but one.
-    :ivar done: the client has heard the outcome of all numbers up to this one, and will not ask again.
+    :ivar count: the number of transactions that this label covers.
+    :ivar rm: the name of their resource manager.
+    :ivar session: the client session in their request IDs, which deduplicate retries; nil if they have no request IDs.
+    :ivar first: the request number of the first transaction; the others are numbered consecutively. 0 if ``session`` is
+        the whole request ID of a single transaction.
+    :ivar done: the client has received the outcome of every request number up to this one, and will not retry those
+        requests.
     """
 
     count: Positive
@@ -134,14 +144,17 @@ class Label(msgspec.Struct, frozen=True):
 
 
 class Flight(msgspec.Struct, frozen=True):
-    """A coordinator's batch of transactions that travels together.
+    """A group of transactions that a coordinator proposes, and that is ordered as one log entry.
 
-    :ivar born: seq of the last StandingEntry about the origin that the origin had applied.
-    :ivar oldest: the lowest flight number that was still under way at the origin.
-    :ivar items: the payload of one transaction each; opaque to the protocol.
-    :ivar indices: where some items were refused, the original places of those that are left.
-    :ivar seen: the seq that the origin had applied: nobody votes on the flight before having applied that.
-    :ivar labels: whose the items are and what they are called, as they were proposed: those that are refused count too.
+    :ivar id: the flight's ID.
+    :ivar mode: the commit mode.
+    :ivar born: the seq of the last :class:`StandingEntry` about the origin that the origin had applied; used to fence
+        stale flights.
+    :ivar oldest: the lowest flight number that was still outstanding at the origin.
+    :ivar items: one opaque payload per transaction.
+    :ivar indices: if some transactions were rejected, the original indices of the remaining ones.
+    :ivar seen: the seq that the origin had applied. A member applies this seq before it votes on the flight.
+    :ivar labels: the labels of all transactions as proposed, including rejected ones.
     """
 
     id: FlightId
@@ -155,16 +168,21 @@ class Flight(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if self.indices is not None and len(self.indices) != len(self.items):
-            raise ValueError(f"indices must name a place for each item: {len(self.indices)} for {len(self.items)}")
+            raise ValueError(f"indices must have one index per item: {len(self.indices)} for {len(self.items)}")
 
 
 class StandingEntry(msgspec.Struct, frozen=True):
     """A log entry that changes a member's standing, its voter flag, or both.
 
-    :ivar change_id: the change of that incarnation of the member that this entry speaks about.
-    :ivar kind: kind of configuration change, empty when there is none.
-    :ivar source: who said so: ``self``, ``master``, or the name of a third party.
-    :ivar reason: for people and logs.
+    :ivar node_id: the member's node ID.
+    :ivar standing: the member's new standing.
+    :ivar voter: whether the member counts towards a quorum.
+    :ivar incarnation: the incarnation of the member that this entry refers to.
+    :ivar change_id: the number of the absence, within that incarnation, that this entry refers to.
+    :ivar kind: the kind of VM change that causes the absence; empty if there is none.
+    :ivar expected_ms: the expected duration of the absence.
+    :ivar source: who reported the change: ``self``, ``master``, or the name of a proxy announcer.
+    :ivar reason: a human-readable explanation.
     """
 
     node_id: NodeId
@@ -179,9 +197,11 @@ class StandingEntry(msgspec.Struct, frozen=True):
 
 
 class MemberLine(msgspec.Struct, frozen=True):
-    """A line of the member list.
+    """One member in a member list.
 
-    :ivar peer: where the others reach it, ``host:port``; an IPv6 address stands in brackets.
+    :ivar id: the member's node ID.
+    :ivar name: the member's name.
+    :ivar peer: the member's peer address as ``host:port``, with an IPv6 address in brackets.
     """
 
     id: NodeId
@@ -190,13 +210,18 @@ class MemberLine(msgspec.Struct, frozen=True):
 
 
 class MemberRow(msgspec.Struct, frozen=True):
-    """A member as a :class:`MembersEntry` leaves it in the table.
+    """A member's row in the membership table, as a :class:`MembersEntry` sets it.
 
-    :ivar disk_id: the one disk that speaks for it; empty: any disk that a program of level 1 has made.
-    :ivar incarnation: the least one of that disk from now on.
-    :ivar level: the highest set of log entries that it understands.
-    :ivar name, peer: as in a :class:`MemberLine`; absent below level 4.
-    :ivar role: absent: as it was.
+    :ivar node_id: the member's node ID.
+    :ivar disk_id: the ID of the member's registered disk; empty means any disk that was created at feature level 1.
+    :ivar voter: whether the member counts towards a quorum.
+    :ivar standing: the member's standing.
+    :ivar incarnation: the lowest incarnation that is accepted from that disk from now on.
+    :ivar change_id: the number of the member's last absence.
+    :ivar level: the highest feature level that the member supports.
+    :ivar name: the member's name; absent below feature level 4.
+    :ivar peer: the member's peer address; absent below feature level 4.
+    :ivar role: the member's role; absent if it is unchanged.
     """
 
     node_id: NodeId
@@ -212,21 +237,21 @@ class MemberRow(msgspec.Struct, frozen=True):
 
 
 class MembersEntry(msgspec.Struct, frozen=True):
-    """A log entry that says who the members are, and which disks and programs they have.
+    """A log entry that changes the members, their registered disks or their feature levels.
 
-    :ivar rows: of the members that it changes, or adds.  The first rows with addresses are those of all members, and so
-        are those with which a log is founded.
-    :ivar founding: every disk that it names has the whole log up to here. Until something follows it the log has no
-        voters: a master takes the word of every member.
-    :ivar reason: for people and logs.
-    :ivar removed: who is a member no longer, and will never be one again; absent: nobody.
-    :ivar record: what is to be known of this log for ever; absent: nothing.
-    :ivar level: the feature level of every member from this entry on, including members without a row.  Only a log
-        that was restored from a backup has it, because such a log does not list its members yet.
-    :ivar min_revision: every key-value store raises its revision by 10^9 and to at least this value, and treats its
-        earlier history as compacted; absent: revisions stay as they are.
-    :ivar starts_chain: the log's hash chain starts with this entry, unless it has started before.
-    :ivar given_up: the ids of disks that an operator has given up; they never take part again.
+    :ivar rows: the rows that this entry adds or changes. A bootstrap entry, and the first entry with addresses, list
+        all members.
+    :ivar founding: whether this is a bootstrap entry: every disk that it lists has the whole log up to here. Until
+        another entry follows, the log has no voters, and a master needs every member's grant.
+    :ivar reason: a human-readable explanation.
+    :ivar removed: the members that are permanently removed; absent if there are none.
+    :ivar record: a note that the cluster keeps permanently, such as the reason for a forced quorum.
+    :ivar level: the feature level of every member from this entry on, including members without a row. Only a log that
+        was restored from a backup has it, because such a log does not list its members yet.
+    :ivar min_revision: if present, every key-value store raises its revision by 10^9 and to at least this value, and
+        treats its earlier history as compacted.
+    :ivar starts_chain: whether the log's hash chain starts with this entry, unless it has already started.
+    :ivar given_up: the IDs of disks that an operator has given up; they can never take part again.
     """
 
     rows: tuple[MemberRow, ...]
@@ -241,9 +266,14 @@ class MembersEntry(msgspec.Struct, frozen=True):
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """One place of the log: exactly one of ``flight``, ``standing`` and ``members`` is there.
+    """A log entry. It has exactly one of ``flight``, ``standing`` and ``members``.
 
-    :ivar parent: the chain hash of the entry before this one; absent if that has none, and in bootstrap entries.
+    :ivar seq: the entry's position in the log.
+    :ivar epoch: the epoch in which the entry was ordered.
+    :ivar flight: a flight of transactions.
+    :ivar standing: a change of one member's standing.
+    :ivar members: a change of the membership table.
+    :ivar parent: the chain hash of the previous entry; absent if that has none, and in bootstrap entries.
     """
 
     seq: Positive
@@ -255,21 +285,26 @@ class Entry(msgspec.Struct, frozen=True):
 
     def __post_init__(self) -> None:
         if (self.flight is not None) + (self.standing is not None) + (self.members is not UNSET) != 1:
-            raise ValueError("an entry holds one thing: a flight, a standing or members")
+            raise ValueError("an entry must have exactly one of flight, standing and members")
 
 
 class Run(msgspec.Struct, frozen=True):
-    """From ``first`` on (until the next run) the log's entries were ordered in ``epoch``."""
+    """A run of consecutive log entries that were ordered in one epoch. It ends where the next run begins.
+
+    :ivar first: the seq of the first entry.
+    :ivar epoch: the epoch in which the entries were ordered.
+    """
 
     first: Positive
     epoch: Positive
 
 
 class ChainPoint(msgspec.Struct, frozen=True, order=True):
-    """An entry of a log and its chain hash.
+    """The position and the chain hash of a log entry.
 
+    :ivar seq: the entry's seq.
     :ivar epoch: the epoch in which the entry was ordered.
-    :ivar hash: 0 if the chain starts after this entry.
+    :ivar hash: the entry's chain hash; 0 if the chain starts after this entry.
     """
 
     seq: Positive
@@ -278,14 +313,14 @@ class ChainPoint(msgspec.Struct, frozen=True, order=True):
 
 
 class LogSummary(msgspec.Struct, frozen=True):
-    """The facts by which two nodes find out whether their logs have diverged, and which of them must stop.
+    """The summary with which two nodes detect that their logs have diverged, and decide which of them must stop.
 
-    :ivar committed: the last entry that the sender knows to be committed.
-    :ivar points: the start of the sender's chain, its last committed entry and its last entry, as far as they exist.
-    :ivar members: the ids of the members in the sender's log.
-    :ivar given_up: the ids of the disks that its log has given up.
+    :ivar committed: the last seq that the sender knows to be committed.
+    :ivar points: the start of the sender's hash chain, its last committed entry and its last entry, where these exist.
+    :ivar members: the IDs of the members in the sender's log.
+    :ivar given_up: the IDs of the disks that the sender's log has given up.
     :ivar has_quorum: whether the sender is, or follows, a master with a quorum.
-    :ivar restored: whether its log was restored from a backup and is not bootstrapped yet; it has no ``points`` then.
+    :ivar restored: whether the log was restored from a backup and is not bootstrapped yet; ``points`` is then empty.
     """
 
     committed: Count
@@ -297,7 +332,11 @@ class LogSummary(msgspec.Struct, frozen=True):
 
 
 class Refusal(msgspec.Struct, frozen=True):
-    """One item that a node will not accept."""
+    """A no vote on one transaction of a flight.
+
+    :ivar index: the transaction's index in the flight.
+    :ivar reason: the reason for rejecting the transaction.
+    """
 
     index: Count
     reason: str
@@ -307,27 +346,37 @@ class Refusal(msgspec.Struct, frozen=True):
 
 
 class Hello(msgspec.Struct, frozen=True):
-    """First message of both sides of a link.
+    """The first message from each side of a link, which identifies the sender.
 
-    :ivar incarnation: rises by one at each start of the sender.
-    :ivar disk_id: made with the sender's store, so that a new store is not taken for the old one.
-    :ivar version_min, version_max: the wire versions that the sender speaks.
-    :ivar members_digest: of ``members``.
-    :ivar members: every node of the cluster, as the sender's log has them, or as it is configured.
-    :ivar vms: the virtual machines that the sender hosts, as it is configured.
-    :ivar client: where it listens for clients, ``host:port`` as it is configured; the host may be a wildcard.
-    :ivar start: drawn by chance at each start of the sender: tells two processes of one disk apart. 0: nothing is told.
-    :ivar level: the highest set of log entries that the sender understands.
-    :ivar was: the disks whose log this one goes on with, for whose promises it cannot vouch, separated by blanks.
-    :ivar promised, log_epoch, stored: the epoch that it has promised, and how far its log goes in which epoch.
-    :ivar heartbeat_interval_ms, heartbeat_timeout_ms: as the sender is configured. 0: nothing is told.
-    :ivar names_members: whether ``members`` is what its log says.
-    :ivar witness: whether it keeps the log and performs nothing.
-    :ivar etcd: as ``client``, for programs that speak etcd's protocol; empty: nowhere.
-    :ivar tls: the receiver, which has dialled, may go on with StartTls in place of its Hello.
-    :ivar http: as ``client``, for HTTP.
-    :ivar page_key: makes the passes with which a browser that watches the receiver goes on at the sender; empty: none.
-    :ivar log: absent in versions below feature level 8.
+    :ivar cluster_id: the ID of the sender's cluster.
+    :ivar cluster_name: the name of the sender's cluster.
+    :ivar node_id: the sender's node ID.
+    :ivar incarnation: the sender's incarnation, which increases with each start.
+    :ivar disk_id: the ID of the sender's disk, which distinguishes a new store from an earlier one.
+    :ivar version_min: the lowest wire version that the sender supports.
+    :ivar version_max: the highest wire version that the sender supports.
+    :ivar members_digest: the SHA-256 digest of ``members``.
+    :ivar members: all members of the cluster, from the sender's log or its configuration.
+    :ivar vms: the virtual machines that the sender is configured to host.
+    :ivar client: the sender's configured client address as ``host:port``; the host may be a wildcard.
+    :ivar start: a random number chosen at each start, which distinguishes two processes with the same disk ID; 0 if not
+        reported.
+    :ivar level: the highest feature level that the sender supports.
+    :ivar was: the space-separated earlier IDs of this disk. The sender continues their log, but cannot vouch for their
+        promises.
+    :ivar promised: the highest epoch that the sender has promised.
+    :ivar log_epoch: the epoch of the master whose log the sender holds.
+    :ivar stored: the last seq that the sender has on disk.
+    :ivar heartbeat_interval_ms: the sender's heartbeat interval; 0 if not reported.
+    :ivar heartbeat_timeout_ms: the sender's heartbeat timeout; 0 if not reported.
+    :ivar names_members: whether ``members`` comes from the sender's log instead of its configuration.
+    :ivar witness: whether the sender is a witness, which stores the log but does not apply it.
+    :ivar etcd: the address of the sender's etcd API, in the form of ``client``; empty if it has none.
+    :ivar tls: whether the sender offers TLS: the dialling side may respond with :class:`StartTls` instead of its Hello.
+    :ivar http: the address of the sender's HTTP API, in the form of ``client``.
+    :ivar page_key: the key for viewer tokens, with which a browser on the receiver's dashboard can fail over to the
+        sender's; empty if there is none.
+    :ivar log: a summary of the sender's log; absent in versions below feature level 8.
     """
 
     cluster_id: str
@@ -359,12 +408,13 @@ class Hello(msgspec.Struct, frozen=True):
 
 
 class HelloRefused(msgspec.Struct, frozen=True):
-    """Why this side closes the link.
+    """Rejects a link. The sender then closes the connection.
 
-    :ivar rival_ms: for how long another process with the same node id has been linked, here or as this very process;
-        the highest number if the receiver is to stop in any case; absent: there is none.
-    :ivar node_id: of the sender, which may have said no Hello; absent: nothing is told.
-    :ivar tls: only links in plain are refused: the receiver, which has dialled, may go on with StartTls.
+    :ivar reason: a human-readable explanation.
+    :ivar rival_ms: if another process has the receiver's node ID, how long that process has been linked; it may be the
+        sender itself. The maximum value means that the receiver must stop in any case.
+    :ivar node_id: the sender's node ID, because it may not have sent a Hello.
+    :ivar tls: whether only plaintext links are rejected: the dialling side may respond with :class:`StartTls`.
     :ivar diverged: the sender's own Hello, if the reason is that the two logs have diverged.
     """
 
@@ -376,18 +426,18 @@ class HelloRefused(msgspec.Struct, frozen=True):
 
 
 class StartTls(msgspec.Struct, frozen=True):
-    """The sender, which has dialled, goes on with TLS on this connection, where both sides begin anew with Hello.
+    """Upgrades the connection to TLS. The dialling side sends it, and both sides then start again with Hello.
 
-    :ivar node_id: who it says it is, for the log of a receiver that refuses its certificate.
+    :ivar node_id: the node ID that the sender claims, which the receiver logs if it rejects the certificate.
     """
 
     node_id: NodeId
 
 
 class StillThere(msgspec.Struct, frozen=True):
-    """Another process has come with the receiver's node id: does this one still run?  The answer is the same message.
+    """A liveness check on a link, sent when another process connects with the receiver's node ID.
 
-    :ivar answer: whether this is the answer.
+    :ivar answer: false in the request, true in the response.
     """
 
     answer: bool
@@ -397,32 +447,51 @@ class StillThere(msgspec.Struct, frozen=True):
 
 
 class Propose(msgspec.Struct, frozen=True):
-    """First phase: the query, which carries the payload to every member."""
+    """Proposes a flight, and carries its payloads from the coordinator to every member (first phase).
+
+    :ivar flight: the proposed flight.
+    """
 
     flight: Flight
 
 
 class Vote(msgspec.Struct, frozen=True):
-    """The items of a flight that the sender refuses; none refused is a Yes to all."""
+    """A member's vote on the transactions of a flight.
+
+    :ivar flight: the flight's ID.
+    :ivar refused: the transactions that the sender rejects; empty is a yes vote on all of them.
+    """
 
     flight: FlightId
     refused: tuple[Refusal, ...] = ()
 
 
 class Decide(msgspec.Struct, frozen=True):
-    """What the coordinator asks the master to order; ``accepted`` None means every item."""
+    """The coordinator's request that the master order a flight.
+
+    :ivar flight: the flight's ID.
+    :ivar accepted: the indices of the transactions to order; nil means all of them.
+    """
 
     flight: FlightId
     accepted: tuple[Count, ...] | None = None
 
 
 class Order(msgspec.Struct, frozen=True):
-    """Second phase: the place of a flight or of a standing in the log.
+    """The master's assignment of a log position to one entry (second phase; Raft's AppendEntries).
 
-    :ivar flight: the name of a flight that its coordinator has proposed to every member.
-    :ivar accepted: which of its items; None when that is all of them.
-    :ivar proposal: instead of a name, all of a flight that the sender coordinates itself and nobody votes on: its
-        PROPOSE and its ORDER are this one message.
+    Exactly one of ``flight``, ``standing``, ``proposal`` and ``members`` is present.
+
+    :ivar epoch: the master's epoch.
+    :ivar seq: the entry's position in the log.
+    :ivar committed: the last committed seq.
+    :ivar everywhere: the fully replicated watermark: the last committed seq that every normal member has stored.
+    :ivar flight: the ID of a flight that its coordinator has already proposed to every member.
+    :ivar accepted: the indices of that flight's accepted transactions; nil means all of them.
+    :ivar standing: a change of one member's standing.
+    :ivar proposal: a complete flight that the master coordinates itself and that needs no vote. This message then
+        serves as both its PROPOSE and its ORDER.
+    :ivar members: a change of the membership table.
     :ivar parent: the chain hash of the entry before ``seq``; absent if that has none.
     """
 
@@ -440,18 +509,23 @@ class Order(msgspec.Struct, frozen=True):
     def __post_init__(self) -> None:
         things = (self.flight is not None, self.standing is not None, self.proposal is not None)
         if sum(things) + (self.members is not UNSET) != 1:
-            raise ValueError("an order is of one thing: a flight that was proposed, a proposal, a standing or members")
+            raise ValueError("an order must have exactly one of flight, proposal, standing and members")
         if self.proposal is not None and self.proposal.mode.voted:
-            raise ValueError(f"a flight of mode {self.proposal.mode.value} is proposed before it is ordered")
+            raise ValueError(f"a flight of mode {self.proposal.mode.value} must be proposed before it is ordered")
 
     @property
     def flight_id(self) -> FlightId | None:
-        """The flight that it orders; None for anything else."""
+        """The ID of the ordered flight, or None if the entry is not a flight."""
         return self.flight if self.proposal is None else self.proposal.id
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """The sender has every entry of this epoch's log up to ``seq`` on disk."""
+    """Acknowledges that the sender has the master's log on disk up to ``seq``.
+
+    :ivar epoch: the master's epoch.
+    :ivar seq: the last seq that the sender has on disk.
+    :ivar disk_id: the ID of the sender's disk.
+    """
 
     epoch: Positive
     seq: Count
@@ -459,7 +533,12 @@ class Stored(msgspec.Struct, frozen=True):
 
 
 class Committed(msgspec.Struct, frozen=True):
-    """Third phase: every entry up to ``committed`` is decided."""
+    """The master's commit notification (third phase).
+
+    :ivar epoch: the master's epoch.
+    :ivar committed: the last committed seq.
+    :ivar everywhere: the fully replicated watermark: the last committed seq that every normal member has stored.
+    """
 
     epoch: Positive
     committed: Count
@@ -467,9 +546,11 @@ class Committed(msgspec.Struct, frozen=True):
 
 
 class Withdraw(msgspec.Struct, frozen=True):
-    """The flight will not be ordered any more: release what was prepared for it.
+    """Reports that a flight will no longer be ordered, so that members release its prepared transactions.
 
-    :ivar seq: it may have been, up to there: whoever has not applied that much waits for the log.
+    :ivar flight: the flight's ID.
+    :ivar seq: the flight may already have been ordered at or before this seq. A member that has not applied this seq
+        waits for the log first.
     """
 
     flight: FlightId
@@ -477,28 +558,36 @@ class Withdraw(msgspec.Struct, frozen=True):
 
 
 class AskFlight(msgspec.Struct, frozen=True):
-    """A participant asks what became of a flight that it prepared long ago."""
+    """A participant's request for the outcome of a flight that it prepared long ago.
+
+    :ivar flight: the flight's ID.
+    """
 
     flight: FlightId
 
 
 class Suspect(msgspec.Struct, frozen=True):
-    """A normal member did not vote in time; told to the master."""
+    """Reports to the master that a normal member did not vote in time.
+
+    :ivar member: the node ID of the member that did not vote.
+    :ivar flight: the ID of the flight that was waiting for the vote.
+    """
 
     member: NodeId
     flight: FlightId
 
 
-# --- transactions of an absent node's clients ------------------------------------------
+# --- forwarding for an absent node's clients -------------------------------------------
 
 
 class Forward(msgspec.Struct, frozen=True):
-    """Transactions of the sender's clients: it is about to be away, or is not back yet, and the receiver submits them.
+    """Asks the receiver to submit transactions for the sender, which is about to be absent or is still catching up.
 
-    :ivar id: names them in the answers; no flight of the sender has the same name.
-    :ivar timeout_ms: after this long every one of them is answered.
-    :ivar items: the payload of one transaction each.
-    :ivar labels: of all of them, in their order.
+    :ivar id: the ID that the responses refer to. No flight of the sender has the same ID.
+    :ivar mode: the commit mode.
+    :ivar timeout_ms: the time within which every transaction gets a response.
+    :ivar items: one payload per transaction.
+    :ivar labels: the labels of all transactions, in order.
     """
 
     id: FlightId
@@ -509,17 +598,22 @@ class Forward(msgspec.Struct, frozen=True):
 
 
 class ForwardRefused(msgspec.Struct, frozen=True):
-    """Nothing was done with the transactions of that :class:`Forward`: the sender cannot submit them either."""
+    """Rejects a :class:`Forward` that the sender cannot submit either. None of its transactions was submitted.
+
+    :ivar id: the ID of the Forward.
+    """
 
     id: FlightId
 
 
 class ForwardCommitted(msgspec.Struct, frozen=True):
-    """Forwarded transactions are committed, side by side in one entry of the log.
+    """Reports that consecutive forwarded transactions were committed in one log entry.
 
-    :ivar place: of the first of them in the :class:`Forward`.
-    :ivar index: of the first of them in the entry ``seq``.
-    :ivar results: what the resource manager has returned, for each of them.
+    :ivar id: the ID of the :class:`Forward`.
+    :ivar place: the offset of the first of these transactions in the Forward.
+    :ivar seq: the seq of the log entry.
+    :ivar index: the index of the first of these transactions in the log entry.
+    :ivar results: the resource manager's result for each transaction.
     """
 
     id: FlightId
@@ -530,10 +624,13 @@ class ForwardCommitted(msgspec.Struct, frozen=True):
 
 
 class ForwardFailed(msgspec.Struct, frozen=True):
-    """Forwarded transactions are not committed, or nobody knows.
+    """Reports that forwarded transactions failed, or that their outcome is unknown.
 
-    :ivar places: theirs in the :class:`Forward`.
-    :ivar who: the members that the reason speaks of.
+    :ivar id: the ID of the :class:`Forward`.
+    :ivar places: the offsets of these transactions in the Forward.
+    :ivar kind: the kind of failure.
+    :ivar reason: a human-readable explanation.
+    :ivar who: the IDs of the members that the reason refers to.
     """
 
     id: FlightId
@@ -543,20 +640,27 @@ class ForwardFailed(msgspec.Struct, frozen=True):
     who: tuple[NodeId, ...] = ()
 
 
-# --- change of master ------------------------------------------------------------------
+# --- elections, catch-up and membership ------------------------------------------------
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """Before a claim: has the receiver lost the master of ``epoch`` too?"""
+    """A pre-vote request, which asks whether the receiver has also lost contact with the master.
+
+    :ivar epoch: the epoch whose master the sender has lost.
+    :ivar nonce: a number that the response echoes.
+    """
 
     epoch: Count
     nonce: Count
 
 
 class ProbeReply(msgspec.Struct, frozen=True):
-    """``lost``: the sender hears no master either; ``epoch`` is the highest it promised.
+    """The response to :class:`Probe`.
 
-    :ivar hindrance: why there can be no master now, as far as the sender's log tells; absent: it knows of no reason.
+    :ivar epoch: the highest epoch that the sender has promised.
+    :ivar nonce: the nonce of the Probe.
+    :ivar lost: whether the sender has also lost contact with the master.
+    :ivar hindrance: why no master can be elected now, according to the sender's log; absent if it knows of no reason.
     """
 
     epoch: Count
@@ -566,7 +670,12 @@ class ProbeReply(msgspec.Struct, frozen=True):
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """A candidate asks for ``epoch``; ``of_epoch`` is the epoch whose master is gone."""
+    """A candidate's vote request. The response is :class:`Grant` or :class:`Refuse`.
+
+    :ivar epoch: the epoch of which the candidate wants to be the master.
+    :ivar why: the reason for the election.
+    :ivar of_epoch: the epoch whose master is gone.
+    """
 
     epoch: Positive
     why: ClaimWhy
@@ -574,18 +683,27 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 class DiskRow(msgspec.Struct, frozen=True):
-    """The disk that a log names for a member."""
+    """The registered disk of one member.
+
+    :ivar node_id: the member's node ID.
+    :ivar disk_id: the ID of its registered disk.
+    """
 
     node_id: NodeId
     disk_id: str
 
 
 class Grant(msgspec.Struct, frozen=True):
-    """A durable promise to the candidate of ``epoch``, with what the granter's log holds.
+    """A vote: a durable promise to the candidate of ``epoch``, with a description of the sender's log.
 
-    :ivar voters: the voters as listed in the granter's log; none where that ends with a founding :class:`MembersEntry`.
-    :ivar runs: the epochs of its entries, the latest ones up to ``stored``.
-    :ivar disks: the disks that its log names; absent: none.
+    :ivar epoch: the promised epoch.
+    :ivar log_epoch: the epoch of the master whose log the sender holds.
+    :ivar stored: the last seq that the sender has on disk.
+    :ivar committed: the last seq that the sender knows to be committed.
+    :ivar voters: the voters according to the sender's log; empty if that log ends with a bootstrap entry.
+    :ivar runs: the epochs of the sender's latest entries, up to ``stored``.
+    :ivar disk_id: the ID of the sender's disk.
+    :ivar disks: the registered disks according to the sender's log; absent if there are none.
     """
 
     epoch: Positive
@@ -599,7 +717,12 @@ class Grant(msgspec.Struct, frozen=True):
 
 
 class Refuse(msgspec.Struct, frozen=True):
-    """No grant for ``epoch``; ``promised`` is the highest epoch the sender has promised."""
+    """Rejects a :class:`Claim`.
+
+    :ivar epoch: the claimed epoch.
+    :ivar promised: the highest epoch that the sender has promised.
+    :ivar reason: a human-readable explanation.
+    """
 
     epoch: Positive
     promised: Count
@@ -607,10 +730,14 @@ class Refuse(msgspec.Struct, frozen=True):
 
 
 class Start(msgspec.Struct, frozen=True):
-    """The new master's log: entries above ``base`` were ordered as ``runs`` say, up to ``last``.
+    """Announces a new master's log, so that each member can find where its own log differs.
 
-    :ivar founding: the first entry of ``epoch``, which is adopted in one step with what comes before it; absent: the
-        epoch begins with what was there.
+    :ivar epoch: the new master's epoch.
+    :ivar base: the seq after which ``runs`` describes the log.
+    :ivar runs: the epochs of the entries after ``base``, up to ``last``.
+    :ivar last: the last seq of the log that the epoch starts with.
+    :ivar founding: a bootstrap entry that opens the epoch, and is adopted atomically with the entries before it; absent
+        if the epoch simply continues the log.
     """
 
     epoch: Positive
@@ -621,15 +748,22 @@ class Start(msgspec.Struct, frozen=True):
 
 
 class WantStart(msgspec.Struct, frozen=True):
-    """The sender hears the master of ``epoch`` and has not seen its Start."""
+    """Requests the :class:`Start` of a master from which the sender has received other messages.
+
+    :ivar epoch: that master's epoch.
+    """
 
     epoch: Positive
 
 
 class Fetch(msgspec.Struct, frozen=True):
-    """Asks for entries ``first`` to ``last`` of the log of ``log_epoch``.
+    """Requests a range of log entries.
 
-    :ivar epoch: what the server must have promised, so that a granter that moved on refuses.
+    :ivar epoch: the epoch that the receiver must have promised. A receiver that has since promised a later one rejects
+        the request.
+    :ivar log_epoch: the epoch of the log to read from.
+    :ivar first: the first seq to return.
+    :ivar last: the last seq to return.
     """
 
     epoch: Positive
@@ -639,7 +773,12 @@ class Fetch(msgspec.Struct, frozen=True):
 
 
 class Entries(msgspec.Struct, frozen=True):
-    """The answer to a :class:`Fetch`, possibly a beginning of what was asked for."""
+    """The response to :class:`Fetch`.
+
+    :ivar epoch: the ``epoch`` of the Fetch.
+    :ivar log_epoch: the ``log_epoch`` of the Fetch.
+    :ivar entries: the requested entries, or only the first of them.
+    """
 
     epoch: Positive
     log_epoch: Count
@@ -647,9 +786,12 @@ class Entries(msgspec.Struct, frozen=True):
 
 
 class FetchRefused(msgspec.Struct, frozen=True):
-    """The server of a :class:`Fetch` has another log by now, or cannot read it.
+    """Rejects a :class:`Fetch`, because the sender now has another log or cannot read the requested data.
 
-    :ivar corrupt: the server still has that log, but its snapshot is corrupt.
+    :ivar epoch: the ``epoch`` of the Fetch.
+    :ivar log_epoch: the ``log_epoch`` of the Fetch.
+    :ivar reason: a human-readable explanation.
+    :ivar corrupt: whether the sender still has that log, but its snapshot is corrupt.
     """
 
     epoch: Positive
@@ -659,10 +801,12 @@ class FetchRefused(msgspec.Struct, frozen=True):
 
 
 class FetchSnapshot(msgspec.Struct, frozen=True):
-    """Asks for the next piece of a state.
+    """Requests the next chunk of a snapshot.
 
-    :ivar epoch, log_epoch: as in the :class:`Fetch` that it was the answer to.
-    :ivar name: from its first piece.
+    :ivar epoch: the ``epoch`` of the :class:`Fetch` that started the transfer.
+    :ivar log_epoch: the ``log_epoch`` of that Fetch.
+    :ivar name: the snapshot's name, from its first chunk.
+    :ivar offset: the byte offset of the requested chunk.
     """
 
     epoch: Positive
@@ -672,12 +816,16 @@ class FetchSnapshot(msgspec.Struct, frozen=True):
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True):
-    """The answer to a :class:`Fetch` of entries that are not kept any more, and to :class:`FetchSnapshot`.
+    """One chunk of a snapshot: the response to :class:`FetchSnapshot`, or to a :class:`Fetch` of compacted entries.
 
-    :ivar epoch, log_epoch: as there.
-    :ivar name: of the state that it is from: where the one that was asked for is gone, another from its beginning.
-    :ivar seq, at_epoch: the last entry that the state stands for, and the epoch in which that was ordered.
-    :ivar size: of the whole state, in bytes; offset: where the piece begins.
+    :ivar epoch: the ``epoch`` of the request.
+    :ivar log_epoch: the ``log_epoch`` of the request.
+    :ivar name: the snapshot's name. If the requested snapshot no longer exists, this is the first chunk of another one.
+    :ivar seq: the last seq that the snapshot covers.
+    :ivar at_epoch: the epoch in which entry ``seq`` was ordered.
+    :ivar size: the size of the whole snapshot in bytes.
+    :ivar offset: the byte offset of this chunk.
+    :ivar data: the contents of the chunk.
     """
 
     epoch: Positive
@@ -691,9 +839,11 @@ class SnapshotChunk(msgspec.Struct, frozen=True):
 
 
 class Handoff(msgspec.Struct, frozen=True):
-    """The leaving master's last message: its successor may start ``epoch`` with this grant.
+    """The outgoing master's last message, which transfers leadership to the receiver.
 
-    :ivar sticky: an operator asked for it, so mastership is not handed back by itself.
+    :ivar epoch: the epoch that the successor may start.
+    :ivar grant: the outgoing master's vote for that epoch.
+    :ivar sticky: whether an operator requested the handover, in which case there is no automatic handback.
     """
 
     epoch: Positive
@@ -702,22 +852,33 @@ class Handoff(msgspec.Struct, frozen=True):
 
 
 class MoveMaster(msgspec.Struct, frozen=True):
-    """An operator's request, passed on to the master: hand mastership to node ``to``."""
+    """An operator's request for a handover, forwarded to the master.
+
+    :ivar to: the node ID of the new master.
+    """
 
     to: NodeId
 
 
 class MoveRefused(msgspec.Struct, frozen=True):
-    """Why a :class:`MoveMaster` was not carried out."""
+    """Rejects a :class:`MoveMaster`.
+
+    :ivar to: the node ID from the request.
+    :ivar reason: a human-readable explanation.
+    """
 
     to: NodeId
     reason: str
 
 
 class ChangeMember(msgspec.Struct, frozen=True):
-    """An operator's request, passed on to the master until it is fulfilled: change the list of members.
+    """An operator's request for a membership change, which is resent to the master until it takes effect.
 
-    :ivar name, peer, role: of a new member; ``peer`` also where the address is to be another one.
+    :ivar what: the kind of change.
+    :ivar member: the node ID of the member to change.
+    :ivar name: the name of a new member.
+    :ivar peer: the peer address of a new member, or the new address of an existing one.
+    :ivar role: the role of a new member.
     """
 
     what: MemberChange
@@ -728,14 +889,22 @@ class ChangeMember(msgspec.Struct, frozen=True):
 
 
 class ChangeRefused(msgspec.Struct, frozen=True):
-    """Why a :class:`ChangeMember` is not carried out."""
+    """Rejects a :class:`ChangeMember`.
+
+    :ivar change: the rejected request.
+    :ivar reason: a human-readable explanation.
+    """
 
     change: ChangeMember
     reason: str
 
 
 class Doubt(msgspec.Struct, frozen=True):
-    """The receiver's disk has forgotten something that the sender knows of it: it was set back, or is a copy."""
+    """Reports that the receiver's disk is untrusted: it has lost known data, so it was rolled back or is a copy.
+
+    :ivar disk_id: the ID of the untrusted disk.
+    :ivar reason: a human-readable explanation.
+    """
 
     disk_id: str
     reason: str
@@ -745,13 +914,18 @@ class Doubt(msgspec.Struct, frozen=True):
 
 
 class Inactive(msgspec.Struct, frozen=True):
-    """The first message: ``member`` is about to be away for about ``expected_ms``.
+    """Announces that a member is about to be absent (the first message of an absence).
 
-    :ivar change_id: which absence of that incarnation; rises.
-    :ivar revision: rises with each new estimate for it.
-    :ivar epoch: the log epoch of the sender; stored: what it has on disk.
-    :ivar source: ``self``, or the name of the third party that says so; then ``revision`` is 0, below all of the
-        member's own.
+    :ivar member: the node ID of the absent member.
+    :ivar incarnation: the member's incarnation.
+    :ivar change_id: the number of this absence, which increases within an incarnation.
+    :ivar revision: a number that increases with each new estimate for this absence. It is 0 in a proxy announcement,
+        below all of the member's own.
+    :ivar kind: the kind of VM change that causes the absence.
+    :ivar expected_ms: the expected duration of the absence.
+    :ivar epoch: the epoch of the master whose log the sender holds.
+    :ivar stored: the last seq that the sender has on disk.
+    :ivar source: ``self``, or the name of the source of a proxy announcement.
     """
 
     member: NodeId
@@ -766,14 +940,23 @@ class Inactive(msgspec.Struct, frozen=True):
 
 
 class Confirmed(msgspec.Struct, frozen=True):
-    """The master's answer to Inactive: the cluster has taken note, the change may begin."""
+    """The master's confirmation of an :class:`Inactive`: the absence is recorded, and the VM change may begin.
+
+    :ivar incarnation: the absent member's incarnation.
+    :ivar change_id: the number of the absence.
+    """
 
     incarnation: Positive
     change_id: Positive
 
 
 class Unsafe(msgspec.Struct, frozen=True):
-    """The master's answer to Inactive: this absence costs the quorum."""
+    """The master's response to an :class:`Inactive` whose absence would cost the cluster its quorum.
+
+    :ivar incarnation: the absent member's incarnation.
+    :ivar change_id: the number of the absence.
+    :ivar reason: a human-readable explanation.
+    """
 
     incarnation: Positive
     change_id: Positive
@@ -781,7 +964,15 @@ class Unsafe(msgspec.Struct, frozen=True):
 
 
 class Resumed(msgspec.Struct, frozen=True):
-    """The second message, to the master: ``member`` is back (any node forwards it)."""
+    """Reports to the master that a member is back (the second message of an absence). Any node forwards it.
+
+    :ivar member: the node ID of the returning member.
+    :ivar incarnation: the member's incarnation.
+    :ivar change_id: the number of the absence that has ended.
+    :ivar log_epoch: the epoch of the master whose log the member holds.
+    :ivar stored: the last seq that the member has on disk.
+    :ivar committed: the last seq that the member knows to be committed.
+    """
 
     member: NodeId
     incarnation: Positive
@@ -792,7 +983,12 @@ class Resumed(msgspec.Struct, frozen=True):
 
 
 class AbsenceOver(msgspec.Struct, frozen=True):
-    """A third party says that the absence of ``member`` is over that it announced under that number."""
+    """Ends an absence that was announced by proxy.
+
+    :ivar member: the node ID of the absent member.
+    :ivar incarnation: the ``incarnation`` of the announcement.
+    :ivar change_id: the ``change_id`` of the announcement.
+    """
 
     member: NodeId
     incarnation: Positive
@@ -800,7 +996,12 @@ class AbsenceOver(msgspec.Struct, frozen=True):
 
 
 class Normal(msgspec.Struct, frozen=True):
-    """The third message: ``member`` serves again; timeouts return to their defaults."""
+    """Reports that a member is serving again (the third message of an absence). Timeouts return to their defaults.
+
+    :ivar member: the member's node ID.
+    :ivar incarnation: the member's incarnation.
+    :ivar change_id: the number of the absence that has ended.
+    """
 
     member: NodeId
     incarnation: Positive
@@ -811,9 +1012,12 @@ class Normal(msgspec.Struct, frozen=True):
 
 
 class SnapshotChecksum(msgspec.Struct, frozen=True):
-    """A checksum of all that has changed in the state behind ``since``, up to ``seq``: the same on every node.
+    """A checksum of the data that changed in a range of the log. It must be the same on every node.
 
-    :ivar rows: a checksum of what rows are made of: programs that keep other things of a key cannot be compared.
+    :ivar since: the seq after which the range begins.
+    :ivar seq: the last seq of the range.
+    :ivar rows: a checksum of the row format. Versions that store different fields of a key cannot compare their data.
+    :ivar checksum: the checksum of the data.
     """
 
     since: Count
@@ -823,27 +1027,36 @@ class SnapshotChecksum(msgspec.Struct, frozen=True):
 
     @property
     def place(self) -> tuple[int, int, int]:
-        """From where to where in the log, and how it is told."""
+        """The log range and the row format. Two checksums are comparable only if these are equal."""
         return self.seq, self.since, self.rows
 
 
 class ChecksumGroup(msgspec.Struct, frozen=True):
-    """A checksum from a corruption check, and the members that computed it."""
+    """A checksum from a corruption check, and the members that computed it.
+
+    :ivar state_sum: the checksum.
+    :ivar members: the IDs of the members that reported it.
+    """
 
     state_sum: SnapshotChecksum
     members: tuple[NodeId, ...]
 
 
 class Heartbeat(msgspec.Struct, frozen=True):
-    """The master's sign of life.
+    """The master's periodic heartbeat.
 
+    :ivar epoch: the master's epoch.
+    :ivar beat: the heartbeat's number, which the response echoes.
+    :ivar committed: the last committed seq.
+    :ivar everywhere: the fully replicated watermark: the last committed seq that every normal member has stored.
     :ivar ordered: the last seq of the master's log.
-    :ivar standing: the receiver's standing in the master's table.
-    :ivar incarnation, change_id: the receiver's last absence as the master's table has it.
-    :ivar table_digest: of the master's committed table.
-    :ivar urgent: the receiver's datagrams do not come: it answers over the link too.
-    :ivar state_sum: the latest one of most members; absent: they have none, or it is not known.
-    :ivar check_sums: the members' checksums from the latest corruption check; absent: there are none.
+    :ivar standing: the receiver's standing in the master's membership table.
+    :ivar incarnation: the receiver's incarnation in that table.
+    :ivar change_id: the number of the receiver's last absence in that table.
+    :ivar table_digest: a digest of the master's committed membership table.
+    :ivar urgent: whether the receiver's datagrams are not arriving, so that it must also respond over the link.
+    :ivar state_sum: the latest snapshot checksum that most members agree on; absent if there is none, or it is unknown.
+    :ivar check_sums: the members' checksums from the latest corruption check; absent if there are none.
     :ivar chain: the chain hash of entry ``committed``; absent if it has none.
     """
 
@@ -863,10 +1076,19 @@ class Heartbeat(msgspec.Struct, frozen=True):
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):
-    """A member's sign of life, with its watermarks.
+    """A member's response to a :class:`Heartbeat`, with its progress.
 
-    :ivar state_sum: of its latest state on disk; absent: it has none that could be compared.
-    :ivar check_sum: of all its data at the latest corruption check (``since`` is 0); absent: it has none.
+    :ivar epoch: the ``epoch`` of the Heartbeat.
+    :ivar beat: the ``beat`` of the Heartbeat.
+    :ivar log_epoch: the epoch of the master whose log the sender holds.
+    :ivar stored: the last seq that the sender has on disk.
+    :ivar applied: the last seq that the sender has applied.
+    :ivar standing: the sender's own view of its standing.
+    :ivar incarnation: the sender's incarnation.
+    :ivar disk_id: the ID of the sender's disk.
+    :ivar state_sum: the checksum of the sender's latest snapshot; absent if it has no comparable one.
+    :ivar check_sum: the checksum of all the sender's data at the latest corruption check, with ``since`` 0; absent if
+        it has none.
     """
 
     epoch: Positive
@@ -882,16 +1104,22 @@ class HeartbeatReply(msgspec.Struct, frozen=True):
 
 
 class QuorumCheck(msgspec.Struct, frozen=True):
-    """The master asks whether it is still the master of ``epoch``."""
+    """The master's request for confirmation that it is still the master.
+
+    :ivar epoch: the master's epoch.
+    :ivar nonce: a number that the response echoes.
+    """
 
     epoch: Positive
     nonce: Count
 
 
 class QuorumCheckReply(msgspec.Struct, frozen=True):
-    """The sender has promised nothing above ``epoch``.
+    """Confirms a :class:`QuorumCheck`: the sender has promised no epoch above ``epoch``.
 
-    :ivar disk_id: whose promises these are; absent: those of a disk that a program of level 1 has made.
+    :ivar epoch: the ``epoch`` of the QuorumCheck.
+    :ivar nonce: the ``nonce`` of the QuorumCheck.
+    :ivar disk_id: the ID of the disk that holds the sender's promises; absent if it was created at feature level 1.
     """
 
     epoch: Positive
@@ -900,13 +1128,20 @@ class QuorumCheckReply(msgspec.Struct, frozen=True):
 
 
 class Read(msgspec.Struct, frozen=True):
-    """A node asks the master for a seq that a linearizable read must have applied."""
+    """Asks the master for the seq that a linearizable read must wait for (Raft's ReadIndex).
+
+    :ivar nonce: a number that the response echoes.
+    """
 
     nonce: Count
 
 
 class ReadAt(msgspec.Struct, frozen=True):
-    """The answer to :class:`Read`."""
+    """The response to :class:`Read`.
+
+    :ivar nonce: the ``nonce`` of the Read.
+    :ivar seq: the seq that the node must apply before it reads.
+    """
 
     nonce: Count
     seq: Count
@@ -916,10 +1151,11 @@ class ReadAt(msgspec.Struct, frozen=True):
 
 
 class KeepLeases(msgspec.Struct, frozen=True):
-    """A node asks the master for the time of leases, until it is answered.
+    """Asks the master to renew leases, or for their remaining time. It is resent until there is a response.
 
-    :ivar numbers: of its questions, one for each of ``leases``.
-    :ivar renews: they are to have their full time anew.
+    :ivar numbers: one request number for each of ``leases``.
+    :ivar leases: the lease IDs.
+    :ivar renews: whether to renew the leases for their full TTL.
     """
 
     numbers: tuple[Count, ...]
@@ -928,14 +1164,22 @@ class KeepLeases(msgspec.Struct, frozen=True):
 
 
 class LeaseTime(msgspec.Struct, frozen=True, array_like=True):
-    """How long a lease lasts, and what is left of that; 0: there is none."""
+    """The TTL and the remaining time of a lease.
+
+    :ivar full_s: the lease's TTL; 0 if the lease does not exist.
+    :ivar left_ms: the time until the lease expires.
+    """
 
     full_s: Count
     left_ms: Count
 
 
 class LeasesKept(msgspec.Struct, frozen=True):
-    """The answers to questions of :class:`KeepLeases`, by their numbers."""
+    """The response to :class:`KeepLeases`.
+
+    :ivar numbers: the request numbers that this message responds to.
+    :ivar times: one result for each of ``numbers``.
+    """
 
     numbers: tuple[Count, ...]
     times: tuple[LeaseTime, ...]
@@ -965,5 +1209,5 @@ OPCODES: dict[int, type[Message]] = {
     70: KeepLeases, 71: LeasesKept,
 }  # fmt: skip
 
-#: What may travel as a datagram; everything may travel over a link.
+#: The messages that may be sent as datagrams. Every message may be sent over a link.
 DATAGRAM_TYPES: frozenset[type[Message]] = frozenset({Heartbeat, HeartbeatReply, Inactive})

@@ -1,6 +1,6 @@
-"""What the cluster is asked to do to its users and roles, and what comes of it, as bytes.
+"""Encode and decode the commands that change users and roles, and their results.
 
-No password and no token is ever in it: the node that takes a request makes hashes of them.
+Commands never contain a password or a token: the node that receives the request hashes them first.
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from typing import Annotated, Final, Union
 
 import msgspec
 
-#: The resource manager that every node has for them.
+#: The name of the built-in resource manager for users and roles.
 USERS_MANAGER: Final = "(users)"
-#: Of a user, or of a role.
+#: The maximum length of a user's or a role's name.
 NAME_CHARS_MAX: Final = 64
-#: What a token is for, as people have written it.
+#: The maximum length of a token's description.
 NOTE_CHARS_MAX: Final = 200
-#: Of the first key of a span, and of the one behind its last.
+#: The maximum size of the start and of the end of a permission's key range.
 KEY_BYTES_MAX: Final = 4096
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
@@ -30,9 +30,9 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fiel
 
 
 class Allowed(StrEnum):
-    """What a role allows for some keys; WRITE has READ in it.
+    """The access that a role grants to a key range. WRITE includes READ.
 
-    WRITE_ONLY is for programs that speak etcd's protocol, where the two are apart.
+    WRITE_ONLY exists for the etcd API, in which reading and writing are separate permissions.
     """
 
     READ = "read"
@@ -41,7 +41,7 @@ class Allowed(StrEnum):
 
 
 class Permission(_Message, frozen=True):
-    """What a role allows for the keys from ``key`` to before ``end``; None: all that follow."""
+    """Access to the keys from ``key`` up to, but excluding, ``end``. If ``end`` is None, there is no upper limit."""
 
     allowed: Allowed
     key: _Key
@@ -51,7 +51,7 @@ class Permission(_Message, frozen=True):
 class AddUser(_Message, frozen=True, tag="user+"):
     """Adds a user.
 
-    :ivar password: its hash; empty: there is none.
+    :ivar password: the password hash; empty if the user has no password.
     """
 
     name: _Name
@@ -60,9 +60,9 @@ class AddUser(_Message, frozen=True, tag="user+"):
 
 
 class ChangeUser(_Message, frozen=True, tag="user"):
-    """Gives a user roles and takes others from him.
+    """Grants and revokes a user's roles, and optionally changes the password.
 
-    :ivar password: the hash of another one; empty: he has none any more; None: it stays.
+    :ivar password: the new password hash; empty removes the password, and None leaves it unchanged.
     """
 
     name: _Name
@@ -72,13 +72,13 @@ class ChangeUser(_Message, frozen=True, tag="user"):
 
 
 class RemoveUser(_Message, frozen=True, tag="user-"):
-    """Removes a user, with his tokens."""
+    """Removes a user and all of that user's tokens."""
 
     name: _Name
 
 
 class AddToken(_Message, frozen=True, tag="token+"):
-    """Gives a user a token more; ``digest`` is its SHA-256."""
+    """Adds a token for a user. ``digest`` is the token's SHA-256."""
 
     name: _Name
     digest: _Digest
@@ -86,7 +86,7 @@ class AddToken(_Message, frozen=True, tag="token+"):
 
 
 class RemoveToken(_Message, frozen=True, tag="token-"):
-    """Nobody has that token any more."""
+    """Revokes a token."""
 
     token_id: str
 
@@ -99,9 +99,9 @@ class AddRole(_Message, frozen=True, tag="role+"):
 
 
 class ChangeRole(_Message, frozen=True, tag="role"):
-    """Has a role allow something, and something else no longer.
+    """Grants and revokes a role's permissions.
 
-    :ivar forbid: the spans of keys of which it is to allow nothing: as they were allowed.
+    :ivar forbid: the key ranges whose permissions are revoked. Each must exactly match a granted range.
     """
 
     name: _Name
@@ -110,7 +110,7 @@ class ChangeRole(_Message, frozen=True, tag="role"):
 
 
 class RemoveRole(_Message, frozen=True, tag="role-"):
-    """Removes a role, also from its users."""
+    """Removes a role, and revokes it from all users."""
 
     name: _Name
 
@@ -119,7 +119,7 @@ Command = Union[AddUser, ChangeUser, RemoveUser, AddToken, RemoveToken, AddRole,
 
 
 class UserFailure(StrEnum):
-    """Why a command has changed nothing."""
+    """The reason why a command failed without changing anything."""
 
     NONE = ""
     USER_EXISTS = "user-exists"
@@ -136,9 +136,9 @@ class UserFailure(StrEnum):
 
 
 class UserOutcome(_Message, frozen=True):
-    """What came of a command.
+    """The result of a command.
 
-    :ivar name: the user, role or token that the failure speaks of.
+    :ivar name: the user, role or token that the failure refers to. For TOO_MANY, it describes the limit.
     """
 
     failure: UserFailure = UserFailure.NONE
@@ -146,23 +146,22 @@ class UserOutcome(_Message, frozen=True):
 
 
 _REASONS: Final = {
-    UserFailure.USER_EXISTS: "there is a user {name} already",
-    UserFailure.NO_SUCH_USER: "there is no user {name}: 'vbcast user list' shows them all",
-    UserFailure.NO_SUCH_TOKEN: "there is no token {name}: 'vbcast user list' shows them all",
-    UserFailure.ROLE_EXISTS: "there is a role {name} already",
-    UserFailure.NO_SUCH_ROLE: "there is no role {name}: 'vbcast role list' shows them all",
-    UserFailure.BUILT_IN: "the role {name} is always there as it is: add one of your own with 'vbcast role add'",
-    UserFailure.NOT_GRANTED: "the user does not have the role {name}: 'vbcast user list' shows who has which",
-    UserFailure.NOT_ALLOWED: "the role {name} does not allow anything for just these keys: 'vbcast role list' shows "
-    "what",
-    UserFailure.LAST_ADMIN: "user {name} is the last one with the role admin: give it to another one first",
-    UserFailure.TOO_MANY: "{name}, and there cannot be more",
+    UserFailure.USER_EXISTS: "user {name} already exists",
+    UserFailure.NO_SUCH_USER: "user {name} does not exist; see 'vbcast user list'",
+    UserFailure.NO_SUCH_TOKEN: "token {name} does not exist; see 'vbcast user list'",
+    UserFailure.ROLE_EXISTS: "role {name} already exists",
+    UserFailure.NO_SUCH_ROLE: "role {name} does not exist; see 'vbcast role list'",
+    UserFailure.BUILT_IN: "role {name} is built in and cannot be changed; create your own with 'vbcast role add'",
+    UserFailure.NOT_GRANTED: "the user does not have the role {name}; see 'vbcast user list'",
+    UserFailure.NOT_ALLOWED: "role {name} has no permission for exactly these keys; see 'vbcast role list'",
+    UserFailure.LAST_ADMIN: "user {name} is the last one with the role admin; grant it to another user first",
+    UserFailure.TOO_MANY: "limit reached: {name}",
 }
 
 
 def why(outcome: UserOutcome) -> str:
-    """Why a command has changed nothing, for people."""
-    reason = _REASONS.get(outcome.failure, f"the command makes no sense: {outcome.failure.value}")
+    """Return a human-readable description of the failure in ``outcome``."""
+    reason = _REASONS.get(outcome.failure, f"invalid command: {outcome.failure.value}")
     return reason.format(name=outcome.name)
 
 
@@ -172,12 +171,12 @@ _outcomes = msgspec.msgpack.Decoder(UserOutcome)
 
 
 def encode_command(command: Command) -> bytes:
-    """The payload that asks for it."""
+    """Encode ``command`` as a transaction payload."""
     return _encoder.encode(command)
 
 
 def decode_command(payload: bytes) -> Command | None:
-    """The command in ``payload``, or None: it may be anything."""
+    """Decode an untrusted payload. Return None if it is not a valid command."""
     try:
         return _commands.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError):
@@ -185,10 +184,10 @@ def decode_command(payload: bytes) -> Command | None:
 
 
 def encode_outcome(outcome: UserOutcome) -> bytes:
-    """As bytes, for the node that has asked."""
+    """Encode a command's result for the node that submitted it."""
     return _encoder.encode(outcome)
 
 
 def decode_outcome(result: bytes) -> UserOutcome:
-    """What a command has led to."""
+    """Decode the result of a command."""
     return _outcomes.decode(result)
