@@ -159,6 +159,6 @@ class SnapshotAndLogTests(VerifyCase):
     def test_wrong_or_missing_snapshot_file_is_detected(self) -> None:
         (path,) = (self.data_dir / "states").iterdir()
         path.write_bytes(packed([run(3, 5)]))
-        self.check_found(path.name, "lacks a part: what has changed since 0")
+        self.check_found(path.name, "lacks the delta after seq 0")
         path.unlink()
         self.check_found(path.name, "No such file")
