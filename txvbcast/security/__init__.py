@@ -1,1 +1,1 @@
-"""Who somebody is: certificates, TLS, and sealed datagrams."""
+"""Authentication, authorization and encryption: certificates, TLS, users and roles, and sealed datagrams."""

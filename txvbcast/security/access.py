@@ -1,4 +1,4 @@
-"""Who is at the other end of a connection to a port, and what he may do there."""
+"""Caller identities, and the interface through which the client-facing ports check permissions."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from txvbcast.wire.key_range import EVERYTHING, KeyRange
 
 
 class Action(enum.Enum):
-    """What somebody may be allowed to do.
+    """A kind of operation that a user can be permitted to perform.
 
-    ``WRITE`` has ``READ`` in it, for the same keys.  Whoever has any right may see the node's status and events.
+    ``WRITE`` includes ``READ`` on the same keys. A user with any permission may see the node's status and events.
     """
 
     READ = "read"
     WRITE = "write"
     OPERATE = "operate"  # announce absences, move the master, make backups
-    ADMIN = "admin"  # change members, users and roles; has all others in it
+    ADMIN = "admin"  # change members, users and roles; includes all other actions
 
 
 class Trust(enum.Enum):
-    """How it is known who somebody is."""
+    """The way in which a caller was authenticated."""
 
-    OPEN = "open"  # the port is open to everybody: he came without TLS
-    LOCAL = "local"  # by the socket that only the node's own user and root can use, or he is a node of the cluster
-    NAMED = "named"  # he has shown a certificate, a token or a password
+    OPEN = "open"  # a plaintext connection to a port that is open to everyone
+    LOCAL = "local"  # a node of the cluster, or the socket that only the node's own user and root can use
+    NAMED = "named"  # the caller presented a certificate, a token or a password
     NONE = "none"
-    UNSAFE = "unsafe"  # he came without TLS to a port that wants it: nothing is done for him, whoever he is
+    UNSAFE = "unsafe"  # a plaintext connection to a port that requires TLS; every request is rejected
 
 
 _TRUSTED: Final = (Trust.OPEN, Trust.LOCAL)
@@ -39,9 +39,10 @@ _TRUSTED: Final = (Trust.OPEN, Trust.LOCAL)
 
 @attrs.frozen
 class AuthContext:
-    """Somebody at the other end of a connection.
+    """The identity of a caller.
 
-    :ivar user: his name, where :attr:`trust` is ``NAMED``; it may be one that has no roles, or none any more.
+    :ivar trust: how the caller was authenticated.
+    :ivar user: the user name, if :attr:`trust` is ``NAMED``. The user may have no roles, or may have lost them.
     """
 
     trust: Trust
@@ -49,11 +50,11 @@ class AuthContext:
 
     @property
     def may_everything(self) -> bool:
-        """Whether nobody has to look up his roles."""
+        """Whether the caller has every permission, so that no roles need to be looked up."""
         return self.trust in _TRUSTED
 
     def __str__(self) -> str:
-        return f"user {self.user}" if self.user else "somebody without a name"
+        return f"user {self.user}" if self.user else "an anonymous caller"
 
 
 OPEN: Final = AuthContext(Trust.OPEN)
@@ -63,86 +64,87 @@ WITHOUT_TLS: Final = AuthContext(Trust.UNSAFE)
 
 
 class Unauthenticated(Exception):
-    """A token, or a name and password, that nobody has: the text says no more than that."""
+    """A token, or a user name and password, is invalid. The message deliberately gives no further detail."""
 
 
 class Access(Protocol):
-    """The users of a cluster and their roles, as this node knows them."""
+    """Authentication and permission checks, based on this node's view of the cluster's users and roles."""
 
-    def may(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> bool:
-        """Whether he may do that with all those keys."""
+    def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
+        """Return whether the caller may perform ``action`` on every key in ``key_range``."""
 
-    def check(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> None:
-        """Whether he may do that with all those keys.
+    def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
+        """Require permission for ``action`` on every key in ``key_range``.
 
-        :raises Forbidden: he may not.
+        :raises Forbidden: if the caller lacks the permission.
         """
 
-    def check_some(self, auth: AuthContext, right: Action) -> None:
-        """Whether he may do that with any keys.
+    def check_some(self, auth: AuthContext, action: Action) -> None:
+        """Require permission for ``action`` on at least one key.
 
-        :raises Forbidden: he may not.
+        :raises Forbidden: if the caller lacks the permission.
         """
 
     def check_known(self, auth: AuthContext) -> None:
-        """Whether he may see how the node is, which everybody may who has any right.
+        """Require at least one permission of any kind, which is enough to see the node's status.
 
-        :raises Forbidden: he has none.
+        :raises Forbidden: if the caller has no permissions.
         """
 
     def hold(
-        self, auth: AuthContext, right: Action | None, span: KeyRange, lost: Callable[[Forbidden], None]
+        self, auth: AuthContext, action: Action | None, key_range: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
-        """Check, and call ``lost`` once he may not any more; the answer ends that.
+        """Check a permission now, and call ``lost`` if it is revoked later.
 
-        :param right: None: any.
-        :raises Forbidden: he may not now.
+        :param action: the action to check, or None to accept any permission.
+        :return: a function that stops monitoring the permission.
+        :raises Forbidden: if the caller lacks the permission now.
         """
 
     def by_token(self, token: str) -> AuthContext:
-        """Whose token that is.
+        """Authenticate a caller by token.
 
-        :raises Unauthenticated: nobody's.
+        :raises Unauthenticated: if the token is invalid.
         """
 
     async def by_password(self, name: str, password: str) -> AuthContext:
-        """The user of that name, if that is his password; takes a while of a processor, in a thread.
+        """Authenticate a caller by user name and password. The CPU-intensive hashing runs in a thread.
 
-        :raises Unauthenticated: he is not there, or it is another one.
-        :raises Overloaded: too many passwords wait to be compared.
+        :raises Unauthenticated: if the user does not exist or the password is wrong.
+        :raises Overloaded: if too many password checks are queued.
         """
 
 
-def _end_nothing() -> None:
+def _release_nothing() -> None:
     pass
 
 
 class Open:
-    """Everybody may everything: the access of a node without ``security``, and of tests.  Provides :class:`Access`."""
+    """An :class:`Access` that permits everything, for tests and for nodes without a ``security`` section."""
 
-    def may(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> bool:
-        """He may."""
+    def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
+        """Permit every action."""
         return True
 
-    def check(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> None:
-        """He may."""
+    def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
+        """Permit every action."""
 
-    def check_some(self, auth: AuthContext, right: Action) -> None:
-        """He may."""
+    def check_some(self, auth: AuthContext, action: Action) -> None:
+        """Permit every action."""
 
     def check_known(self, auth: AuthContext) -> None:
-        """He may."""
+        """Accept every caller."""
 
     def hold(
-        self, auth: AuthContext, right: Action | None, span: KeyRange, lost: Callable[[Forbidden], None]
+        self, auth: AuthContext, action: Action | None, key_range: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
-        """He may, for ever."""
-        return _end_nothing
+        """Permit every action. The permission is never revoked, so ``lost`` is never called."""
+        return _release_nothing
 
     def by_token(self, token: str) -> AuthContext:
-        """It does not matter who he is."""
+        """Accept any token."""
         return OPEN
 
     async def by_password(self, name: str, password: str) -> AuthContext:
-        """It does not matter who he is."""
+        """Accept any user name and password."""
         return OPEN

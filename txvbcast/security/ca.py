@@ -1,6 +1,6 @@
-"""The authority of a cluster, and the certificates that it issues to nodes and users.
+"""A cluster's certificate authority (CA), and the certificates that it issues to nodes and users.
 
-Keys are on the curve P-256, which every TLS library knows.
+Keys use the P-256 curve, which every TLS library supports.
 """
 
 from __future__ import annotations
@@ -24,24 +24,24 @@ AUTHORITY_LIFETIME: Final = datetime.timedelta(days=20 * 365)
 NODE_LIFETIME: Final = datetime.timedelta(days=2 * 365)
 USER_LIFETIME: Final = datetime.timedelta(days=365)
 
-#: A certificate is valid from so long before it was made: the clocks of others may be behind.
+#: Certificates are backdated by this much, because other machines' clocks may be slow.
 BACKDATED: Final = datetime.timedelta(days=2)
 
-#: Every node's certificate has them: programs on its own machine reach it so.
+#: Included in every node certificate, so that clients on the same machine can verify the host name.
 LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 
-#: The longest common name that X.509 allows, in UTF-8.
+#: The maximum length of an X.509 common name, in bytes of UTF-8.
 _COMMON_NAME_BYTES_MAX: Final = 64
 
 
 def new_key() -> ec.EllipticCurvePrivateKey:
-    """A new private key."""
+    """Generate a P-256 private key."""
     return ec.generate_private_key(ec.SECP256R1())
 
 
 @attrs.frozen
 class CertificateAuthority:
-    """Issues certificates; whoever has its key can be anybody in the cluster."""
+    """A CA that issues node and user certificates. Anyone with its key can impersonate any node or user."""
 
     certificate: x509.Certificate
     key: PrivateKey = attrs.field(repr=False)
@@ -54,10 +54,11 @@ class CertificateAuthority:
         hosts: Iterable[str] = (),
         lifetime: datetime.timedelta = NODE_LIFETIME,
     ) -> x509.Certificate:
-        """A certificate that says that ``public_key`` is of ``node``, for both ends of a connection.
+        """Issue a certificate that binds ``public_key`` to ``node``, for both server and client authentication.
 
-        :param now: with a time zone; hosts: names and addresses by which it is reached, beside :data:`LOCAL_HOSTS`.
-        :param lifetime: it ends with the authority at the latest.
+        :param now: the current time, timezone-aware.
+        :param hosts: the node's host names and IP addresses, in addition to :data:`LOCAL_HOSTS`.
+        :param lifetime: the validity period. The certificate never outlives the CA's own.
         """
         names = [x509.UniformResourceIdentifier(uri_of(node)), *_host_names((*hosts, *LOCAL_HOSTS))]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
@@ -70,7 +71,10 @@ class CertificateAuthority:
         now: datetime.datetime,
         lifetime: datetime.timedelta = USER_LIFETIME,
     ) -> x509.Certificate:
-        """A certificate that says that ``public_key`` is of ``user``, for clients; the rest as for a node."""
+        """Issue a client certificate that binds ``public_key`` to ``user``.
+
+        ``now`` and ``lifetime`` have the same meaning as in :meth:`certify_node`.
+        """
         names = [x509.UniformResourceIdentifier(uri_of(user))]
         builder = _builder(user.name, public_key, now, self._end(now, lifetime))
         return self._certify(builder, names, [ExtendedKeyUsageOID.CLIENT_AUTH])
@@ -96,9 +100,9 @@ class CertificateAuthority:
 def new_authority(
     cluster_name: str, cluster_id: str, now: datetime.datetime, lifetime: datetime.timedelta = AUTHORITY_LIFETIME
 ) -> CertificateAuthority:
-    """A new authority for the nodes and users of a cluster; it cannot make further authorities.
+    """Create a self-signed CA for a cluster's nodes and users. The CA cannot issue intermediate CAs.
 
-    :param now: with a time zone.
+    :param now: the current time, timezone-aware.
     """
     key = new_key()
     names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(cluster_uri(cluster_id))])
@@ -114,7 +118,7 @@ def new_authority(
 
 
 def hosts_of(certificate: x509.Certificate) -> tuple[str, ...]:
-    """The host names and addresses in a certificate that has been read before."""
+    """Return the host names and IP addresses in a certificate that has already been validated."""
     names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     return (*names.get_values_for_type(x509.DNSName), *map(str, names.get_values_for_type(x509.IPAddress)))
 
@@ -139,7 +143,7 @@ def _name(name: str) -> x509.Name:
 
 
 def _host_names(hosts: Iterable[str]) -> list[x509.GeneralName]:
-    """Each host once, in the form of its kind."""
+    """Convert hosts to DNS or IP subject alternative names, without duplicates."""
     return list(dict.fromkeys(map(_general_name, hosts)))
 
 
@@ -165,5 +169,5 @@ def _key_usage(signs_certificates: bool) -> x509.KeyUsage:
 
 
 def _digest(key: PrivateKey) -> SHA256 | None:
-    """What a signature with ``key`` is made of; None: the kind of the key says it."""
+    """Return the hash algorithm for signing with ``key``, or None if the key type implies the algorithm."""
     return None if isinstance(key, (ed25519.Ed25519PrivateKey, ed448.Ed448PrivateKey)) else SHA256()

@@ -1,10 +1,10 @@
-"""The certificates and keys of a cluster in one directory, as ``vbcast init`` writes them.
+"""A directory with a cluster's certificates and keys, as written by ``vbcast init``.
 
-============================= ==========================================================
-``ca.pem``, ``ca-key.pem``    its authority; only who issues certificates needs the key
-``node3.pem`` ...             a node's certificate, and its key in ``node3-key.pem``
-``admin.pem`` ...             the first operator's; others are called as their users are
-============================= ==========================================================
+============================= ======================================================================
+``ca.pem``, ``ca-key.pem``    the cluster's CA; the key is needed only to issue certificates
+``node3.pem`` ...             a node's certificate, with its key in ``node3-key.pem``
+``admin.pem`` ...             the first operator's certificate; each user's is named after that user
+============================= ======================================================================
 """
 
 from __future__ import annotations
@@ -25,95 +25,95 @@ from txvbcast.security.credentials import CredentialFiles, read_authorities
 from txvbcast.security.files import PrivateKey, read_certificates, read_key, write_certificates, write_key
 from txvbcast.security.identity import NodeIdentity, Principal, UserIdentity, check_user, cluster_of, principal_of
 
-#: The first operator.
+#: The user name of the first operator.
 ADMIN: Final = "admin"
 
 _CA: Final = "ca"
 _SUFFIX: Final = ".pem"
 _KEY_SUFFIX: Final = "-key.pem"
 
-#: What a user's files cannot be called: names of other files, and what is no name of a file.
+#: User names that would collide with other files in the directory, or that are unsuitable as file names.
 _RESERVED: Final = re.compile(r"ca|node[0-9]*|.*-key|[.-].*|.*/.*", re.DOTALL)
 
 
 @attrs.frozen
 class CertDirectory:
-    """One directory.
+    """A directory of certificates and keys.
 
-    Every method that reads or writes raises ConfigError if a file cannot be used.
+    Every method that reads or writes raises :class:`~txvbcast.errors.ConfigError` if a file is unusable.
     """
 
     path: Path
 
     @property
     def ca(self) -> Path:
-        """The file of the authorities that are believed."""
+        """The path of the file with the trusted CA certificates."""
         return self.path / f"{_CA}{_SUFFIX}"
 
     @property
     def ca_key(self) -> Path:
-        """That of the key with which certificates are issued."""
+        """The path of the private key that signs new certificates."""
         return self.path / f"{_CA}{_KEY_SUFFIX}"
 
     def files(self, name: str) -> CredentialFiles:
-        """Those of the node or user that is called so here."""
+        """Return the file paths for a node or user, given its base file name, such as ``node3`` or ``admin``."""
         return CredentialFiles(self.ca, self.path / f"{name}{_SUFFIX}", self.path / f"{name}{_KEY_SUFFIX}")
 
     def names(self) -> list[str]:
-        """Of all nodes and users that have a certificate here."""
-        found = [path.name.removesuffix(_SUFFIX) for path in self.path.glob(f"*{_SUFFIX}")]
-        return sorted((name for name in found if name != _CA and not name.endswith("-key")), key=_by_number)
+        """Return the base file names of all nodes and users that have a certificate in this directory."""
+        names = [path.name.removesuffix(_SUFFIX) for path in self.path.glob(f"*{_SUFFIX}")]
+        return sorted((name for name in names if name != _CA and not name.endswith("-key")), key=_by_number)
 
-    # --- the authority -----------------------------------------------------------------
+    # --- certificate authority ---------------------------------------------------------
 
     def found(self, cluster_name: str, cluster_id: str, now: datetime.datetime) -> CertificateAuthority:
-        """Make the authority of a new cluster."""
+        """Create the CA of a new cluster, and write its certificate and key."""
         authority = new_authority(cluster_name, cluster_id, now)
-        self._believe(authority, ())
+        self._install(authority, ())
         return authority
 
     def authority(self) -> CertificateAuthority:
-        """The one that issues certificates: whose key is here."""
+        """Load the issuing CA, which is the trusted CA whose private key is in this directory."""
         key = read_key(self.ca_key)
         for certificate in read_authorities(self.ca):
             if certificate.public_key() == key.public_key():
                 return CertificateAuthority(certificate, key)
         raise ConfigError(
-            f"{self.ca_key}: belongs to no authority in {self.ca}: name the directory where both were made"
+            f"{self.ca_key}: does not match any CA in {self.ca}; specify the directory where both were created"
         )
 
     def check_cluster(self, cluster_id: str) -> None:
-        """Whether the authority here was made for that cluster.
+        """Check that this directory's CA was created for the given cluster.
 
-        :raises ConfigError: it was not.
+        :raises ConfigError: if the CA belongs to another cluster.
         """
         own = self._cluster_id(self.authority().certificate)
         if own != cluster_id:
             raise ConfigError(
-                f"{self.ca}: is of cluster {own}, and not of {cluster_id}: name the directory of that one"
+                f"{self.ca}: belongs to cluster {own}, not {cluster_id}; specify the directory for {cluster_id}"
             )
 
     def succeed(self, now: datetime.datetime) -> CertificateAuthority:
-        """Make a new authority, which issues from now on; those before are still believed."""
+        """Start a CA rotation by creating a new issuing CA. The previous CAs remain trusted."""
         before = self.authority().certificate
         authority = new_authority(_name_of(before), self._cluster_id(before), now)
-        self._believe(authority, read_authorities(self.ca))
+        self._install(authority, read_authorities(self.ca))
         return authority
 
     def retire(self) -> None:
-        """Believe only the authority that issues now.
+        """Finish a CA rotation by trusting only the issuing CA.
 
-        :raises ConfigError: also if a certificate here is still of another one.
+        :raises ConfigError: if a certificate in this directory was issued by another CA, or a file is unusable.
         """
         authority = self.authority()
         for name in self.names():
             path = self.files(name).certificate
             if not _is_issued_by(read_certificates(path)[0], authority.certificate):
-                raise ConfigError(f"{path}: is of the authority before: renew it first, and give it to whom it is for")
+                raise ConfigError(f"{path}: was issued by a previous CA; renew it and deploy it to its owner first")
         write_certificates(self.ca, [authority.certificate])
 
-    def _believe(self, authority: CertificateAuthority, others: Iterable[x509.Certificate]) -> None:
-        """In this order the old key still finds its certificate, should the new one not be written."""
+    def _install(self, authority: CertificateAuthority, others: Iterable[x509.Certificate]) -> None:
+        """Write the certificates before the key, so that the old key stays usable if writing the new one fails."""
         write_certificates(self.ca, [authority.certificate, *others])
         write_key(self.ca_key, authority.key)
 
@@ -128,15 +128,15 @@ class CertDirectory:
     def provide(
         self, cluster_name: str, cluster_id: str, hosts: Mapping[int, str], now: datetime.datetime
     ) -> list[Path]:
-        """Have a certificate here for every node, and first of all an authority and one for the first operator.
+        """Issue any missing node certificates. If there is no CA yet, first create it and the admin certificate.
 
-        :param hosts: by node id, where each is reached.
-        :return: the new files.
+        :param hosts: each node's host name or IP address, by node ID.
+        :return: the paths of the new files.
         """
         try:
             self.path.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise ConfigError(f"{self.path}: cannot be made: {error.strerror}") from error
+            raise ConfigError(f"{self.path}: cannot create the directory: {error.strerror}") from error
         written = []
         if not self.ca.exists():
             self.found(cluster_name, cluster_id, now)
@@ -151,19 +151,19 @@ class CertDirectory:
         return written
 
     def has(self, node: NodeIdentity) -> bool:
-        """Whether it has a certificate here."""
+        """Return whether the node has a certificate in this directory."""
         return self.files(_file_name(node)).certificate.exists()
 
     def add_node(self, node: NodeIdentity, now: datetime.datetime, hosts: Iterable[str]) -> CredentialFiles:
-        """Issue a certificate, with a new key, for a node that is reached by these hosts."""
+        """Issue a certificate and a new key for a node with the given host names or IP addresses."""
         return self._add(_file_name(node), node, now, hosts, None)
 
     def add_user(
         self, name: str, now: datetime.datetime, lifetime: datetime.timedelta | None = None
     ) -> CredentialFiles:
-        """Issue a certificate, with a new key, for an operator or a program.
+        """Issue a certificate and a new key for an operator or an application.
 
-        :raises ConfigError: also if the name cannot be used, or is taken.
+        :raises ConfigError: if the name is invalid or already taken, or a file is unusable.
         """
         authority = self.authority()
         try:
@@ -171,7 +171,7 @@ class CertDirectory:
         except ValueError as error:
             raise ConfigError(str(error)) from error
         if _RESERVED.fullmatch(name):
-            raise ConfigError(f"a user cannot be called {name!r}: its files are to have that name")
+            raise ConfigError(f"invalid user name {name!r}: it is reserved or cannot be used as a file name")
         user = UserIdentity(self._cluster_id(authority.certificate), name)
         return self._add(name, user, now, (), lifetime)
 
@@ -183,10 +183,10 @@ class CertDirectory:
         hosts: Iterable[str] = (),
         with_new_key: bool = False,
     ) -> x509.Certificate:
-        """Issue a certificate anew, for the same node or user.
+        """Issue a new certificate for an existing node or user.
 
-        :param hosts: by which a node is reached now; none: as before.
-        :param with_new_key: else it is for the key that is there, and only one file changes.
+        :param hosts: the node's new host names or IP addresses. If empty, the existing ones are kept.
+        :param with_new_key: also replace the key. Otherwise only the certificate file changes.
         """
         files = self.files(name)
         before = read_certificates(files.certificate)[0]
@@ -214,7 +214,7 @@ class CertDirectory:
         authority, files, key = self.authority(), self.files(name), new_key()
         for path in (files.certificate, files.key):
             if path.exists():
-                raise ConfigError(f"{path}: is there already: renew it, or choose another name")
+                raise ConfigError(f"{path}: already exists; renew it or choose another name")
         write_key(files.key, key)
         write_certificates(files.certificate, [_certify(authority, principal, key, now, hosts, lifetime)])
         return files
@@ -238,7 +238,7 @@ def _file_name(node: NodeIdentity) -> str:
 
 
 def _by_number(name: str) -> tuple[str, int]:
-    """node10 comes after node9."""
+    """Return a sort key that puts node10 after node9."""
     letters = name.rstrip("0123456789")
     return letters, int(name[len(letters) :] or 0)
 

@@ -1,4 +1,4 @@
-"""What a program needs to speak TLS with the nodes of a cluster, whichever of Python's ways to do so it uses."""
+"""Client-side TLS credentials, for the blocking, asyncio and Twisted clients alike."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from txvbcast.security.tls_errors import check_peer
 if TYPE_CHECKING:
     from txvbcast.security.contexts import ClientTLS
 
-#: The longest token that is sent: what says who a client is has to fit into its first message.
+#: The maximum token length. The token must fit into the client's first message.
 TOKEN_CHARS_MAX = 1024
 
 
-class _Reading:
-    """What the files had at one time, and what connections from then on are made with.
+class _LoadedFiles:
+    """The contents of the credential files at one point in time, and the TLS contexts built from them.
 
-    :param own: what the program shows, if it has a certificate.
+    :param authorities: the trusted CA certificates.
+    :param own: the client's own certificate and key, if it has any.
     """
 
     def __init__(self, authorities: Sequence[x509.Certificate], own: Credentials | None) -> None:
@@ -39,7 +40,7 @@ class _Reading:
 
     @cached_property
     def context(self) -> ssl.SSLContext:
-        """For the standard library."""
+        """The TLS context for the standard library's ``ssl`` module."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.check_hostname = False
@@ -51,26 +52,27 @@ class _Reading:
 
     @cached_property
     def creator(self) -> ClientTLS:
-        """For Twisted."""
-        from txvbcast.security.contexts import ClientTLS  # Twisted's: a program without it does not wait for that
+        """The TLS connection creator for Twisted."""
+        from txvbcast.security.contexts import ClientTLS  # imported late: only Twisted clients load Twisted
 
         return ClientTLS(self._authorities, self.cluster_id, self.own)
 
 
 class ClientCredentials:
-    """Whom a program believes, and what it shows of itself.
+    """A client's TLS credentials: the trusted CAs, and optionally a certificate or token that identifies the client.
 
-    A node is believed if an authority in ``ca`` says that it is one; by which name it is reached does not matter.
-    Files that have changed are read again for the next connection, so that a program may outlive its certificate and
-    its cluster's authority.
+    A server is trusted if it presents a node certificate issued by one of the CAs in ``ca``. Host names are not
+    checked. Files that have changed are reloaded for the next connection, so a long-running client survives certificate
+    renewal and CA rotation.
 
-    :param ca: the file with the certificates of the cluster's authorities.  By default ``ca.pem`` beside ``cert``.
-    :param cert: the file with the program's own certificate, if it has one.
-    :param key: that of its key.  By default the one beside ``cert`` that is called as ``vbcast`` calls it:
-        ``admin-key.pem`` for ``admin.pem``.
-    :param token: says who the program is in the place of a certificate.
-    :raises ConfigError: a file cannot be used, or one is missing: which one, why, and what to do.
-    :raises TypeError: an argument has another type.
+    :param ca: the file with the cluster's CA certificates. Defaults to ``ca.pem`` in the directory of ``cert``.
+    :param cert: the file with the client's certificate, if it has one.
+    :param key: the file with the certificate's private key. Defaults to the name that ``vbcast`` uses, in the directory
+        of ``cert``: ``admin-key.pem`` for ``admin.pem``.
+    :param token: a token that authenticates the client instead of a certificate.
+    :raises ConfigError: if a file is missing or unusable, or the token is malformed. The message says what is wrong and
+        how to fix it.
+    :raises TypeError: if an argument has the wrong type.
     """
 
     def __init__(
@@ -82,12 +84,12 @@ class ClientCredentials:
     ) -> None:
         own = None if cert is None else Path(cert)
         if own is None and (ca is None or key is not None):
-            missing = "ca: the file with the cluster's authority" if ca is None else "cert: the file that goes with key"
-            raise ConfigError(f"TLS needs {missing}")
+            missing = "ca (the cluster's CA certificate file)" if ca is None else "cert (the certificate file for key)"
+            raise ConfigError(f"TLS requires {missing}")
         if not isinstance(token, str):
-            raise TypeError(f"token must be text, got {type(token).__name__}")
+            raise TypeError(f"token must be a string, got {type(token).__name__}")
         if len(token) > TOKEN_CHARS_MAX or not token.isascii() or not token.isprintable() or " " in token:
-            raise ConfigError(f"a token has at most {TOKEN_CHARS_MAX} letters, digits and signs, and no blanks")
+            raise ConfigError(f"token must be at most {TOKEN_CHARS_MAX} printable ASCII characters, without spaces")
         self.token = token
         if own is None:
             assert ca is not None
@@ -97,56 +99,65 @@ class ClientCredentials:
             self._files = CredentialFiles(
                 self._ca, own, own.with_name(f"{own.stem}-key.pem") if key is None else Path(key)
             )
-        self._stamps = self._look()
-        self._reading = self._read()
+        self._stamps = self._stat_files()
+        self._loaded = self._read()
 
     def __repr__(self) -> str:
-        own = self._reading.own
+        own = self._loaded.own
         return f"<credentials of {own.principal if own else 'nobody'}{', with a token' if self.token else ''}>"
 
     @property
     def names_somebody(self) -> bool:
-        """Whether they say who the program is, and not only whom it believes."""
+        """Whether these credentials identify the client with a certificate or token, rather than only list CAs."""
         return self._files is not None or bool(self.token)
 
     @property
     def context(self) -> ssl.SSLContext:
-        """For the standard library, and so for asyncio; for one connection.  Have :meth:`check` look at that."""
+        """The up-to-date TLS context for the ``ssl`` module and asyncio.
+
+        Read this property for each new connection, and call :meth:`check` after the handshake.
+        """
         return self._latest().context
 
     @property
     def creator(self) -> ClientTLS:
-        """For Twisted, which looks at each connection by itself; for one connection."""
+        """The up-to-date TLS connection creator for Twisted.
+
+        Read this property for each new connection. The creator verifies the server, so :meth:`check` is not needed.
+        """
         return self._latest().creator
 
     def check(self, connection: ssl.SSLObject | ssl.SSLSocket) -> None:
-        """Whether a node is at the other end of a connection whose handshake is done.
+        """Verify that the server is a txvbcast node. Call this after the handshake has completed.
 
-        :raises ssl.SSLError: it is not, or not one of the cluster that the program's own certificate is for.
+        :raises ssl.SSLError: if the server is not a node, or belongs to a different cluster than the client's
+            certificate.
         """
-        shown = connection.getpeercert(binary_form=True) or b""
+        presented = connection.getpeercert(binary_form=True) or b""
         try:
-            check_peer(crypto.load_certificate(crypto.FILETYPE_ASN1, shown), self._reading.cluster_id, nodes_only=True)
+            check_peer(
+                crypto.load_certificate(crypto.FILETYPE_ASN1, presented), self._loaded.cluster_id, nodes_only=True
+            )
         except SSL.Error as error:
             raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, str(error)) from error
 
-    def _latest(self) -> _Reading:
-        """What the files have now; while they cannot be used, since only some are copied yet, what they had."""
-        stamps = self._look()
+    def _latest(self) -> _LoadedFiles:
+        """Reload the files if they have changed. Keep the old contents while they are unusable, such as mid-copy."""
+        stamps = self._stat_files()
         if stamps != self._stamps:
             with suppress(ConfigError):
-                self._reading = self._read()
+                self._loaded = self._read()
                 self._stamps = stamps
-        return self._reading
+        return self._loaded
 
-    def _read(self) -> _Reading:
+    def _read(self) -> _LoadedFiles:
         if self._files is None:
-            return _Reading(read_authorities(self._ca), None)
+            return _LoadedFiles(read_authorities(self._ca), None)
         own = load(self._files, datetime.datetime.now(datetime.UTC))
-        return _Reading(own.authorities, own)
+        return _LoadedFiles(own.authorities, own)
 
-    def _look(self) -> list[tuple[int, int, int] | None]:
-        """What is different once a file has changed."""
+    def _stat_files(self) -> list[tuple[int, int, int] | None]:
+        """Return each file's inode, size and modification time, to detect changes."""
         files = self._files
         return [_stamp(path) for path in ((self._ca,) if files is None else (files.ca, files.certificate, files.key))]
 

@@ -1,10 +1,10 @@
-"""TLS for Twisted: between nodes, for their ports, and for programs.
+"""TLS connection creators for Twisted: for links between nodes, for client-facing ports, and for clients.
 
-An object of each class here goes where Twisted takes a context factory: ``startTLS``, ``listenSSL``, ``connectSSL``
-and the endpoints.  What :meth:`~_Connections.use` is given holds for the connections that are made from then on.
+Instances can be passed wherever Twisted takes a context factory: ``startTLS``, ``listenSSL``, ``connectSSL`` and the
+endpoints. Credentials passed to ``use()`` apply to subsequent connections only.
 
-A certificate counts by the URI in it (:mod:`txvbcast.security.identity`) and never by a host name, so that nodes may
-move.  Sessions are not resumed: each connection has keys of its own, and each certificate is looked at.
+A certificate is identified by its URI (:mod:`txvbcast.security.identity`), never by host name, so nodes can change
+address. Session resumption is disabled, so every connection has fresh keys and every certificate is verified.
 """
 
 from __future__ import annotations
@@ -21,31 +21,34 @@ from txvbcast.security.credentials import Credentials
 from txvbcast.security.identity import Principal, principal_of
 from txvbcast.security.tls_errors import check_peer, refusal
 
-#: For HTTP, in the order of preference.
+#: The ALPN protocols for HTTP, in order of preference.
 HTTP_PROTOCOLS: Final = (b"h2", b"http/1.1")
 
-#: What TLS 1.2 may use: keys that are forgotten after the connection, and authenticated ciphers.
+#: The cipher suites allowed with TLS 1.2: only those with forward secrecy and authenticated encryption.
 _TLS12_CIPHERS: Final = b"ECDHE+AESGCM:ECDHE+CHACHA20"
 
-#: RFC 5705 leaves labels that begin so to everybody.
+#: RFC 5705 allows labels that start with "EXPERIMENTAL" to be used without registration.
 _EXPORTER_LABEL: Final = b"EXPERIMENTAL txvbcast datagrams"
 _MATERIAL_BYTES: Final = 32
 
 
 def keying_material(transport: Any) -> bytes:
-    """32 bytes that only the two ends of a connection know, once its handshake is done."""
+    """Export 32 secret bytes that only the two ends of a TLS connection share. The handshake must be complete."""
     material: bytes = transport.getHandle().export_keying_material(_EXPORTER_LABEL, _MATERIAL_BYTES)
     return material
 
 
 def peer_of(transport: Any) -> Principal | None:
-    """Who is at the other end of a connection whose handshake is done; None: it showed no certificate."""
+    """Return the identity in the other end's certificate, or None if it presented none.
+
+    The handshake must be complete.
+    """
     certificate = transport.getPeerCertificate()
     return None if certificate is None else principal_of(certificate)
 
 
 class _Connections:
-    """Connections under one context, which is replaced as a whole."""
+    """Base class that creates connections from one OpenSSL context, which is replaced rather than modified."""
 
     _context: SSL.Context
 
@@ -55,36 +58,36 @@ class _Connections:
 
 @implementer(IOpenSSLClientConnectionCreator, IOpenSSLServerConnectionCreator)
 class NodeTLS(_Connections):
-    """Both ends of the links between nodes: TLS 1.3, and each is a node of the same cluster.
+    """Mutual TLS 1.3 for links between nodes. Both ends must be nodes of the same cluster.
 
-    Which node it is has to be compared with what it says of itself (:func:`peer_of`).
+    The caller must still compare the certificate's node ID (:func:`peer_of`) with the ID that the peer claims.
     """
 
     def __init__(self, credentials: Credentials) -> None:
         self.use(credentials)
 
     def use(self, credentials: Credentials) -> None:
-        """Show and believe these from now on."""
+        """Use these credentials for subsequent connections."""
         context = _context(credentials.authorities, credentials)
         mode = SSL.VERIFY_PEER | SSL.VERIFY_FAIL_IF_NO_PEER_CERT
         context.set_verify(mode, _verifier(credentials.principal.cluster_id, nodes_only=True))
         self._context = context
 
     def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
-        """Twisted's: for a link that this node dials."""
+        """Create the TLS connection for a link that this node dials."""
         return self._connection()
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
-        """Twisted's: for a link that this node accepts."""
+        """Create the TLS connection for a link that this node accepts."""
         return self._connection()
 
 
 @implementer(IOpenSSLServerConnectionCreator)
 class PortTLS(_Connections):
-    """A node's port for programs and people; who has a certificate may show it, and others say later who they are.
+    """Server-side TLS for a client-facing port. Clients without a certificate can authenticate after the handshake.
 
-    :param protocols: what ALPN may choose from, the most wanted first; empty: whatever is spoken there.
-    :param tls12: whether TLS 1.2 will do, which some programs for HTTP and gRPC need.
+    :param protocols: the ALPN protocols, in order of preference. If empty, ALPN is not used.
+    :param tls12: whether to also accept TLS 1.2, which some HTTP and gRPC clients need.
     """
 
     def __init__(self, credentials: Credentials, protocols: Sequence[bytes] = (), tls12: bool = False) -> None:
@@ -93,19 +96,19 @@ class PortTLS(_Connections):
         self.use(credentials)
 
     def use(self, credentials: Credentials) -> None:
-        """Show and believe these from now on."""
+        """Use these credentials for subsequent connections."""
         context = _context(
             credentials.authorities, credentials, SSL.TLS1_2_VERSION if self._tls12 else SSL.TLS1_3_VERSION
         )
         context.set_verify(SSL.VERIFY_PEER, _verifier(credentials.principal.cluster_id, nodes_only=False))
         for authority in credentials.authorities:
-            context.add_client_ca(authority)  # a browser offers its user only certificates of these
+            context.add_client_ca(authority)  # browsers then offer only certificates issued by these CAs
         if self._protocols:
             context.set_alpn_select_callback(self._choose)
         self._context = context
 
     def serverConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
-        """Twisted's: for a connection that came in."""
+        """Create the TLS connection for an incoming client."""
         return self._connection()
 
     def _choose(self, connection: SSL.Connection, offered: list[bytes]) -> Any:
@@ -114,12 +117,12 @@ class PortTLS(_Connections):
 
 @implementer(IOpenSSLClientConnectionCreator)
 class ClientTLS(_Connections):
-    """A program's connections to the nodes of a cluster.
+    """Client-side TLS for connections to a cluster's nodes.
 
-    :param authorities: those that are believed.
-    :param cluster_id: the nodes are of this cluster; None: of any that the authorities vouch for.
-    :param credentials: what the program shows of itself, if it has a certificate.
-    :param protocols: what it speaks, for ALPN, the most wanted first.
+    :param authorities: the trusted CA certificates.
+    :param cluster_id: the cluster that the nodes must belong to, or None to accept any node that the CAs certify.
+    :param credentials: the client's certificate and key, if it has any.
+    :param protocols: the ALPN protocols to offer, in order of preference.
     """
 
     def __init__(
@@ -136,7 +139,7 @@ class ClientTLS(_Connections):
         self._context = context
 
     def clientConnectionForTLS(self, tlsProtocol: Any) -> SSL.Connection:
-        """Twisted's: for a connection that the program makes."""
+        """Create the TLS connection for an outgoing connection to a node."""
         return self._connection()
 
 
@@ -148,23 +151,24 @@ def _context(
     context.set_cipher_list(_TLS12_CIPHERS)
     context.set_options(SSL.OP_NO_TICKET | SSL.OP_NO_RENEGOTIATION | SSL.OP_NO_COMPRESSION)
     context.set_session_cache_mode(SSL.SESS_CACHE_OFF)
-    context.set_session_id(b"txvbcast")  # without one, a client that tries to resume a session is thrown out
+    context.set_session_id(b"txvbcast")  # without this, OpenSSL rejects clients that try to resume a session
     store: Any = context.get_cert_store()
     store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
     for authority in authorities:
         store.add_cert(crypto.X509.from_cryptography(authority))
     if own is not None:
         context.use_certificate(own.chain[0])
-        for between in own.chain[1:]:
-            context.add_extra_chain_cert(between)
+        for intermediate in own.chain[1:]:
+            context.add_extra_chain_cert(intermediate)
         context.use_privatekey(own.key)
     return context
 
 
 def _verifier(cluster_id: str | None, nodes_only: bool) -> Callable[[SSL.Connection, crypto.X509, int, int, int], bool]:
-    """What OpenSSL asks about each certificate of the other end, its own one last.
+    """Return OpenSSL's verify callback, which is called for each certificate in the other end's chain, leaf last.
 
-    :param cluster_id: its own one must be of this cluster, if this is known; nodes_only: and of a node.
+    :param cluster_id: the cluster that the leaf certificate must belong to, or None for any cluster.
+    :param nodes_only: whether the leaf certificate must identify a node.
     """
 
     def verify(connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:

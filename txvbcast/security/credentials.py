@@ -1,4 +1,4 @@
-"""What one end of a TLS connection shows of itself, and whom it believes."""
+"""TLS credentials: a certificate chain, its private key and the trusted CAs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from txvbcast.errors import ConfigError
 from txvbcast.security.files import PrivateKey, read_certificates, read_key
 from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 
-#: So long before a certificate expires it is told.
+#: Warnings start this long before a certificate expires.
 WARNED: Final = datetime.timedelta(days=30)
 
 _SUBJECT_CHARS_MAX: Final = 200
@@ -24,10 +24,11 @@ _SUBJECT_CHARS_MAX: Final = 200
 
 @attrs.frozen
 class CredentialFiles:
-    """Where credentials are.
+    """The paths of a set of TLS credentials.
 
-    :ivar ca: the authorities that are believed: two while one takes over from the other.
-    :ivar certificate: the own one, and then those between it and its authority.
+    :ivar ca: the trusted CA certificates. The file holds two during a CA rotation.
+    :ivar certificate: the leaf certificate, followed by any intermediate certificates.
+    :ivar key: the leaf certificate's private key.
     """
 
     ca: Path
@@ -37,41 +38,43 @@ class CredentialFiles:
 
 @attrs.frozen
 class Credentials:
-    """Read from files, and found to go together.
+    """TLS credentials that have been loaded from files and checked for consistency.
 
-    :ivar chain: the own certificate, and then those between it and its authority.
+    :ivar principal: the node or user that the leaf certificate identifies.
+    :ivar chain: the leaf certificate, followed by any intermediate certificates.
+    :ivar authorities: the trusted CA certificates.
     """
 
     files: CredentialFiles
     principal: Principal
     chain: tuple[x509.Certificate, ...]
-    key: PrivateKey = attrs.field(repr=False, eq=False)  # the chain has its other half
+    key: PrivateKey = attrs.field(repr=False, eq=False)  # comparing the chain already compares the public key
     authorities: tuple[x509.Certificate, ...]
 
     def warnings(self, now: datetime.datetime) -> list[str]:
-        """A line for each certificate that expires within :data:`WARNED`, or has expired since."""
-        aging = [(self.files.certificate, certificate, "renew it") for certificate in self.chain]
-        aging += [(self.files.ca, certificate, "renew or remove it") for certificate in self.authorities]
+        """Return a warning for each certificate that expires within 30 days or has already expired."""
+        candidates = [(self.files.certificate, certificate, "renew it") for certificate in self.chain]
+        candidates += [(self.files.ca, certificate, "renew or remove it") for certificate in self.authorities]
         return [
-            f"{path}: the certificate of {subject_of(certificate)} {_expiry(certificate, now)}: {advice}"
-            for path, certificate, advice in aging
+            f"{path}: the certificate of {subject_of(certificate)} {_expiry(certificate, now)}; {advice}"
+            for path, certificate, advice in candidates
             if certificate.not_valid_after_utc <= now + WARNED
         ]
 
 
 def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity | None = None) -> Credentials:
-    """Read credentials and check them as the other end of a connection will.
+    """Load credentials, and verify them as the other end of a connection would.
 
-    :param now: with a time zone.
-    :param expected: the node that they must be for; None: for whom they are is up to them.
-    :raises ConfigError: the first thing that is wrong: which file, what, and what to do.
+    :param now: the current time, timezone-aware.
+    :param expected: the node that the certificate must identify, or None to accept any node or user.
+    :raises ConfigError: for the first problem found. The message names the file, the problem and the remedy.
     """
     authorities = read_authorities(files.ca)
     chain = read_certificates(files.certificate)
     key = read_key(files.key)
     try:
         if chain[0].public_key() != key.public_key():
-            raise ValueError(f"does not belong to the key in {files.key}: name the two that were made together")
+            raise ValueError(f"does not match the key in {files.key}; specify a matching certificate and key")
         principal = principal_of(chain[0])
         _check_time(chain[0], now)
         _check_principal(principal, expected)
@@ -83,28 +86,27 @@ def load(files: CredentialFiles, now: datetime.datetime, expected: NodeIdentity 
 
 
 def read_authorities(path: Path) -> tuple[x509.Certificate, ...]:
-    """The certificates of authorities in a file.
+    """Read the CA certificates in a file.
 
-    :raises ConfigError: why they cannot be used, and what to do.
+    :raises ConfigError: if the file is unusable, or contains a certificate that is not a CA's.
     """
     certificates = read_certificates(path)
     for certificate in certificates:
         if not _is_authority(certificate):
             raise ConfigError(
-                f"{path}: {subject_of(certificate)} is not an authority: name the file with the certificates of those "
-                "who issue the others"
+                f"{path}: {subject_of(certificate)} is not a CA; specify the file with the cluster's CA certificates"
             )
     return certificates
 
 
 def subject_of(certificate: x509.Certificate) -> str:
-    """What a certificate calls its owner, on one line of bounded length."""
+    """Return a certificate's subject as a single printable line of limited length."""
     subject = certificate.subject.rfc4514_string()[:_SUBJECT_CHARS_MAX] or "nobody"
     return subject if subject.isprintable() else repr(subject)
 
 
 def told(time: datetime.datetime) -> str:
-    """A time in UTC for people."""
+    """Format a time in UTC for display."""
     return f"{time.astimezone(datetime.UTC):%Y-%m-%d %H:%M} UTC"
 
 
@@ -122,22 +124,24 @@ def _is_authority(certificate: x509.Certificate) -> bool:
 
 def _check_time(certificate: x509.Certificate, now: datetime.datetime) -> None:
     if now > certificate.not_valid_after_utc:
-        raise ValueError(f"the certificate {_expiry(certificate, now)}: renew it")
+        raise ValueError(f"the certificate {_expiry(certificate, now)}; renew it")
     if now < certificate.not_valid_before_utc:
         begin = told(certificate.not_valid_before_utc)
-        raise ValueError(f"the certificate is not valid before {begin}, and it is {told(now)}: set the clock right")
+        raise ValueError(f"the certificate is not valid before {begin}, but it is now {told(now)}; check the clock")
 
 
 def _check_principal(principal: Principal, expected: NodeIdentity | None) -> None:
     if expected is None or principal == expected:
         return
     if principal.cluster_id != expected.cluster_id:
-        raise ValueError(f"is for {principal}, and this is cluster {expected.cluster_id}: name a file of this cluster")
-    raise ValueError(f"is for {principal}, and this is node {expected.node_id}: name the file of this node")
+        raise ValueError(
+            f"is for {principal}, but this is cluster {expected.cluster_id}; use this cluster's certificate"
+        )
+    raise ValueError(f"is for {principal}, but this is node {expected.node_id}; use this node's certificate")
 
 
 def _check_uses(certificate: x509.Certificate, principal: Principal) -> None:
-    """A certificate that names no uses is for all."""
+    """Check the extended key usage. A certificate without that extension is valid for every usage."""
     wanted = {ExtendedKeyUsageOID.CLIENT_AUTH: "clientAuth"}
     if isinstance(principal, NodeIdentity):
         wanted[ExtendedKeyUsageOID.SERVER_AUTH] = "serverAuth"
@@ -147,23 +151,23 @@ def _check_uses(certificate: x509.Certificate, principal: Principal) -> None:
         return
     missing = [name for use, name in wanted.items() if use not in uses]
     if missing:
-        raise ValueError(f"is not for the use {' and '.join(missing)}: have one issued whose extendedKeyUsage has it")
+        raise ValueError(f"lacks {' and '.join(missing)} in its extendedKeyUsage; have the certificate reissued")
 
 
 def _check_chain(
     chain: Sequence[x509.Certificate], authorities: Iterable[x509.Certificate], ca: Path, now: datetime.datetime
 ) -> None:
-    """As OpenSSL checks it when a connection is made."""
+    """Verify the chain against the trusted CAs, as OpenSSL does during a handshake."""
     store = crypto.X509Store()
     store.set_time(now.astimezone(datetime.UTC))
     store.set_flags(crypto.X509StoreFlags.PARTIAL_CHAIN)
     for authority in authorities:
         store.add_cert(crypto.X509.from_cryptography(authority))
-    own, *between = map(crypto.X509.from_cryptography, chain)
+    own, *intermediates = map(crypto.X509.from_cryptography, chain)
     try:
-        crypto.X509StoreContext(store, own, between).verify_certificate()
+        crypto.X509StoreContext(store, own, intermediates).verify_certificate()
     except crypto.X509StoreContextError as error:
         about = subject_of(error.certificate.to_cryptography())
         raise ValueError(
-            f"no authority in {ca} vouches for it ({about}: {error}): name the certificate of its authority there"
+            f"cannot be verified by any CA in {ca} ({about}: {error}); add the issuing CA's certificate to that file"
         ) from error

@@ -1,4 +1,4 @@
-"""How long a node's certificates are valid, and a word in its log before they are no more."""
+"""Report how long a node's certificates remain valid, and log warnings before they expire."""
 
 from __future__ import annotations
 
@@ -10,51 +10,55 @@ from twisted.logger import Logger
 
 from txvbcast.security.credentials import Credentials, told
 
-#: How often a node that runs looks.
+#: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
 
 
 def now() -> datetime.datetime:
-    """The time by the clock of this machine, as certificates have it."""
+    """Return the system time as a timezone-aware UTC datetime, for comparison with certificate dates."""
     return datetime.datetime.now(datetime.UTC)
 
 
 class ExpiryMonitor:
-    """Warns of certificates that expire soon, once a day.
+    """A daily check that logs a warning for each certificate that expires soon.
 
-    :param reactor: provides IReactorTime.
+    :param reactor: an IReactorTime provider.
     """
 
     log = Logger()
 
     def __init__(self, credentials: Credentials, reactor: Any) -> None:
         self._credentials = credentials
-        self._looking = LoopingCall(self._look)
-        self._looking.clock = reactor
+        self._loop = LoopingCall(self._check)
+        self._loop.clock = reactor
 
     def use(self, credentials: Credentials) -> None:
-        """These have taken their place."""
+        """Monitor newly loaded credentials instead of the previous ones, and log the change."""
         self._credentials = credentials
         end = told(credentials.chain[0].not_valid_after_utc)
         self.log.info(
-            "new links have the certificate in {file}, until {end}", file=str(credentials.files.certificate), end=end
+            "using the certificate in {file} for new links; valid until {end}",
+            file=str(credentials.files.certificate),
+            end=end,
         )
 
     def start(self) -> None:
-        """Look now, and then once a day."""
-        self._looking.start(POLL_INTERVAL_S)
+        """Check the certificates now, and then once a day."""
+        self._loop.start(POLL_INTERVAL_S)
 
     def stop(self) -> None:
-        """Look no more."""
-        if self._looking.running:
-            self._looking.stop()
+        """Stop the daily check."""
+        if self._loop.running:
+            self._loop.stop()
 
     def to_json(self) -> dict[str, object]:
-        """Until when the node's own certificate is valid, and how long that is; less than 0: it has expired."""
+        """Return the expiry time of the node's certificate and its remaining validity, which is negative once
+        expired.
+        """
         end = self._credentials.chain[0].not_valid_after_utc
         remaining = end - now()
         return {"valid_until": end.isoformat(), "valid_ms": remaining // datetime.timedelta(milliseconds=1)}
 
-    def _look(self) -> None:
-        for said in self._credentials.warnings(now()):
-            self.log.warn("{said}", said=said)
+    def _check(self) -> None:
+        for warning in self._credentials.warnings(now()):
+            self.log.warn("{notice}", notice=warning)

@@ -1,4 +1,4 @@
-"""What an operator is told of once, however often it happens."""
+"""Rate limiting for log messages: report each distinct problem once, however often it occurs."""
 
 from __future__ import annotations
 
@@ -6,31 +6,31 @@ import time
 from collections.abc import Callable, Hashable
 from typing import Final
 
-#: Whatever has been told may be told again after so many seconds.
-AGAIN_S: Final = 3600.0
+#: After this interval, every key may be logged again.
+RESET_INTERVAL_S: Final = 3600.0
 
-#: So many different things are told of in that time: whoever thinks of ever new ones fills no log.
-THINGS_MAX: Final = 256
+#: The maximum number of distinct keys per interval, so that a client cannot flood the log with ever new ones.
+KEYS_MAX: Final = 256
 
 
 class LogOnce:
-    """Says of each thing whether it is to be told now.
+    """A filter that lets each distinct key be logged at most once per interval.
 
-    :param seconds: the time, of a clock that nobody sets.
+    :param seconds: a monotonic clock.
     """
 
     def __init__(self, seconds: Callable[[], float] = time.monotonic) -> None:
         self._seconds = seconds
-        self._told: set[Hashable] = set()
+        self._logged: set[Hashable] = set()
         self._since_s = seconds()
 
-    def __call__(self, thing: Hashable) -> bool:
-        """Whether it has not been told lately; it counts as told from now on."""
+    def __call__(self, key: Hashable) -> bool:
+        """Return whether ``key`` should be logged now, and if so, record it as logged."""
         now_s = self._seconds()
-        if now_s - self._since_s >= AGAIN_S:
-            self._told.clear()
+        if now_s - self._since_s >= RESET_INTERVAL_S:
+            self._logged.clear()
             self._since_s = now_s
-        if thing in self._told or len(self._told) >= THINGS_MAX:
+        if key in self._logged or len(self._logged) >= KEYS_MAX:
             return False
-        self._told.add(thing)
+        self._logged.add(key)
         return True

@@ -1,4 +1,4 @@
-"""Passwords: only salted hashes of them are kept, and it takes long on purpose to compare one with its hash."""
+"""Password hashing. Only salted scrypt hashes are stored, and verifying a password is deliberately slow."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from twisted.internet.threads import deferToThread
 
 from txvbcast.errors import Overloaded
 
-#: So many are hashed at once, each in a thread; so many more may wait for that.
+#: The number of hashes computed concurrently, each in a thread, and the number that may be queued in addition.
 AT_ONCE: Final = 2
 WAITING_MAX: Final = 64
-#: Of so many that were right lately it is known without another hash, and for so long.
-KNOWN_MAX: Final = 1000
-KNOWN_S: Final = 300.0
+#: The size and lifetime of the cache of recently verified passwords, which need not be hashed again.
+CACHE_ENTRIES_MAX: Final = 1000
+CACHE_TTL_S: Final = 300.0
 
-#: scrypt's parameters for new ones: 16 MiB of memory, and about a quarter of a second of a processor.
+#: The scrypt parameters for new hashes: 16 MiB of memory and about a quarter of a second of CPU time.
 _LOG_N: Final = 14
 _R: Final = 8
 _P: Final = 5
@@ -31,7 +31,7 @@ _BYTES: Final = 32
 
 
 class Hash(msgspec.Struct, frozen=True, array_like=True):
-    """A password as it is kept, with the parameters of scrypt: later versions may choose others."""
+    """A stored password hash. It includes the scrypt parameters, so that later versions can choose different ones."""
 
     salt: bytes
     digest: bytes
@@ -43,19 +43,19 @@ class Hash(msgspec.Struct, frozen=True, array_like=True):
 _encode = msgspec.msgpack.Encoder().encode
 _hashes = msgspec.msgpack.Decoder(Hash)
 
-#: What is compared for a user who has no password, or is not there: nobody is to learn that from the time it takes.
-_NOBODYS: Final = _encode(Hash(secrets.token_bytes(_BYTES), secrets.token_bytes(_BYTES)))
+#: Checked when a user does not exist or has no password, so that the response time does not reveal either case.
+_DUMMY_HASH: Final = _encode(Hash(secrets.token_bytes(_BYTES), secrets.token_bytes(_BYTES)))
 
 
 def hash_of(password: str) -> bytes:
-    """A new hash, with a salt of its own."""
+    """Hash a password with a fresh salt, and return the encoded :class:`Hash`."""
     known = Hash(secrets.token_bytes(_BYTES), b"")
     return _encode(msgspec.structs.replace(known, digest=_digest(password, known)))
 
 
-def is_right(password: str, kept: bytes) -> bool:
-    """Whether ``kept`` is a hash of that password."""
-    known = _hashes.decode(kept)
+def verify(password: str, stored: bytes) -> bool:
+    """Return whether ``password`` matches the encoded hash ``stored``."""
+    known = _hashes.decode(stored)
     return hmac.compare_digest(_digest(password, known), known.digest)
 
 
@@ -65,8 +65,8 @@ def _digest(password: str, known: Hash) -> bytes:
     return hashlib.scrypt(text, salt=known.salt, n=n, r=known.r, p=known.p, maxmem=2 * memory_bytes, dklen=_BYTES)
 
 
-class _Proof:
-    """Shows that a password is one that was right, as fast as a program asks, and does not hold it."""
+class _CacheEntry:
+    """A fast salted digest that recognizes a recently verified password without storing the password itself."""
 
     __slots__ = ("_digest", "_salt", "until_s")
 
@@ -78,16 +78,16 @@ class _Proof:
     def _of(self, password: str) -> bytes:
         return hmac.digest(self._salt, password.encode(errors="surrogatepass"), "sha256")
 
-    def is_of(self, password: str) -> bool:
-        """Whether it is that one."""
+    def matches(self, password: str) -> bool:
+        """Return whether ``password`` is the password that was verified."""
         return hmac.compare_digest(self._digest, self._of(password))
 
 
 class Passwords:
-    """Hashes and compares them, a few at once.
+    """A password hasher and verifier with limited concurrency.
 
-    :param in_thread: calls a function in a thread.
-    :param seconds: the time, of a clock that nobody sets.
+    :param in_thread: runs a function in a thread.
+    :param seconds: a monotonic clock.
     """
 
     def __init__(
@@ -97,46 +97,46 @@ class Passwords:
     ) -> None:
         self._in_thread = in_thread
         self._seconds = seconds
-        self._places = DeferredSemaphore(AT_ONCE)
-        self._known: dict[bytes, _Proof] = {}  # by the hash that is kept, the oldest first
+        self._semaphore = DeferredSemaphore(AT_ONCE)
+        self._cache: dict[bytes, _CacheEntry] = {}  # keyed by stored hash, oldest first
 
     async def hash(self, password: str) -> bytes:
-        """A new hash.
+        """Hash a password with a fresh salt.
 
-        :raises Overloaded: too many wait.
+        :raises Overloaded: if too many hash operations are queued.
         """
-        found: bytes = await self._do(hash_of, password)
+        found: bytes = await self._run_limited(hash_of, password)
         return found
 
-    async def compare(self, password: str, kept: bytes) -> bool:
-        """Whether ``kept`` is a hash of that password; it takes as long if it is empty.
+    async def compare(self, password: str, stored: bytes) -> bool:
+        """Return whether ``password`` matches the hash ``stored``. An empty hash never matches, but takes just as long.
 
-        :raises Overloaded: too many wait.
+        :raises Overloaded: if too many hash operations are queued.
         """
-        self._forget_old(self._seconds())
-        known = self._known.get(kept)
-        if known is not None and known.is_of(password):
+        self._evict_expired(self._seconds())
+        known = self._cache.get(stored)
+        if known is not None and known.matches(password):
             return True
-        if not await self._do(is_right, password, kept or _NOBODYS):
+        if not await self._run_limited(verify, password, stored or _DUMMY_HASH):
             return False
-        self.forget(kept)
-        self._known[kept] = _Proof(password, self._seconds() + KNOWN_S)
-        if len(self._known) > KNOWN_MAX:
-            del self._known[next(iter(self._known))]
+        self.forget(stored)
+        self._cache[stored] = _CacheEntry(password, self._seconds() + CACHE_TTL_S)
+        if len(self._cache) > CACHE_ENTRIES_MAX:
+            del self._cache[next(iter(self._cache))]
         return True
 
-    def forget(self, kept: bytes) -> None:
-        """Nobody has the password of that hash any more."""
-        self._known.pop(kept, None)
+    def forget(self, stored: bytes) -> None:
+        """Evict a hash from the cache, because its password was changed or its user was removed."""
+        self._cache.pop(stored, None)
 
-    def _forget_old(self, now_s: float) -> None:
-        while self._known:
-            kept, oldest = next(iter(self._known.items()))
+    def _evict_expired(self, now_s: float) -> None:
+        while self._cache:
+            stored, oldest = next(iter(self._cache.items()))
             if now_s < oldest.until_s:
                 return
-            del self._known[kept]
+            del self._cache[stored]
 
-    def _do(self, work: Callable[..., Any], *args: object) -> Deferred[Any]:
-        if len(self._places.waiting) >= WAITING_MAX:
-            raise Overloaded(f"{WAITING_MAX} passwords wait to be compared: come with a certificate or a token")
-        return self._places.run(self._in_thread, work, *args)
+    def _run_limited(self, work: Callable[..., Any], *args: object) -> Deferred[Any]:
+        if len(self._semaphore.waiting) >= WAITING_MAX:
+            raise Overloaded(f"{WAITING_MAX} password checks are already queued; use a certificate or a token instead")
+        return self._semaphore.run(self._in_thread, work, *args)

@@ -1,4 +1,4 @@
-"""What the roles of a user allow him, in a form that is quickly looked into."""
+"""A user's effective permissions, compiled from the user's roles for fast lookup."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from txvbcast.security.access import Action
 from txvbcast.wire.key_range import EVERYTHING, KeyRange
 from txvbcast.wire.users import Allowed, Permission
 
-#: The roles that are always there, and what each allows; for all keys, where it is about keys.
-BUILT_IN: Final[Mapping[str, Action]] = {right.value: right for right in Action}
+#: The built-in roles, and the action that each permits. ``read`` and ``write`` apply to all keys.
+BUILT_IN: Final[Mapping[str, Action]] = {action.value: action for action in Action}
 ADMIN: Final = Action.ADMIN.value
-#: What etcd calls that one: no other has the name.
+#: etcd's name for the ``admin`` role. No other role can have this name.
 ROOT: Final = "root"
 
 _READ: Final = Action.READ
@@ -22,15 +22,15 @@ _OPERATE: Final = Action.OPERATE
 
 
 class KeyRangeSet:
-    """The keys of some spans; spans that touch are one."""
+    """A union of key ranges. Overlapping and adjacent ranges are merged."""
 
     __slots__ = ("_begins", "_ends")
 
-    def __init__(self, spans: Iterable[KeyRange]) -> None:
+    def __init__(self, key_ranges: Iterable[KeyRange]) -> None:
         self._begins: list[bytes] = []
         self._ends: list[bytes | None] = []
-        for span in sorted(spans, key=lambda span: span.key):
-            self._add(b"" if span.key == EVERYTHING.key else span.key, span.end)
+        for key_range in sorted(key_ranges, key=lambda key_range: key_range.key):
+            self._add(b"" if key_range.key == EVERYTHING.key else key_range.key, key_range.end)
 
     def _add(self, begin: bytes, end: bytes | None) -> None:
         if end is not None and end <= begin:
@@ -48,13 +48,13 @@ class KeyRangeSet:
     def __eq__(self, other: object) -> bool:
         return isinstance(other, KeyRangeSet) and (self._begins, self._ends) == (other._begins, other._ends)
 
-    def have(self, span: KeyRange) -> bool:
-        """Whether all keys of ``span`` are among them."""
-        place = bisect_right(self._begins, span.key) - 1
-        if place < 0:
+    def covers(self, key_range: KeyRange) -> bool:
+        """Return whether every key of ``key_range`` is in this set."""
+        index = bisect_right(self._begins, key_range.key) - 1
+        if index < 0:
             return False
-        end = self._ends[place]
-        return end is None or span.end is not None and span.key < end and span.end <= end
+        end = self._ends[index]
+        return end is None or key_range.end is not None and key_range.key < end and key_range.end <= end
 
 
 _ALL: Final = KeyRangeSet([EVERYTHING])
@@ -62,10 +62,10 @@ _NONE: Final = KeyRangeSet([])
 
 
 class PermissionSet:
-    """Those of one user.
+    """The effective permissions of one user.
 
-    :param built_in: what he may do everywhere.
-    :param permissions: what his other roles allow.
+    :param built_in: the actions that the user's built-in roles permit, on all keys.
+    :param permissions: the key range permissions of the user's other roles.
     """
 
     __slots__ = ("may_admin", "may_operate", "read", "write")
@@ -75,9 +75,9 @@ class PermissionSet:
         self.may_admin = Action.ADMIN in everywhere
         self.may_operate = self.may_admin or Action.OPERATE in everywhere
         writes = self.may_admin or Action.WRITE in everywhere
-        self.write = _ALL if writes else _spans(permissions, Allowed.WRITE, Allowed.WRITE_ONLY)
+        self.write = _ALL if writes else _key_ranges(permissions, Allowed.WRITE, Allowed.WRITE_ONLY)
         reads = writes or Action.READ in everywhere
-        self.read = _ALL if reads else _spans(permissions, Allowed.READ, Allowed.WRITE)
+        self.read = _ALL if reads else _key_ranges(permissions, Allowed.READ, Allowed.WRITE)
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, PermissionSet) and all(
@@ -85,29 +85,29 @@ class PermissionSet:
         )
 
     def __bool__(self) -> bool:
-        """Whether he may do anything at all."""
+        """Return whether the user has any permission at all."""
         return self.may_operate or bool(self.read) or bool(self.write)
 
-    def allow(self, right: Action, span: KeyRange) -> bool:
-        """Whether he may do that with all those keys."""
-        if right is _READ:
-            return self.read.have(span)
-        if right is _WRITE:
-            return self.write.have(span)
-        return self.may_operate if right is _OPERATE else self.may_admin
+    def allow(self, action: Action, key_range: KeyRange) -> bool:
+        """Return whether ``action`` is permitted on every key in ``key_range``."""
+        if action is _READ:
+            return self.read.covers(key_range)
+        if action is _WRITE:
+            return self.write.covers(key_range)
+        return self.may_operate if action is _OPERATE else self.may_admin
 
-    def allow_some(self, right: Action) -> bool:
-        """Whether he may do that with any keys."""
+    def allow_some(self, action: Action) -> bool:
+        """Return whether ``action`` is permitted on at least one key."""
         return (
-            bool(self.read if right is _READ else self.write)
-            if right in (_READ, _WRITE)
-            else self.allow(right, EVERYTHING)
+            bool(self.read if action is _READ else self.write)
+            if action in (_READ, _WRITE)
+            else self.allow(action, EVERYTHING)
         )
 
 
-def _spans(permissions: Sequence[Permission], *wanted: Allowed) -> KeyRangeSet:
+def _key_ranges(permissions: Sequence[Permission], *wanted: Allowed) -> KeyRangeSet:
     return KeyRangeSet([KeyRange(each.key, each.end) for each in permissions if each.allowed in wanted]) or _NONE
 
 
-#: Of whoever has no roles.
+#: The permissions of a user without roles.
 NO_PERMISSIONS: Final = PermissionSet((), ())

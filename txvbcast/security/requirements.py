@@ -1,4 +1,4 @@
-"""What somebody has to be allowed, for each kind of request: the interfaces declare it with their paths and calls."""
+"""The permission that each kind of request requires. The APIs attach these to their routes and methods."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from txvbcast.wire.users import USERS_MANAGER
 
 @attrs.frozen
 class Requirement:
-    """What is asked before anything is done for a request.
+    """A permission check that runs before a request is handled.
 
-    :ivar told: for people.
-    :ivar check: raises :class:`~txvbcast.errors.Forbidden`.
+    :ivar description: the human-readable requirement, as listed in ``docs/reference/permissions.md``.
+    :ivar check: raises :class:`~txvbcast.errors.Forbidden` if the caller lacks the permission.
     """
 
     told: str
@@ -29,32 +29,38 @@ class Requirement:
 
 
 NOTHING: Final = Requirement("nothing", lambda access, auth: None)
-ANY: Final = Requirement("any right", lambda access, auth: access.check_known(auth))
-WATCH: Final = Requirement(f"{ANY.told}, here or at the node that has served the page", NOTHING.check)
+ANY: Final = Requirement("any permission", lambda access, auth: access.check_known(auth))
+WATCH: Final = Requirement(f"{ANY.told}, on this node or on the node that served the dashboard", NOTHING.check)
 OPERATE: Final = Requirement("`operate`", lambda access, auth: access.check(auth, Action.OPERATE))
 ADMIN: Final = Requirement("`admin`", lambda access, auth: access.check(auth, Action.ADMIN))
-READ_ALL: Final = Requirement("`read` of all keys", lambda access, auth: access.check(auth, Action.READ))
-WRITE_ALL: Final = Requirement("`write` of all keys", lambda access, auth: access.check(auth, Action.WRITE))
-WRITE_SOME: Final = Requirement("`write` of some key", lambda access, auth: access.check_some(auth, Action.WRITE))
+READ_ALL: Final = Requirement("`read` on all keys", lambda access, auth: access.check(auth, Action.READ))
+WRITE_ALL: Final = Requirement("`write` on all keys", lambda access, auth: access.check(auth, Action.WRITE))
+WRITE_SOME: Final = Requirement(
+    "`write` on at least one key", lambda access, auth: access.check_some(auth, Action.WRITE)
+)
 
-# Of requests that speak of keys, a user or a role: which ones is looked at when that is known.
-READ_KEYS: Final = Requirement("`read` of its keys", lambda access, auth: access.check_some(auth, Action.READ))
-WRITE_KEYS: Final = Requirement("`write` of its keys", lambda access, auth: access.check_some(auth, Action.WRITE))
-KEYS: Final = Requirement("`read` and `write` of its keys", ANY.check)
+# For requests that refer to keys, a user or a role. The exact check follows once the request has been parsed.
+READ_KEYS: Final = Requirement("`read` on the keys involved", lambda access, auth: access.check_some(auth, Action.READ))
+WRITE_KEYS: Final = Requirement(
+    "`write` on the keys involved", lambda access, auth: access.check_some(auth, Action.WRITE)
+)
+KEYS: Final = Requirement("`read` and `write` on the keys involved", ANY.check)
 TRANSACTION: Final = Requirement(f"{KEYS.told}; if it is not for a key-value store, {WRITE_ALL.told}", ANY.check)
-KEEP: Final = Requirement("`write` of one of its keys", WRITE_SOME.check)
-ASK_LEASE: Final = Requirement(f"{ANY.told}; to keep it, {KEEP.told}", ANY.check)
-OWN: Final = Requirement("`admin`, or to be that user, or to have that role", ANY.check)
-OWN_PASSWORD: Final = Requirement(f"{ADMIN.told}; for one's own password, to show the present one", NOTHING.check)
+KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check)
+ASK_LEASE: Final = Requirement(f"{ANY.told}; to renew the lease, {KEEP.told}", ANY.check)
+OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
+OWN_PASSWORD: Final = Requirement(
+    f"{ADMIN.told}; to change your own password, the current password is enough", NOTHING.check
+)
 
-#: The names of the keys that go with a lease.
+#: Returns the names of the keys attached to a lease.
 KeysOf = Callable[[int], Collection[str]]
 
 
 def check_manager(rm: str) -> None:
-    """Whether transactions for that resource manager may be handed in: those of the users are made by the nodes alone.
+    """Reject client transactions for the resource manager names that only the nodes themselves may use.
 
-    :raises ValueError: they may not.
+    :raises ValueError: if ``rm`` is reserved for user management or for corruption checks.
     """
     if rm == USERS_MANAGER:
         raise ValueError(
@@ -65,15 +71,16 @@ def check_manager(rm: str) -> None:
 
 
 def may_all(access: Access, auth: AuthContext) -> bool:
-    """Whether somebody may have any transaction performed: nobody has to look into those that he hands in."""
+    """Return whether the caller may submit any transaction, so that its payloads need not be inspected."""
     return access.may(auth, Action.WRITE) and access.may(auth, Action.READ)
 
 
 def check_transaction(access: Access, auth: AuthContext, payload: bytes, keys_of: KeysOf | None) -> None:
-    """Whether somebody may have that performed.
+    """Check that the caller may submit a transaction with this payload.
 
-    :param keys_of: of the key-value store that it is for; None: it is for another resource manager.
-    :raises Forbidden: he may not.
+    :param keys_of: looks up a lease's keys in the target key-value store. None if the target is another kind of
+        resource manager.
+    :raises Forbidden: if the caller lacks a required permission.
     """
     if keys_of is None:
         access.check(auth, Action.WRITE)
@@ -82,23 +89,23 @@ def check_transaction(access: Access, auth: AuthContext, payload: bytes, keys_of
 
 
 def check_operation(access: Access, auth: AuthContext, operation: Operation | Command | None, keys_of: KeysOf) -> None:
-    """Whether somebody may have a key-value store do that.
+    """Check that the caller may run an operation on a key-value store.
 
-    :param operation: None: nobody knows what it is.
-    :raises Forbidden: he may not.
+    :param operation: the operation, or None if it could not be decoded. None requires ``write`` on all keys.
+    :raises Forbidden: if the caller lacks a required permission.
     """
     steps = operation.steps if isinstance(operation, TxnCommand) else (operation,)
     for step in steps:
         if isinstance(step, GrantLease):
             access.check_some(auth, Action.WRITE)
-        for right, span in _spans(step):
-            access.check(auth, right, span)
+        for action, key_range in _accesses(step):
+            access.check(auth, action, key_range)
     for lease in {step.lease for step in steps if isinstance(step, PutOp | RevokeLease) and step.lease}:
         check_lease(access, auth, keys_of(lease))
 
 
-def _spans(step: object) -> Iterator[tuple[Action, KeyRange]]:
-    """The keys that a step names, and what it does with them."""
+def _accesses(step: object) -> Iterator[tuple[Action, KeyRange]]:
+    """Yield each key range that an operation touches, with the action that it requires."""
     match step:
         case Put(key=text) | Delete(key=text):
             yield Action.WRITE, KeyRange(*range_of(text.encode()))
@@ -117,22 +124,24 @@ def _spans(step: object) -> Iterator[tuple[Action, KeyRange]]:
             yield Action.WRITE, EVERYTHING
 
 
-def check_lease(access: Access, auth: AuthContext, names: Collection[str], right: Action = Action.WRITE) -> None:
-    """Whether somebody may end a lease, or have a key go with it: he must be allowed to write all keys that do.
+def check_lease(access: Access, auth: AuthContext, names: Collection[str], action: Action = Action.WRITE) -> None:
+    """Check that the caller may write all of a lease's keys, as required to revoke it or to attach a key to it.
 
-    :param names: of these keys.
-    :param right: what else he wants to do with them.
-    :raises Forbidden: he may not.
+    :param names: the names of the keys attached to the lease.
+    :param action: the action to check instead of ``WRITE``.
+    :raises Forbidden: if the caller lacks the permission on one of the keys.
     """
-    if names and not access.may(auth, right):
+    if names and not access.may(auth, action):
         for name in names:
-            access.check(auth, right, _key(name))
+            access.check(auth, action, _key(name))
 
 
 def check_keeping(access: Access, auth: AuthContext, names: Collection[str]) -> None:
-    """Whether somebody may keep a lease alive: he must be allowed to write one of its keys, or any if it has none.
+    """Check that the caller may renew a lease.
 
-    :raises Forbidden: he may not.
+    This requires ``write`` on one of the lease's keys or, if the lease has no keys, on any key.
+
+    :raises Forbidden: if the caller lacks the permission.
     """
     if names and not any(access.may(auth, Action.WRITE, _key(name)) for name in names):
         access.check(auth, Action.WRITE, _key(next(iter(names))))

@@ -1,24 +1,25 @@
-"""Datagrams that only the two ends of a link can make and read.
+"""Sealed datagrams: authenticated encryption of the UDP traffic between two nodes.
 
-The keys come from the TLS link of the two (:func:`~txvbcast.security.contexts.keying_material`), one for each
-direction, and are new with each link.  A sealed datagram is
+The keys are derived from the nodes' TLS link (:func:`~txvbcast.security.contexts.keying_material`). There is one key
+for each direction, and every new link has new keys. A sealed datagram has this layout:
 
-====== ==== =========================================================
+====== ==== =============================================================
 offset size content
-====== ==== =========================================================
-0      2    ``VS``; a plain datagram begins with ``VB``
-2      6    the id of its key
-8      8    its number under this key, from 0, big-endian
-16     n    the message, encrypted
-16 + n 16   the tag, which vouches for the message and for all before it
-====== ==== =========================================================
+====== ==== =============================================================
+0      2    ``VS``; a plaintext datagram starts with ``VB``
+2      6    key ID
+8      8    datagram number under this key, starting at 0, big-endian
+16     n    the encrypted message
+16 + n 16   the authentication tag, which covers the header and message
+====== ==== =============================================================
 
-The cipher is AES-256-GCM-SIV (RFC 8452), with the header's last 12 bytes as nonce.  A virtual machine may be set back
-to a snapshot and then use numbers again.  With plain GCM that would give away the key of the tags; here it tells no
-more than whether two messages under one number are the same.  Until there is a new link, the receiver takes such
-datagrams for replays, and the machine itself would open again what it got after the snapshot.
+The cipher is AES-256-GCM-SIV (RFC 8452), and the nonce is the last 12 bytes of the header. A VM that is rolled back to
+a VM snapshot reuses datagram numbers, and therefore nonces. With plain GCM, that would leak the authentication key.
+With GCM-SIV, it reveals only whether two messages with the same number are identical. Until a new link is established,
+the receiver drops these datagrams as replays, and the rolled-back VM would accept replays of the datagrams that it
+received after the VM snapshot.
 
-No clocks, sockets or random numbers here.
+This module uses no clocks, sockets or random numbers.
 """
 
 from __future__ import annotations
@@ -38,16 +39,16 @@ MAGIC: Final = b"VS"
 HEADER_BYTES: Final = 16
 TAG_BYTES: Final = 16
 
-#: By so much a sealed datagram is longer than its message.
+#: The number of bytes that sealing adds to a message.
 OVERHEAD_BYTES: Final = HEADER_BYTES + TAG_BYTES
 
-#: A datagram may come after so many later ones of the same key; what is older counts as a replay.
+#: The size of the replay window. A datagram that is older than this many datagrams is treated as a replay.
 WINDOW: Final = 2048
 
-#: The keys of a peer that open datagrams at a time: links may come and go while no datagram arrives.
+#: The maximum number of receive keys kept per peer. Several links can come and go before a datagram arrives.
 KEYS_MAX: Final = 4
 
-#: The longest sealed datagram.
+#: The maximum size of a sealed datagram.
 SEALED_BYTES_MAX: Final = DATAGRAM_BYTES_MAX + OVERHEAD_BYTES
 
 _KEY_BYTES: Final = 32
@@ -61,48 +62,48 @@ _INFO: Final = b"txvbcast datagrams 1"
 
 
 class UnknownKey(RemoteProtocolError):
-    """A datagram is sealed with the key of a link that is not there yet, or no more, as whenever a node starts."""
+    """A datagram uses the key of a link that is not yet established or has closed. This is normal during startup."""
 
 
 class _Sealer:
-    """One end of a key: makes sealed datagrams."""
+    """The sending side of one key."""
 
     def __init__(self, key_id: bytes, key: bytes) -> None:
-        self._lead = MAGIC + key_id
+        self._prefix = MAGIC + key_id
         self._cipher = AESGCMSIV(key)
         self._number = 0
 
     def seal(self, message: bytes) -> bytes:
-        """The datagram."""
-        header = self._lead + _NUMBER.pack(self._number)
+        """Encrypt ``message`` and return the sealed datagram."""
+        header = self._prefix + _NUMBER.pack(self._number)
         self._number += 1
         return header + self._cipher.encrypt(header[_NONCE_START:], message, header)
 
 
 class _Opener:
-    """The other end of a key: reads each of its datagrams once."""
+    """The receiving side of one key, with replay protection."""
 
     def __init__(self, peer: int, key: bytes) -> None:
         self.peer = peer
         self._cipher = AESGCMSIV(key)
         self._highest = -1
-        self._seen = 0  # bit n: the number that is n below the highest has come
+        self._seen = 0  # bit n is set if datagram number (highest - n) has been received
 
     def open(self, datagram: bytes) -> bytes:
-        """The message.
+        """Authenticate and decrypt a datagram, and return its message.
 
-        :raises RemoteProtocolError: it is a replay, or not authentic.
+        :raises RemoteProtocolError: if the datagram is a replay or fails authentication.
         """
         (number,) = _NUMBER.unpack_from(datagram, _NUMBER_START)
         age = self._highest - number
         if age >= WINDOW or (age >= 0 and self._seen >> age & 1):
-            raise RemoteProtocolError(f"a datagram of node {self.peer} came again, or too late to tell")
+            raise RemoteProtocolError(f"datagram from node {self.peer} is a replay or is older than the replay window")
         header = datagram[:HEADER_BYTES]
         try:
             message = self._cipher.decrypt(header[_NONCE_START:], datagram[HEADER_BYTES:], header)
         except InvalidTag:
             raise RemoteProtocolError(
-                f"a datagram was altered on its way, or only looks like node {self.peer}'s"
+                f"datagram from node {self.peer} failed authentication: it was altered or forged"
             ) from None
         self._note(number, age)
         return message
@@ -117,28 +118,30 @@ class _Opener:
 
 
 class Seals:
-    """The keys that one node shares with its peers, for sealed datagrams."""
+    """The datagram keys that one node shares with each of its peers."""
 
     def __init__(self) -> None:
         self._sealers: dict[int, _Sealer] = {}
-        self._openers: dict[bytes, _Opener] = {}  # by the id of the key
-        self._key_ids: dict[int, list[bytes]] = {}  # of each peer, the oldest first
+        self._openers: dict[bytes, _Opener] = {}  # by key ID
+        self._key_ids: dict[int, list[bytes]] = {}  # by peer, oldest first
 
     def renew(self, peer: int, material: bytes, dialled: bool) -> None:
-        """Seal with the keys of a new link to ``peer`` from now on.
+        """Start sealing datagrams to ``peer`` with the keys of a new link.
 
-        Its keys before go on opening datagrams until the first one under the new key has come.  Call it once the peer's
-        first message has come through the link: both ends have the keys then.
+        The peer's previous keys remain valid for receiving until the first datagram under the new key arrives. Call
+        this after the peer's first message has arrived on the link, because both ends have the keys by then.
 
-        :param material: 32 bytes or more that only the two ends know.
-        :param dialled: whether this node is the client of the link.
-        :raises LocalProtocolError: these are the keys of a link that is known already.
+        :param material: at least 32 secret bytes that only the two ends share.
+        :param dialled: whether this node is the TLS client of the link.
+        :raises LocalProtocolError: if the keys derived from ``material`` are already installed.
         """
-        of_client, of_server = _derive(material)
-        sending, receiving = (of_client, of_server) if dialled else (of_server, of_client)
+        client_key, server_key = _derive(material)
+        sending, receiving = (client_key, server_key) if dialled else (server_key, client_key)
         key_id, key = receiving
         if key_id in self._openers:
-            raise LocalProtocolError(f"the link to node {peer} is not new: its datagrams would count from 0 again")
+            raise LocalProtocolError(
+                f"keys for this link to node {peer} are already installed; datagram numbers would be reused"
+            )
         self._sealers[peer] = _Sealer(*sending)
         self._openers[key_id] = _Opener(peer, key)
         key_ids = self._key_ids.setdefault(peer, [])
@@ -146,36 +149,38 @@ class Seals:
         self._drop(key_ids, len(key_ids) - KEYS_MAX)
 
     def forget(self, peer: int) -> None:
-        """Open nothing more of ``peer``, which is no longer a member."""
+        """Discard all keys of a peer that is no longer a member."""
         self._sealers.pop(peer, None)
         key_ids = self._key_ids.pop(peer, [])
         self._drop(key_ids, len(key_ids))
 
     def seal(self, peer: int, message: bytes) -> bytes:
-        """The datagram that tells ``message`` to ``peer``, longer by :data:`OVERHEAD_BYTES`.
+        """Seal ``message`` for ``peer``. The datagram is :data:`OVERHEAD_BYTES` longer than the message.
 
-        :raises LocalProtocolError: there has been no link to it yet.
+        :raises LocalProtocolError: if no link to the peer has been established yet.
         """
         sealer = self._sealers.get(peer)
         if sealer is None:
-            raise LocalProtocolError(f"a datagram to node {peer} cannot be sealed: there has been no link to it yet")
+            raise LocalProtocolError(f"cannot seal a datagram to node {peer}: no link has been established yet")
         return sealer.seal(message)
 
     def open(self, datagram: bytes) -> tuple[int, bytes]:
-        """Who sealed the datagram, and its message.  What is not of a peer is told by the header alone.
+        """Authenticate and decrypt a datagram, and return the sender's node ID and the message.
 
-        :raises UnknownKey: it may well be of a peer.
-        :raises RemoteProtocolError: any other reason why it was not opened.
+        Datagrams from non-peers are rejected by their header alone, without decryption.
+
+        :raises UnknownKey: if the key ID is unknown. The datagram may still be from a legitimate peer.
+        :raises RemoteProtocolError: if the datagram is rejected for any other reason.
         """
         if not OVERHEAD_BYTES < len(datagram) <= SEALED_BYTES_MAX:
             allowed = f"{OVERHEAD_BYTES + 1} to {SEALED_BYTES_MAX}"
-            raise RemoteProtocolError(f"a sealed datagram has {len(datagram)} bytes where {allowed} are allowed")
+            raise RemoteProtocolError(f"sealed datagram is {len(datagram)} bytes; expected {allowed}")
         if not datagram.startswith(MAGIC):
-            raise RemoteProtocolError("a datagram is not sealed: it does not begin with VS")
+            raise RemoteProtocolError("datagram is not sealed: it does not start with VS")
         key_id = datagram[_KEY_ID_START:_NUMBER_START]
         opener = self._openers.get(key_id)
         if opener is None:
-            raise UnknownKey("a datagram is sealed with no key of a present link")
+            raise UnknownKey("datagram is sealed with a key that belongs to no current link")
         message = opener.open(datagram)
         key_ids = self._key_ids[opener.peer]
         if key_ids[0] != key_id:
@@ -183,14 +188,16 @@ class Seals:
         return opener.peer, message
 
     def _drop(self, key_ids: list[bytes], count: int) -> None:
-        """Forget the ``count`` oldest of one peer's keys."""
+        """Discard the ``count`` oldest keys of one peer."""
         for key_id in key_ids[: max(count, 0)]:
             del self._openers[key_id]
         del key_ids[: max(count, 0)]
 
 
 def _derive(material: bytes) -> tuple[tuple[bytes, bytes], tuple[bytes, bytes]]:
-    """Id and key for what the client of a link seals, and for what its server does."""
+    """Derive a (key ID, key) pair for each direction: first the one that the link's client seals with, then the
+    server's.
+    """
     one = _KEY_ID_BYTES + _KEY_BYTES
     derived = HKDF(SHA256(), 2 * one, salt=None, info=_INFO).derive(material)
     return (

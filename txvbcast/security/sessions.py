@@ -1,6 +1,6 @@
-"""Tokens for whoever has logged in with a password, which every node understands and none has to keep.
+"""Stateless session tokens for password logins. Every node can verify a token, and no node has to store it.
 
-They are made with the hash of the password.  So another password, or the end of the user, is their end, too.
+A token is signed with the user's password hash, so changing the password or removing the user invalidates it.
 """
 
 from __future__ import annotations
@@ -13,16 +13,17 @@ from typing import Annotated, Final
 
 import msgspec
 
-#: So long a login lasts, by the wall clocks of the nodes.  Programs log in again by themselves.
+#: The lifetime of a session, measured by the nodes' wall clocks. Clients log in again automatically.
 SESSION_S: Final = 3600
 _CHARS_MAX: Final = 500
-_PROOF_BYTES: Final = 32
+_SIGNATURE_BYTES: Final = 32
 
 
 class LoginSession(msgspec.Struct, frozen=True, array_like=True):
-    """What such a token says.
+    """The signed payload of a session token.
 
-    :ivar until_s: when it ends, in seconds of Unix time; salt: no two are the same.
+    :ivar until_s: the expiry time, in seconds since the Unix epoch.
+    :ivar salt: random bytes that make every token unique.
     """
 
     user: str
@@ -34,28 +35,28 @@ _sessions = msgspec.msgpack.Decoder(LoginSession)
 
 
 def begin(user: str, password: bytes, now_s: float) -> str:
-    """A token for ``user``, whose password has that hash."""
-    said = msgspec.msgpack.encode(LoginSession(user, int(now_s) + SESSION_S, secrets.token_bytes(16)))
-    return urlsafe_b64encode(_proof(said, password) + said).decode()
+    """Create a session token for ``user``, signed with the user's password hash ``password``."""
+    payload = msgspec.msgpack.encode(LoginSession(user, int(now_s) + SESSION_S, secrets.token_bytes(16)))
+    return urlsafe_b64encode(_proof(payload, password) + payload).decode()
 
 
 def owner(token: str, password_of: Callable[[str], bytes], now_s: float) -> str | None:
-    """The user who has logged in with ``token``; None: nobody, or it has ended.
+    """Return the user that a session token belongs to, or None if the token is invalid or has expired.
 
-    :param password_of: the hash of the password of a user; empty: he has none, or is not there.
+    :param password_of: returns a user's password hash, or empty bytes if the user has no password or does not exist.
     """
     if len(token) > _CHARS_MAX:
         return None
     try:
         data = urlsafe_b64decode(token)
-        proof, said = data[:_PROOF_BYTES], data[_PROOF_BYTES:]
-        session = _sessions.decode(said)
+        signature, payload = data[:_SIGNATURE_BYTES], data[_SIGNATURE_BYTES:]
+        session = _sessions.decode(payload)
     except (ValueError, msgspec.MsgspecError):
         return None
     password = password_of(session.user)
-    is_proven = bool(password) and hmac.compare_digest(proof, _proof(said, password))
-    return session.user if is_proven and now_s < session.until_s else None
+    is_authentic = bool(password) and hmac.compare_digest(signature, _proof(payload, password))
+    return session.user if is_authentic and now_s < session.until_s else None
 
 
-def _proof(said: bytes, password: bytes) -> bytes:
-    return hmac.digest(password, said, "sha256")
+def _proof(payload: bytes, password: bytes) -> bytes:
+    return hmac.digest(password, payload, "sha256")

@@ -25,19 +25,19 @@ from zope.interface import directlyProvides, providedBy
 
 from txvbcast.runtime.sockets import send
 
-#: Type, version and length.
-_HEAD_BYTES: Final = 5
+#: The size of a TLS record header: type, version and length.
+_HEADER_BYTES: Final = 5
 
-#: The longest alert, with which the other end says that it closes: that of TLS 1.2, with its nonce and tag.
-_ALERT_BYTES: Final = _HEAD_BYTES + 8 + 2 + 16
+#: The size of the largest alert record, such as close_notify. This is TLS 1.2's, with its explicit nonce and tag.
+_ALERT_BYTES: Final = _HEADER_BYTES + 8 + 2 + 16
 
-#: The most that encryption adds to a record, and how much of the data is in each.
-_ADDED_BYTES: Final = _HEAD_BYTES + 8 + 1 + 16
+#: The maximum overhead of one record, and the maximum amount of plaintext in one record.
+_ADDED_BYTES: Final = _HEADER_BYTES + 8 + 1 + 16
 _RECORD_BYTES: Final = 1 << 14
 
 
-class _AtOnce:
-    """A TCP connection that hands to the socket what is written, as far as that takes it."""
+class _ImmediateWriter:
+    """A TCP transport wrapper that writes to the socket immediately, and buffers only what the socket cannot take."""
 
     def __init__(self, connection: Any) -> None:
         self._connection = connection
@@ -46,65 +46,64 @@ class _AtOnce:
         return getattr(self._connection, name)
 
     def write(self, data: bytes) -> None:
-        """Twisted's."""
         send(self._connection, data)
 
 
-class _Records:
-    """Follows the records of TLS in what comes in."""
+class _RecordTracker:
+    """A tracker of TLS record boundaries in the incoming byte stream."""
 
     def __init__(self) -> None:
-        self._missing = 0  # of the record that has begun
-        self._head = b""  # of the next one, while its length is not known
-        self._size = 0  # of the record that has begun
+        self._missing = 0  # bytes still missing from the current record
+        self._header = b""  # the partial header of the next record
+        self._size = 0  # the total size of the current record
 
     def end(self, data: bytes) -> list[int]:
-        """The sizes of the records that end in ``data``, which comes next."""
-        data = self._head + data
-        place, sizes = self._missing, []
-        if place and place <= len(data):
+        """Consume the next received bytes, and return the sizes of the records that they complete."""
+        data = self._header + data
+        offset, sizes = self._missing, []
+        if offset and offset <= len(data):
             sizes.append(self._size)
-        while place + _HEAD_BYTES <= len(data):
-            self._size = _HEAD_BYTES + int.from_bytes(data[place + 3 : place + _HEAD_BYTES], "big")
-            place += self._size
-            if place <= len(data):
+        while offset + _HEADER_BYTES <= len(data):
+            self._size = _HEADER_BYTES + int.from_bytes(data[offset + 3 : offset + _HEADER_BYTES], "big")
+            offset += self._size
+            if offset <= len(data):
                 sizes.append(self._size)
-        self._head = data[place:]
-        self._missing = max(place - len(data), 0)
+        self._header = data[offset:]
+        self._missing = max(offset - len(data), 0)
         return sizes
 
 
 class _Transport(TLSMemoryBIOProtocol):
-    """Between a protocol, whose transport it is, and its TCP connection."""
+    """The TLS layer between an application protocol, which uses it as its transport, and the TCP connection."""
 
     transport: Any
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)  # type: ignore[no-untyped-call]
-        self._records = _Records()
-        self._is_met = False
+        self._records = _RecordTracker()
+        self._handshake_done = False
 
     def makeConnection(self, transport: Any) -> None:
-        """Twisted's: the handshake begins."""
+        """Attach to the TCP transport and start the handshake."""
         super().makeConnection(transport)  # type: ignore[no-untyped-call]
-        directlyProvides(self, providedBy(transport), ISSLTransport)  # Twisted leaves only the last of them
-        self.transport = _AtOnce(transport)
+        directlyProvides(self, providedBy(transport), ISSLTransport)  # Twisted would provide only ISSLTransport
+        self.transport = _ImmediateWriter(transport)
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's, in as few calls of OpenSSL as there are records, while they can only be messages.
+        """Decrypt received data, with one OpenSSL call per record as long as no record can be an alert.
 
-        Twisted asks OpenSSL for more until it raises an error, and then for what it may want to say.
+        Twisted's implementation reads until OpenSSL raises an error, and then also polls it for pending output.
         """
         sizes = self._records.end(data)
         if self._is_ready() and all(size > _ALERT_BYTES for size in sizes):
             self._read(data, sizes)
             return
         super().dataReceived(data)  # type: ignore[no-untyped-call]
-        if not self._is_met and self.connected:
-            self._is_met = self.getHandle().get_peer_finished() is not None  # type: ignore[no-untyped-call]
+        if not self._handshake_done and self.connected:
+            self._handshake_done = self.getHandle().get_peer_finished() is not None  # type: ignore[no-untyped-call]
 
     def write(self, data: bytes) -> None:
-        """Twisted's, which hands each record to the socket by itself."""
+        """Encrypt ``data`` and send all its records in one write. Twisted's implementation writes them one by one."""
         if not (data and self._is_ready()):
             super().write(data)  # type: ignore[no-untyped-call]
             return
@@ -117,28 +116,28 @@ class _Transport(TLSMemoryBIOProtocol):
         self.transport.write(connection.bio_read(len(data) + (len(data) // _RECORD_BYTES + 2) * _ADDED_BYTES))
 
     def loseWriteConnection(self) -> None:
-        """Of a TCP connection: what comes is still read, until the other end has closed its side too."""
+        """Emulate a TCP half-close: send close_notify, and keep reading until the other end also closes."""
         self.loseConnection()  # type: ignore[no-untyped-call]
 
     def _is_ready(self) -> bool:
-        """Whether the handshake is done, and the end of the connection has not begun."""
-        return self._is_met and bool(self.connected) and not self.disconnecting
+        """Return whether the handshake is complete and shutdown has not started."""
+        return self._handshake_done and bool(self.connected) and not self.disconnecting
 
     def _read(self, data: bytes, sizes: list[int]) -> None:
         connection: SSL.Connection = self.getHandle()  # type: ignore[no-untyped-call]
         connection.bio_write(data)
-        pieces = []
+        chunks = []
         try:
             for size in sizes:
-                pieces.append(connection.recv(size))
+                chunks.append(connection.recv(size))
         except SSL.WantReadError:
-            pass  # some were for TLS itself
+            pass  # some records carried TLS messages instead of application data
         except SSL.Error:
             self.failVerification(Failure())  # type: ignore[no-untyped-call]
             return
-        if pieces:
+        if chunks:
             protocol: Any = self.wrappedProtocol
-            protocol.dataReceived(b"".join(pieces))
+            protocol.dataReceived(b"".join(chunks))
 
 
 def start_tls(
@@ -147,13 +146,13 @@ def start_tls(
     is_client: bool,
     received: bytes = b"",
 ) -> None:
-    """Go on with TLS on the TCP connection of ``protocol``, new or not, which has no producer.
+    """Start TLS on the TCP connection of ``protocol``, which may already have been used but must have no producer.
 
-    What the protocol writes from now on is encrypted; it is told of the end of the handshake if it provides
-    IHandshakeListener.  Each write makes a record of its own: gather small ones.
+    Everything that the protocol writes from now on is encrypted. If it provides IHandshakeListener, it is notified when
+    the handshake completes. Each write produces its own record, so combine small writes.
 
-    :param is_client: whether this end begins the handshake: the one that dialled, as a rule.
-    :param received: what has come of the other end's handshake already, behind the last that was said in plain.
+    :param is_client: whether this end starts the handshake. This is usually the end that dialled.
+    :param received: handshake bytes that have already been read, following the last plaintext message.
     """
     connection: Any = protocol.transport
     no_factory: Any = None

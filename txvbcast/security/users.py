@@ -1,4 +1,4 @@
-"""The users and roles of a cluster as a node knows them, and what follows from that for whoever comes."""
+"""A node's view of the cluster's users and roles, and the authentication and permission checks based on it."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ from txvbcast.wire.users import Permission
 
 log = Logger()
 
-#: Of a key that goes into a text.
+#: How much of a key is quoted in a message.
 _QUOTED_CHARS_MAX: Final = 100
 
 
 @attrs.frozen
 class Token:
-    """A token as it is kept.
+    """A stored access token.
 
-    :ivar note: what it is for.
+    :ivar digest: the token's SHA-256 digest. The token itself is not stored.
+    :ivar note: a description of the token's purpose.
     """
 
     digest: bytes
@@ -38,16 +39,16 @@ class Token:
 
     @property
     def id(self) -> str:
-        """By which people name it."""
+        """The short ID by which operators refer to the token."""
         return self.digest[:8].hex()
 
 
 @attrs.frozen
 class User:
-    """What is known of a user.
+    """A user's roles, password hash and tokens.
 
-    :ivar roles: their names, in order.
-    :ivar password: its hash; empty: there is none.
+    :ivar roles: the role names, sorted.
+    :ivar password: the password hash, or empty if the user has no password.
     """
 
     roles: tuple[str, ...] = ()
@@ -55,24 +56,27 @@ class User:
     tokens: tuple[Token, ...] = ()
 
 
-#: Who is there when a cluster begins.
+#: The users that exist in a newly bootstrapped cluster.
 FIRST_USERS: Final[Mapping[str, User]] = {ADMIN: User((ADMIN,))}
 
 
 @attrs.define(eq=False)
-class _Held:
-    """Something that goes on for as long as somebody may have it."""
+class _HeldPermission:
+    """A permission that a long-running operation, such as a watch, must keep in order to continue."""
 
     auth: AuthContext
-    right: Action | None
-    span: KeyRange
+    action: Action | None
+    key_range: KeyRange
     lost: Callable[[Forbidden], None]
 
 
 class Users:
-    """Provides :class:`~txvbcast.security.access.Access`.
+    """The cluster's users and roles. Implements :class:`~txvbcast.security.access.Access`.
 
-    :ivar users: by name; roles: what each of those that were added allows.  Whoever changes them calls :meth:`settle`.
+    Call :meth:`settle` after changing users or roles.
+
+    :ivar users: the users, by name.
+    :ivar roles: the permissions of each role that is not built in, by role name.
     """
 
     def __init__(self, passwords: Passwords | None = None, wall_s: Callable[[], float] = time.time) -> None:
@@ -80,15 +84,15 @@ class Users:
         self.roles: dict[str, tuple[Permission, ...]] = {}
         self.passwords = passwords or Passwords()
         self._wall_s = wall_s
-        self._rights: dict[str, PermissionSet] = {}
-        self._owners: dict[bytes, str] = {}  # of tokens, by their digests
-        self._held: dict[_Held, None] = {}
-        self._is_new = LogOnce()
+        self._permissions: dict[str, PermissionSet] = {}
+        self._owners: dict[bytes, str] = {}  # user names, by token digest
+        self._held: dict[_HeldPermission, None] = {}
+        self._should_log = LogOnce()
 
     # --- changes --------------------------------------------------------------------------------
 
     def put(self, name: str, user: User | None) -> None:
-        """This is known of a user from now on; None: he is not there."""
+        """Add or replace a user, or remove the user if ``user`` is None."""
         before = self.users.pop(name, User())
         for token in before.tokens:
             del self._owners[token.digest]
@@ -99,82 +103,83 @@ class Users:
             self._owners.update((token.digest, name) for token in user.tokens)
 
     def owner(self, digest: bytes) -> str | None:
-        """Whose token that is the digest of."""
+        """Return the name of the user who owns the token with this digest, or None."""
         return self._owners.get(digest)
 
     def settle(self) -> None:
-        """Everything is changed that was to be: whoever has something that he may not have any more loses it."""
-        self._rights.clear()
+        """Recheck all held permissions after users or roles change, and revoke those that are no longer granted."""
+        self._permissions.clear()
         for held in tuple(self._held):
-            error = self._objection(held.auth, held.right, held.span)
+            error = self._find_denial(held.auth, held.action, held.key_range)
             if error is not None and held in self._held:
                 del self._held[held]
                 held.lost(error)
 
-    # --- who may what ---------------------------------------------------------------------------
+    # --- authorization --------------------------------------------------------------------------
 
-    def may(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> bool:
-        """Whether he may do that with all those keys."""
+    def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
+        """Return whether the caller may perform ``action`` on every key in ``key_range``."""
         if auth is OPEN or auth.may_everything:
             return True
-        rights = self._rights.get(auth.user)
-        return (self._rights_of(auth.user) if rights is None else rights).allow(right, span)
+        granted = self._permissions.get(auth.user)
+        return (self._permissions_of(auth.user) if granted is None else granted).allow(action, key_range)
 
-    def check(self, auth: AuthContext, right: Action, span: KeyRange = EVERYTHING) -> None:
-        """The same.
+    def check(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> None:
+        """Require permission for ``action`` on every key in ``key_range``.
 
-        :raises Forbidden: he may not.
+        :raises Forbidden: if the caller lacks the permission.
         """
-        if not self.may(auth, right, span):
-            raise self._refusal(auth, right, span)
+        if not self.may(auth, action, key_range):
+            raise self._deny(auth, action, key_range)
 
-    def check_some(self, auth: AuthContext, right: Action) -> None:
-        """Whether he may do that with any keys.
+    def check_some(self, auth: AuthContext, action: Action) -> None:
+        """Require permission for ``action`` on at least one key.
 
-        :raises Forbidden: he may not.
+        :raises Forbidden: if the caller lacks the permission.
         """
-        if not auth.may_everything and not self._rights_of(auth.user).allow_some(right):
-            raise self._refusal(auth, right, None)
+        if not auth.may_everything and not self._permissions_of(auth.user).allow_some(action):
+            raise self._deny(auth, action, None)
 
     def check_known(self, auth: AuthContext) -> None:
-        """Whether he may see how the node is, which everybody may who has any right.
+        """Require at least one permission of any kind, which is enough to see the node's status.
 
-        :raises Forbidden: he has none.
+        :raises Forbidden: if the caller has no permissions.
         """
-        if not auth.may_everything and not self._rights_of(auth.user):
-            raise self._refusal(auth, None, None)
+        if not auth.may_everything and not self._permissions_of(auth.user):
+            raise self._deny(auth, None, None)
 
     def hold(
-        self, auth: AuthContext, right: Action | None, span: KeyRange, lost: Callable[[Forbidden], None]
+        self, auth: AuthContext, action: Action | None, key_range: KeyRange, lost: Callable[[Forbidden], None]
     ) -> Callable[[], None]:
-        """Check, and call ``lost`` once he may not any more; the answer ends that.
+        """Check a permission now, and call ``lost`` if it is revoked later.
 
-        :raises Forbidden: he may not now.
+        :return: a function that stops monitoring the permission.
+        :raises Forbidden: if the caller lacks the permission now.
         """
         if auth.may_everything:
-            return _end_nothing
-        error = self._objection(auth, right, span)
+            return _release_nothing
+        error = self._find_denial(auth, action, key_range)
         if error is not None:
             raise error
-        held = _Held(auth, right, span, lost)
+        held = _HeldPermission(auth, action, key_range, lost)
         self._held[held] = None
-        return lambda: self._let_go(held)
+        return lambda: self._release(held)
 
-    def _let_go(self, held: _Held) -> None:
+    def _release(self, held: _HeldPermission) -> None:
         self._held.pop(held, None)
 
-    def _objection(self, auth: AuthContext, right: Action | None, span: KeyRange) -> Forbidden | None:
+    def _find_denial(self, auth: AuthContext, action: Action | None, key_range: KeyRange) -> Forbidden | None:
         try:
-            if right is None:
+            if action is None:
                 self.check_known(auth)
             else:
-                self.check(auth, right, span)
+                self.check(auth, action, key_range)
         except Forbidden as error:
             return error
         return None
 
-    def _rights_of(self, name: str) -> PermissionSet:
-        found = self._rights.get(name)
+    def _permissions_of(self, name: str) -> PermissionSet:
+        found = self._permissions.get(name)
         if found is not None:
             return found
         user = self.users.get(name)
@@ -182,85 +187,87 @@ class Users:
             return NO_PERMISSIONS
         built_in = [BUILT_IN[role] for role in user.roles if role in BUILT_IN]
         permissions = [each for role in user.roles for each in self.roles.get(role, ())]
-        found = self._rights[name] = PermissionSet(built_in, permissions)
+        found = self._permissions[name] = PermissionSet(built_in, permissions)
         return found
 
-    def _refusal(self, auth: AuthContext, right: Action | None, span: KeyRange | None) -> Forbidden:
-        """He hears why he may not, and so does the operator."""
-        reason = self._reason(auth, right, span)
-        if auth.user and self._is_new((auth.user, right)):
-            log.warn("refused: {reason}", reason=reason)
+    def _deny(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> Forbidden:
+        """Return the error for a denied request. The denial is logged, at most once an hour per user and action."""
+        reason = self._reason(auth, action, key_range)
+        if auth.user and self._should_log((auth.user, action)):
+            log.warn("permission denied: {reason}", reason=reason)
         return Forbidden(reason)
 
-    def _reason(self, auth: AuthContext, right: Action | None, span: KeyRange | None) -> str:
-        """Why he may not, and what would let him."""
+    def _reason(self, auth: AuthContext, action: Action | None, key_range: KeyRange | None) -> str:
+        """Explain why a request was denied, and how to grant the permission."""
         if not auth.user:
-            return "it is not known who asks: come with a user's certificate, a token, or a name and password"
+            return "authentication required; present a user certificate, a token, or a user name and password"
         name = shlex.quote(auth.user)
-        what = f"user {auth.user} may not {_told(right, span)}"
+        what = f"user {auth.user} may not {_describe_action(action, key_range)}"
         if auth.user not in self.users:
-            return f"{what}: this cluster does not know that user; 'vbcast user add {name} --role ROLE' changes that"
-        role = right.value if right in (Action.OPERATE, Action.ADMIN) else "ROLE"
+            return f"{what}: no such user in this cluster; add the user with 'vbcast user add {name} --role ROLE'"
+        role = action.value if action in (Action.OPERATE, Action.ADMIN) else "ROLE"
         return (
-            f"{what}: 'vbcast user grant {name} {role}' allows it, and 'vbcast role list' shows what each role allows"
+            f"{what}: grant a role with 'vbcast user grant {name} {role}'; 'vbcast role list' shows their permissions"
         )
 
-    # --- who somebody is ------------------------------------------------------------------------
+    # --- authentication -------------------------------------------------------------------------
 
     def by_token(self, token: str) -> AuthContext:
-        """Whose token that is.
+        """Authenticate a caller by access token or session token.
 
-        :raises Unauthenticated: nobody's.
+        :raises Unauthenticated: if the token is invalid.
         """
         digest = sha256(token.encode(errors="surrogatepass")).digest()
         name = self._owners.get(digest) or sessions.owner(token, self._password_of, self._wall_s())
         if name is None:
-            raise Unauthenticated("nobody has this token: it has ended, was removed, or never was")
+            raise Unauthenticated("invalid token: it has expired, was removed, or never existed")
         return AuthContext(Trust.NAMED, name)
 
     async def by_password(self, name: str, password: str) -> AuthContext:
-        """The user of that name, if that is his password; takes a while of a processor, in a thread.
+        """Authenticate a caller by user name and password. The CPU-intensive hashing runs in a thread.
 
-        :raises Unauthenticated: he is not there, or it is another one.
-        :raises Overloaded: too many passwords wait to be compared.
+        :raises Unauthenticated: if the user does not exist or the password is wrong.
+        :raises Overloaded: if too many password checks are queued.
         """
-        kept = self._password_of(name)
-        if not await self.passwords.compare(password, kept) or self._password_of(name) != kept:
-            raise Unauthenticated("no user has that name and that password")
+        stored = self._password_of(name)
+        if not await self.passwords.compare(password, stored) or self._password_of(name) != stored:
+            raise Unauthenticated("invalid user name or password")
         return AuthContext(Trust.NAMED, name)
 
     def begin_session(self, name: str) -> str:
-        """A token for a user who has just shown his password; it is good for an hour, on every node."""
+        """Issue a session token to a user whose password was just verified. Every node accepts it for an hour."""
         return sessions.begin(name, self._password_of(name), self._wall_s())
 
     def _password_of(self, name: str) -> bytes:
         return self.users.get(name, User()).password
 
 
-def _end_nothing() -> None:
+def _release_nothing() -> None:
     pass
 
 
-def _told(right: Action | None, span: KeyRange | None) -> str:
-    """What somebody wants to do, for people."""
-    if right is Action.OPERATE:
+def _describe_action(action: Action | None, key_range: KeyRange | None) -> str:
+    """Describe a requested action for an error message."""
+    if action is Action.OPERATE:
         return "operate the cluster (absences, the master, backups)"
-    if right is Action.ADMIN:
+    if action is Action.ADMIN:
         return "change members, users and roles"
-    if right is None:
-        return "see anything"
-    return f"{right.value} {'any key' if span is None else keys_told(span)}"
+    if action is None:
+        return "access this cluster"
+    return f"{action.value} {'any key' if key_range is None else describe_keys(key_range)}"
 
 
-def keys_told(span: KeyRange) -> str:
-    """Which keys these are, for people."""
-    if span == EVERYTHING:
+def describe_keys(key_range: KeyRange) -> str:
+    """Describe a key range for an error message."""
+    if key_range == EVERYTHING:
         return "all keys"
-    if span.is_single:
-        return _quoted(span.key)
-    if span.is_prefix:
-        return f"keys that start with {_quoted(span.key)}"
-    return f"keys from {_quoted(span.key)} on" + ("" if span.end is None else f" to before {_quoted(span.end)}")
+    if key_range.is_single:
+        return _quoted(key_range.key)
+    if key_range.is_prefix:
+        return f"keys that start with {_quoted(key_range.key)}"
+    return f"keys from {_quoted(key_range.key)} " + (
+        "onwards" if key_range.end is None else f"up to but excluding {_quoted(key_range.end)}"
+    )
 
 
 def _quoted(key: bytes) -> str:

@@ -1,4 +1,4 @@
-"""etcd's Auth service, on the users and roles of the cluster.  What etcd calls the role ``root`` is ``admin`` here."""
+"""etcd's Auth service, backed by the cluster's users and roles. etcd's ``root`` role is called ``admin`` here."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ from txvbcast.wire import users as commands
 from txvbcast.wire.users import Allowed, Command, UserFailure
 
 
-def _precondition(words: str) -> CallError:
-    return CallError(Code.FAILED_PRECONDITION, f"etcdserver: {words}")
+def _precondition(message: str) -> CallError:
+    return CallError(Code.FAILED_PRECONDITION, f"etcdserver: {message}")
 
 
 NOT_ENABLED: Final = _precondition("authentication is not enabled")
-DECIDED: Final = _precondition(
+SET_BY_CONFIG: Final = _precondition(
     "'security:' in the configuration of the nodes decides whether authentication is enabled"
 )
 NO_USERS: Final = CallError(Code.UNIMPLEMENTED, "etcdserver: this node has no users and roles")
@@ -53,7 +53,7 @@ NO_SUCH_USER: Final = _precondition("user name not found")
 NO_SUCH_ROLE: Final = _precondition("role name not found")
 NO_USER_NAME: Final = invalid("user name is empty")
 NO_ROLE_NAME: Final = invalid("role name is empty")
-WRONG: Final = invalid("authentication failed, invalid user ID or password")
+AUTH_FAILED: Final = invalid("authentication failed, invalid user ID or password")
 INVALID: Final = invalid("invalid auth management")
 
 _FAILURES: Final[Mapping[UserFailure, CallError]] = {
@@ -72,29 +72,30 @@ _ALLOWED: Final[Mapping[int, Allowed]] = {
     PermissionType.READWRITE: Allowed.WRITE,
 }
 _TYPES: Final = {allowed: number for number, allowed in _ALLOWED.items()}
-#: All keys; of the others there is nothing to say, as etcd has it with its root.
+#: The range of all keys. Only ``read`` and ``write`` report it; like etcd's ``root``, the other built-in roles list no
+#: permissions.
 _EVERYTHING: Final = {"key": b"", "range_end": b"\0"}
 _BUILT_IN: Final = {"read": PermissionType.READ, "write": PermissionType.READWRITE}
 
 
 def role_of(name: str) -> str:
-    """The role that etcd calls so."""
+    """Translate an etcd role name to the txvbcast role name."""
     return ADMIN if name == ROOT else name
 
 
 def _name_of(role: str) -> str:
-    """What etcd calls a role."""
+    """Translate a txvbcast role name to the etcd role name."""
     return ROOT if role == ADMIN else role
 
 
 class AuthService:
-    """Answers for one node."""
+    """etcd's Auth service on one node."""
 
     def __init__(self, node: Backend) -> None:
         self._node = node
 
     def methods(self) -> Sequence[Method]:
-        """All calls."""
+        """Return the service's gRPC methods."""
         service = "/etcdserverpb.Auth"
         return (
             unary(f"{service}/AuthEnable", self.enable),
@@ -112,24 +113,27 @@ class AuthService:
             unary(f"{service}/RoleGet", self.look_up_role),
             unary(f"{service}/RoleList", self.list_roles),
             unary(f"{service}/RoleDelete", self.remove_role),
-            unary(f"{service}/RoleGrantPermission", self.allow),
-            unary(f"{service}/RoleRevokePermission", self.forbid),
+            unary(f"{service}/RoleGrantPermission", self.grant_permission),
+            unary(f"{service}/RoleRevokePermission", self.revoke_permission),
         )
 
     @property
-    def _changes(self) -> UserAdmin:
-        """:raises CallError: this node has none."""
+    def _admin(self) -> UserAdmin:
+        """The node's user administration.
+
+        :raises CallError: if the node has no user management.
+        """
         if self._node.users is None:
             raise NO_USERS
         return self._node.users
 
-    async def _perform(self, command: Command) -> Any:
-        """Have the cluster perform a command; the header of its answer.
+    async def _submit(self, command: Command) -> Any:
+        """Commit a change to users or roles, and return the response header.
 
-        :raises CallError: it is refused, or nobody has put it in order.
+        :raises CallError: if the change is rejected or times out.
         """
         try:
-            await self._changes.perform(command, REQUEST_S)
+            await self._admin.perform(command, REQUEST_S)
         except NotChanged as refusal:
             failure = None if refusal.failure is None else _FAILURES.get(refusal.failure)
             raise failure or _precondition(str(refusal)) from refusal
@@ -139,40 +143,40 @@ class AuthService:
 
     async def _hash(self, password: str) -> bytes:
         try:
-            return await self._changes.hash(password)
+            return await self._admin.hash(password)
         except Overloaded as error:
             raise TOO_MANY from error
 
-    # --- who somebody is --------------------------------------------------------------------------
+    # --- authentication ---------------------------------------------------------------------------
 
     def enable(self, request: Any, caller: CallInfo) -> Any:
-        """Whoever had to say who he is hears that it is so already."""
+        """Handle AuthEnable: succeed if this connection already requires authentication, and fail otherwise."""
         if caller.auth.trust is Trust.OPEN:
-            raise DECIDED
+            raise SET_BY_CONFIG
         return AuthEnableResponse(header=self._node.header())
 
     def disable(self, request: Any, caller: CallInfo) -> Any:
-        """Whoever did not have to say who he is hears that it is so already."""
+        """Handle AuthDisable: succeed if this connection requires no authentication anyway, and fail otherwise."""
         if caller.auth.trust is not Trust.OPEN:
-            raise DECIDED
+            raise SET_BY_CONFIG
         return AuthDisableResponse(header=self._node.header())
 
     def status(self, request: Any, caller: CallInfo) -> Any:
-        """Whether the caller has to say who he is."""
+        """Report whether this connection requires authentication."""
         return AuthStatusResponse(header=self._node.header(), enabled=caller.auth.trust is not Trust.OPEN)
 
     async def log_in(self, request: Any, caller: CallInfo) -> Any:
-        """A token for a name and a password."""
+        """Handle Authenticate: exchange a user name and password for a session token."""
         if caller.auth.trust is Trust.OPEN:
             raise NOT_ENABLED
-        users, by_password = self._changes.users, self._node.by_password
+        users, by_password = self._admin.users, self._node.by_password
         try:
             if by_password is None:
                 auth = await users.by_password(request.name, request.password)
             else:
                 auth = await by_password(request.name, request.password, caller.peer.rpartition(":")[0])
         except Unauthenticated as error:
-            raise WRONG from error
+            raise AUTH_FAILED from error
         except Overloaded as error:
             raise TOO_MANY from error
         return AuthenticateResponse(header=self._node.header(), token=users.begin_session(auth.user))
@@ -180,7 +184,7 @@ class AuthService:
     # --- users ------------------------------------------------------------------------------------
 
     async def add_user(self, request: Any, caller: CallInfo) -> Any:
-        """Add one."""
+        """Add a user, with or without a password."""
         if not request.name:
             raise NO_USER_NAME
         try:
@@ -188,52 +192,52 @@ class AuthService:
         except ValueError as error:
             raise invalid(str(error)) from error
         password = await self._hash("" if request.options.no_password else request.password)
-        return AuthUserAddResponse(header=await self._perform(commands.AddUser(request.name, password)))
+        return AuthUserAddResponse(header=await self._submit(commands.AddUser(request.name, password)))
 
     async def look_up_user(self, request: Any, caller: CallInfo) -> Any:
-        """His roles."""
-        await self._node.be_current()
-        user = self._changes.users.users.get(request.name)
+        """Return a user's roles."""
+        await self._node.read_barrier()
+        user = self._admin.users.users.get(request.name)
         if user is None:
             raise NO_SUCH_USER
         return AuthUserGetResponse(header=self._node.header(), roles=sorted(map(_name_of, user.roles)))
 
     async def list_users(self, request: Any, caller: CallInfo) -> Any:
-        """Their names."""
-        await self._node.be_current()
-        return AuthUserListResponse(header=self._node.header(), users=sorted(self._changes.users.users))
+        """Return the names of all users."""
+        await self._node.read_barrier()
+        return AuthUserListResponse(header=self._node.header(), users=sorted(self._admin.users.users))
 
     async def remove_user(self, request: Any, caller: CallInfo) -> Any:
-        """Remove one."""
-        return AuthUserDeleteResponse(header=await self._perform(commands.RemoveUser(request.name)))
+        """Remove a user."""
+        return AuthUserDeleteResponse(header=await self._submit(commands.RemoveUser(request.name)))
 
     async def set_password(self, request: Any, caller: CallInfo) -> Any:
-        """Give one another password."""
+        """Change a user's password."""
         command = commands.ChangeUser(request.name, password=await self._hash(request.password))
-        return AuthUserChangePasswordResponse(header=await self._perform(command))
+        return AuthUserChangePasswordResponse(header=await self._submit(command))
 
     async def grant(self, request: Any, caller: CallInfo) -> Any:
-        """Give one a role."""
+        """Grant a role to a user."""
         command = commands.ChangeUser(request.user, grant=(role_of(request.role),))
-        return AuthUserGrantRoleResponse(header=await self._perform(command))
+        return AuthUserGrantRoleResponse(header=await self._submit(command))
 
     async def revoke(self, request: Any, caller: CallInfo) -> Any:
-        """Take a role from one."""
+        """Revoke a role from a user."""
         command = commands.ChangeUser(request.name, revoke=(role_of(request.role),))
-        return AuthUserRevokeRoleResponse(header=await self._perform(command))
+        return AuthUserRevokeRoleResponse(header=await self._submit(command))
 
     # --- roles ------------------------------------------------------------------------------------
 
     async def add_role(self, request: Any, caller: CallInfo) -> Any:
-        """Add one."""
+        """Add a role that has no permissions yet."""
         if not request.name:
             raise NO_ROLE_NAME
-        return AuthRoleAddResponse(header=await self._perform(commands.AddRole(request.name)))
+        return AuthRoleAddResponse(header=await self._submit(commands.AddRole(request.name)))
 
     async def look_up_role(self, request: Any, caller: CallInfo) -> Any:
-        """What it allows."""
-        await self._node.be_current()
-        name, roles = role_of(request.role), self._changes.users.roles
+        """Return a role's permissions."""
+        await self._node.read_barrier()
+        name, roles = role_of(request.role), self._admin.users.roles
         if name in BUILT_IN:
             found = [Permission(permType=_BUILT_IN[name], **_EVERYTHING)] if name in _BUILT_IN else []
         elif name in roles:
@@ -243,32 +247,32 @@ class AuthService:
         return AuthRoleGetResponse(header=self._node.header(), perm=found)
 
     async def list_roles(self, request: Any, caller: CallInfo) -> Any:
-        """Their names."""
-        await self._node.be_current()
-        names = sorted(map(_name_of, (*BUILT_IN, *self._changes.users.roles)))
+        """Return the names of all roles, including the built-in ones."""
+        await self._node.read_barrier()
+        names = sorted(map(_name_of, (*BUILT_IN, *self._admin.users.roles)))
         return AuthRoleListResponse(header=self._node.header(), roles=names)
 
     async def remove_role(self, request: Any, caller: CallInfo) -> Any:
-        """Remove one, also from its users."""
-        return AuthRoleDeleteResponse(header=await self._perform(commands.RemoveRole(role_of(request.role))))
+        """Remove a role, and revoke it from its users."""
+        return AuthRoleDeleteResponse(header=await self._submit(commands.RemoveRole(role_of(request.role))))
 
-    async def allow(self, request: Any, caller: CallInfo) -> Any:
-        """Have one allow more."""
+    async def grant_permission(self, request: Any, caller: CallInfo) -> Any:
+        """Grant a role a permission on a key range."""
         if not request.HasField("perm") or request.perm.permType not in _ALLOWED:
             raise invalid("permission not given")
         perm = request.perm
         permission = commands.Permission(_ALLOWED[perm.permType], perm.key, end_of(perm))
         command = commands.ChangeRole(role_of(request.name), allow=(permission,))
-        return AuthRoleGrantPermissionResponse(header=await self._perform(command))
+        return AuthRoleGrantPermissionResponse(header=await self._submit(command))
 
-    async def forbid(self, request: Any, caller: CallInfo) -> Any:
-        """Have one allow less."""
+    async def revoke_permission(self, request: Any, caller: CallInfo) -> Any:
+        """Revoke a role's permission on a key range."""
         command = commands.ChangeRole(role_of(request.role), forbid=((request.key, end_of(request)),))
-        return AuthRoleRevokePermissionResponse(header=await self._perform(command))
+        return AuthRoleRevokePermissionResponse(header=await self._submit(command))
 
 
-def _permission(kept: commands.Permission) -> Any:
-    """As etcd says it."""
-    single = kept.key + b"\0"
-    end = b"" if kept.end == single else b"\0" if kept.end is None else kept.end
-    return Permission(permType=_TYPES[kept.allowed], key=kept.key, range_end=end)
+def _permission(stored: commands.Permission) -> Any:
+    """Convert a stored permission to etcd's ``Permission`` message."""
+    single = stored.key + b"\0"
+    end = b"" if stored.end == single else b"\0" if stored.end is None else stored.end
+    return Permission(permType=_TYPES[stored.allowed], key=stored.key, range_end=end)

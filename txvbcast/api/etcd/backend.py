@@ -1,4 +1,4 @@
-"""What the etcd interface needs of the node that it belongs to, and what every answer says of that."""
+"""The etcd services' view of their node: interfaces, shared errors and the response header."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from txvbcast.wire.kv_operations import Command, CommandResult, TxnCommand, deco
 from txvbcast.wire.kv_values import KeyEvent
 from txvbcast.wire.messages import LeaseTime
 
-#: So long a request waits for a master and a quorum.
+#: How long a request waits for a master and a quorum.
 REQUEST_S: Final = 7.0
 
 TIMED_OUT: Final = CallError(Code.UNAVAILABLE, "etcdserver: request timed out")
 NO_LEADER: Final = CallError(Code.UNAVAILABLE, "etcdserver: no leader")
-#: What etcd says of a write that nobody has put in order.
+#: etcd's error for a write that could not be ordered in time.
 NOT_ORDERED: Final = CallError(Code.UNKNOWN, "context deadline exceeded")
 TOO_LARGE: Final = invalid("request is too large")
 COMPACTED: Final = CallError(Code.OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted")
@@ -33,21 +33,21 @@ TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many reque
 
 
 class KeyHistoryView(Protocol):
-    """The latest changes of the store; see :class:`txvbcast.kv.history.KeyHistory`."""
+    """The store's recent key events; see :class:`txvbcast.kv.history.KeyHistory`."""
 
     @property
     def end(self) -> int:
-        """How many changes there have ever been."""
+        """The position after the last event, which is the total number of events so far."""
 
-    def since(self, place: int, /) -> Iterator[KeyEvent]:
-        """Those from there on."""
+    def since(self, position: int, /) -> Iterator[KeyEvent]:
+        """Iterate over the events from ``position`` onwards."""
 
     def position_after(self, revision: int, /) -> int:
-        """How many there had been when the store had that revision."""
+        """Return the position after the last event of ``revision``."""
 
 
 class KvStoreView(Protocol):
-    """The keys; see :class:`txvbcast.kv.store.KvStore`."""
+    """The key-value store; see :class:`txvbcast.kv.store.KvStore`."""
 
     revision: int
     held: dict[int, set[str]]
@@ -55,51 +55,51 @@ class KvStoreView(Protocol):
 
     @property
     def compacted(self) -> int:
-        """The first revision as of which it can be read."""
+        """The oldest revision that can still be read."""
 
     @property
     def watched_from(self) -> int:
-        """The first revision whose changes are all known."""
+        """The oldest revision whose events are all still in the key history."""
 
-    def between(self, key: bytes, end: bytes | None, place: int | None = None, /) -> Iterator[tuple[str, Any]]:
-        """Keys and what they hold, in order."""
+    def between(self, key: bytes, end: bytes | None, position: int | None = None, /) -> Iterator[tuple[str, Any]]:
+        """Iterate in key order over the keys and values in a range, optionally as of a history position."""
 
 
 class KvManagerView(Protocol):
-    """The resource manager with the keys; see :class:`txvbcast.kv.manager.KeyValueManager`."""
+    """The resource manager that owns the key-value store; see :class:`txvbcast.kv.manager.KeyValueManager`."""
 
     name: str
 
     @property
     def store(self) -> Any:
-        """The keys; a :class:`KvStoreView`."""
+        """The key-value store, a :class:`KvStoreView`."""
 
     def look(self, transaction: TxnCommand, /) -> CommandResult:
-        """What a transaction that changes nothing would lead to now."""
+        """Evaluate a read-only transaction against the local store."""
 
     def sort_keys(self) -> Iterator[None]:
-        """Put the keys in order, a part at each step, as a listing needs them."""
+        """Sort the key index for a range read, yielding after each step of the work."""
 
     def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
-        """Have it called after every entry that was performed."""
+        """Call ``listener`` after each applied entry. Return a function that unsubscribes."""
 
 
 class LessorView(Protocol):
-    """The clock of leases; see :class:`txvbcast.kv.lessor.Lessor`."""
+    """The lease timer; see :class:`txvbcast.kv.lessor.Lessor`."""
 
     def keep(self, lease: int, /) -> Deferred[LeaseTime]:
-        """Give one its full time anew."""
+        """Renew a lease for its full TTL."""
 
     def look_up(self, lease: int, /) -> Deferred[LeaseTime]:
-        """How long one has still to run."""
+        """Query a lease's remaining time to live."""
 
 
 class BackendHost(BatchSubmitter, Protocol):
-    """The node at work."""
+    """The node's driver, as the etcd services use it."""
 
     @property
     def replica(self) -> Any:
-        """What it knows of the cluster."""
+        """The node's replica, which holds its view of the cluster."""
 
     @property
     def serves_local_reads(self) -> bool:
@@ -109,22 +109,24 @@ class BackendHost(BatchSubmitter, Protocol):
         """Fires once this node has applied everything that was committed at the time of the call."""
 
     def move_master(self, to: int, /) -> Deferred[None]:
-        """Hand mastership over."""
+        """Hand mastership over to node ``to``."""
 
     def status(self) -> dict[str, Any]:
-        """The node's view of the cluster."""
+        """Return the node's status as a JSON object."""
 
 
 @attrs.frozen(kw_only=True)
 class Backend:
-    """The node as all services of the interface see it.
+    """The node, as seen by all etcd services.
 
-    :ivar cluster_id, node_id: as answers name them.
-    :ivar addresses: where nodes answer programs like these, ``HOST:PORT`` by node id.
-    :ivar access: who may what.
-    :ivar users: changes that; None: this node has no users.
-    :ivar by_password: finds out who logs in by a name and a password, given the address, too; None: ``users`` do.
-    :ivar later: calls a function at the end of the present turn of the event loop.
+    :ivar cluster_id: the cluster ID in response headers.
+    :ivar node_id: the member ID in response headers.
+    :ivar addresses: returns each node's etcd API address, as ``HOST:PORT`` by node ID.
+    :ivar access: checks permissions.
+    :ivar users: changes users and roles. None if this node has no user management.
+    :ivar by_password: authenticates a login, given the user name, password and client address. If None, ``users``
+        authenticates it.
+    :ivar later: schedules a function for the end of the current reactor turn.
     """
 
     driver: BackendHost
@@ -145,24 +147,24 @@ class Backend:
 
     @property
     def store(self) -> Any:
-        """The keys."""
+        """The key-value store."""
         return self.kv.store
 
     @property
     def epoch(self) -> int:
-        """What etcd calls a term: the number of the master's epoch."""
+        """The number of the master's epoch, which is reported as etcd's Raft term."""
         return epochs.number_of(self.driver.replica.journal.log_epoch)
 
     def header(self) -> Any:
-        """That of an answer as of now."""
+        """Build a response header with the current revision and term."""
         return ResponseHeader(
             cluster_id=self.cluster_id, member_id=self.node_id, revision=self.store.revision or 1, raft_term=self.epoch
         )
 
     def position_at(self, revision: int) -> int | None:
-        """The place in the store's history at which it had that revision; None, for 0 or less: it is read as it is now.
+        """Return the key history position for a read at ``revision``, or None for a current read (``revision`` <= 0).
 
-        :raises CallError: it cannot be read so.
+        :raises CallError: if the revision is in the future or has been compacted.
         """
         if revision <= 0:
             return None
@@ -170,16 +172,16 @@ class Backend:
             raise IN_FUTURE
         if revision < self.store.compacted:
             raise COMPACTED
-        place: int = self.store.history.position_after(revision)
-        return place
+        position: int = self.store.history.position_after(revision)
+        return position
 
-    async def perform(self, command: Command) -> CommandResult:
-        """Have the cluster perform a command.
+    async def submit(self, command: Command) -> CommandResult:
+        """Submit a command to the cluster, and return its result once this node has applied it.
 
-        :raises CallError: it has not, or nobody knows.
+        :raises CallError: if the command failed or its outcome is unknown.
         """
         try:
-            if not self.driver.replica.master:  # the node would refuse it at once, and there may be one soon
+            if not self.driver.replica.master:  # wait for an election instead of failing immediately
                 await self.driver.read_barrier(REQUEST_S)
             outcome = await self._commands.submit(encode_command(command))
         except Overloaded as error:
@@ -191,14 +193,14 @@ class Backend:
         except ValueError as error:
             raise TOO_LARGE from error
         result = decode_outcome(outcome)
-        if result.revision > self.store.revision:  # another node has handed it in, and this one is behind
-            await self.be_current()
+        if result.revision > self.store.revision:  # the command was forwarded, and this node is lagging
+            await self.read_barrier()
         return result
 
-    async def be_current(self) -> None:
-        """Wait until this node has everything that was committed by now.
+    async def read_barrier(self) -> None:
+        """Wait until this node has applied everything that was committed at the time of the call.
 
-        :raises CallError: nobody can say.
+        :raises CallError: if the read barrier fails or times out.
         """
         try:
             await self.driver.read_barrier(REQUEST_S)

@@ -1,4 +1,4 @@
-"""Commands to the store on their way to the node: those of one turn are one submission, which costs it much less."""
+"""Batch the key-value commands of one reactor turn into a single submission, which is much cheaper for the node."""
 
 from __future__ import annotations
 
@@ -15,39 +15,39 @@ from txvbcast.wire.messages import Label, Mode
 
 @attrs.frozen
 class BatchSink:
-    """Of one submission: a :class:`txvbcast.node.submissions.OutcomeSink`."""
+    """A :class:`txvbcast.node.submissions.OutcomeSink` that fires one Deferred per command of a submission."""
 
     waiting: Sequence[Deferred[bytes]]
 
-    def committed(self, place: int, seq: int, index: int, results: Sequence[bytes]) -> None:
-        """Those from ``place`` on are."""
-        for at, result in enumerate(results, place):
+    def committed(self, offset: int, seq: int, index: int, results: Sequence[bytes]) -> None:
+        """Fire the Deferreds of the committed commands, starting at ``offset``, with their results."""
+        for at, result in enumerate(results, offset):
             self.waiting[at].callback(result)
 
-    def failed(self, places: Sequence[int], error: SubmissionError) -> None:
-        """These are not, or nobody knows."""
-        for place in places:
-            self.waiting[place].errback(error)
+    def failed(self, offsets: Sequence[int], error: SubmissionError) -> None:
+        """Fail the Deferreds of the commands that failed or whose outcome is unknown."""
+        for offset in offsets:
+            self.waiting[offset].errback(error)
 
 
 class BatchSubmitter(Protocol):
-    """The driver, as far as it takes transactions."""
+    """The part of the driver that accepts transactions."""
 
     @property
     def config(self) -> ProtocolConfig:
-        """With its limits."""
+        """The protocol configuration, including the size limits."""
 
     def submit_validated(
         self, payloads: tuple[bytes, ...], labels: tuple[Label, ...], mode: Mode, timeout_s: float, sink: BatchSink, /
     ) -> int:
-        """Have every member perform some transactions."""
+        """Submit a batch of validated transactions, and report their outcomes to ``sink``."""
 
 
 class CommandBatcher:
-    """Gathers them, in their order.
+    """A buffer that collects commands in order and submits them together.
 
-    :param rm: the name of the store.
-    :param later: calls a function at the end of the present turn of the event loop.
+    :param rm: the name of the key-value store's resource manager.
+    :param later: schedules a function for the end of the current reactor turn.
     """
 
     def __init__(
@@ -62,26 +62,27 @@ class CommandBatcher:
         self._waiting: list[Deferred[bytes]] = []
 
     def submit(self, payload: bytes) -> Deferred[bytes]:
-        """The result of a command; fails with a :class:`~txvbcast.errors.SubmissionError`.
+        """Queue an encoded command.
 
-        :raises ValueError: it is too large.
+        :return: a Deferred that fires with the result, or fails with :class:`~txvbcast.errors.SubmissionError`.
+        :raises ValueError: if the command exceeds ``limits.payload``.
         """
         limits = self._driver.config.limits
         if len(payload) > limits.payload:
-            raise ValueError(f"a payload of {len(payload)} bytes is above limits.payload, {limits.payload} bytes")
-        answer: Deferred[bytes] = Deferred()
+            raise ValueError(f"payload of {len(payload)} bytes exceeds limits.payload ({limits.payload} bytes)")
+        outcome: Deferred[bytes] = Deferred()
         self._payloads.append(payload)
         self._bytes += len(payload)
-        self._waiting.append(answer)
+        self._waiting.append(outcome)
         if len(self._payloads) >= limits.pending or self._bytes >= limits.flight_bytes:
-            self._submit_validated()  # a submission is taken or refused as a whole
+            self._flush()  # a submission is accepted or rejected as a whole
         elif len(self._payloads) == 1:
-            self._later(self._submit_validated)
-        return answer
+            self._later(self._flush)
+        return outcome
 
-    def _submit_validated(self) -> None:
-        payloads, answers = tuple(self._payloads), BatchSink(self._waiting)
+    def _flush(self) -> None:
+        payloads, sink = tuple(self._payloads), BatchSink(self._waiting)
         self._payloads, self._bytes, self._waiting = [], 0, []
         if payloads:
             labels = (Label(len(payloads), self._rm),)
-            self._driver.submit_validated(payloads, labels, Mode.BROADCAST, self._timeout_s, answers)
+            self._driver.submit_validated(payloads, labels, Mode.BROADCAST, self._timeout_s, sink)

@@ -1,4 +1,4 @@
-"""etcd's services about the cluster itself: Cluster, Maintenance and health."""
+"""etcd's Cluster and Maintenance services, and the gRPC health check."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from txvbcast.errors import NoQuorum, Unsafe
 from txvbcast.security.access import OPEN
 from txvbcast.wire.messages import Role
 
-#: What clients are told that this is: they use what that version of etcd can do.
+#: The etcd version reported to clients, which use it to decide which features are available.
 VERSION: Final = "3.4.31"
 
 BY_VBCAST: Final = "etcdserver: members are changed with 'vbcast members'"
@@ -41,19 +41,19 @@ NOT_LEADER: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: not leader"
 BAD_TARGET: Final = CallError(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee")
 
 
-def _refuse(error: CallError, request: Any, caller: CallInfo) -> Any:
+def _reject(error: CallError, request: Any, caller: CallInfo) -> Any:
     raise error
 
 
 class ClusterService:
-    """Answers for one node."""
+    """The Cluster, Maintenance and health services on one node."""
 
     def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self._node = node
         self._clock = clock
 
     def methods(self) -> Sequence[Method]:
-        """All calls."""
+        """Return the services' gRPC methods. Membership changes are rejected as unimplemented."""
         served: dict[str, UnaryHandler] = {
             "/etcdserverpb.Cluster/MemberList": self.members,
             "/etcdserverpb.Maintenance/Status": self.status,
@@ -66,25 +66,25 @@ class ClusterService:
         }
         for path in UNARY:
             if path.startswith("/etcdserverpb.Cluster/"):
-                served.setdefault(path, partial(_refuse, CallError(Code.UNIMPLEMENTED, BY_VBCAST)))
+                served.setdefault(path, partial(_reject, CallError(Code.UNIMPLEMENTED, BY_VBCAST)))
         return tuple(unary(path, handler) for path, handler in served.items())
 
     # --- members ----------------------------------------------------------------------------------
 
     def members(self, request: Any, caller: CallInfo) -> Any:
-        """All nodes, with the addresses at which they answer programs like this one."""
+        """List all members, with their etcd API addresses as client URLs."""
         replica = self._node.driver.replica
         addresses = self._node.addresses()
-        scheme = "http" if caller.auth == OPEN else "https"  # with which the caller has come
+        scheme = "http" if caller.auth == OPEN else "https"  # the scheme that the caller itself used
         found = [
             Member(
-                ID=line.id,
-                name=line.name,
-                peerURLs=[f"http://{line.peer}"],
-                clientURLs=[f"{scheme}://{address}" for address in (addresses.get(line.id),) if address],
-                isLearner=replica.journal.table[line.id].role is Role.LEARNER,
+                ID=member.id,
+                name=member.name,
+                peerURLs=[f"http://{member.peer}"],
+                clientURLs=[f"{scheme}://{address}" for address in (addresses.get(member.id),) if address],
+                isLearner=replica.journal.table[member.id].role is Role.LEARNER,
             )
-            for line in replica.context.members
+            for member in replica.context.members
         ]
         header = self._node.header()
         header.ClearField("revision")
@@ -93,7 +93,7 @@ class ClusterService:
     # --- maintenance ------------------------------------------------------------------------------
 
     def status(self, request: Any, caller: CallInfo) -> Any:
-        """How far the node is, and who is master."""
+        """Report the node's commit and apply progress, its snapshot size and the current master."""
         replica, node = self._node.driver.replica, self._node
         size = node.driver.status()["state_on_disk"]["size_bytes"]
         return StatusResponse(
@@ -109,40 +109,40 @@ class ClusterService:
         )
 
     def alarms(self, request: Any, caller: CallInfo) -> Any:
-        """There are none to be raised by clients."""
+        """Return an empty alarm list. Clients cannot raise alarms."""
         if request.action not in tuple(map(int, AlarmAction)):
             raise CallError(Code.UNKNOWN, "etcdserver: unknown alarm action")
         return AlarmResponse()
 
     def defragment(self, request: Any, caller: CallInfo) -> Any:
-        """There is nothing to do: what is dropped is used again."""
+        """Do nothing: freed space is reused without defragmentation."""
         return DefragmentResponse()
 
     async def hash(self, request: Any, caller: CallInfo) -> Any:
-        """Of all keys as they are on this node."""
+        """Return a checksum of all current keys and values on this node."""
         header, checksum = await self._checksum(0)
         return HashResponse(header=header, hash=checksum)
 
     async def hash_keys(self, request: Any, caller: CallInfo) -> Any:
-        """Of all keys as of a revision."""
+        """Return a checksum of all keys and values at a revision."""
         header, checksum = await self._checksum(request.revision)
         compacted = max(0, self._node.store.compacted_at)
         return HashKVResponse(header=header, hash=checksum, compact_revision=compacted)
 
     async def _checksum(self, revision: int) -> tuple[Any, int]:
-        """Of all keys as of a revision, and the header as of when that began."""
+        """Checksum all keys at a revision. Return the header from the start of the scan, and the checksum."""
         for _ in self._node.kv.sort_keys():
             await deferLater(self._clock, 0.0)
         rows = self._node.store.between(b"", None, self._node.position_at(revision))
         header, checksum = self._node.header(), 0
-        while some := tuple(islice(rows, ROWS_AT_ONCE)):
-            for name, value in some:
+        while batch := tuple(islice(rows, ROWS_AT_ONCE)):
+            for name, value in batch:
                 checksum = crc32(key_value(name, value).SerializeToString(deterministic=True), checksum)
             await deferLater(self._clock, 0.0)
         return header, checksum
 
     async def move_leader(self, request: Any, caller: CallInfo) -> Any:
-        """Hand mastership over; only the master itself does."""
+        """Hand mastership over to another member. Only the master accepts this request."""
         replica = self._node.driver.replica
         if replica.master != self._node.node_id:
             raise NOT_LEADER
@@ -157,6 +157,6 @@ class ClusterService:
     # --- health -------------------------------------------------------------------------------------
 
     def health(self, request: Any, caller: CallInfo) -> Any:
-        """Whether there is a master."""
+        """Report SERVING if the node knows a master, and NOT_SERVING otherwise."""
         serves = bool(self._node.driver.replica.master)
         return HealthCheckResponse(status=ServingStatus.SERVING if serves else ServingStatus.NOT_SERVING)

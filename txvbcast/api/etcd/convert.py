@@ -1,4 +1,4 @@
-"""Between the store's own terms and those of etcd's messages."""
+"""Conversions between the key-value store's types and etcd's messages."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from txvbcast.wire.kv_values import StoredValue
 
 
 def end_of(request: Any) -> bytes | None:
-    """The first key behind the span of a request; None: the span has all that follow."""
+    """Return the exclusive end of a request's key range, or None if the range has no upper bound."""
     if not request.range_end:
         return bytes(request.key) + b"\0"
     return None if request.range_end == b"\0" else bytes(request.range_end)
 
 
 def key_value(name: str, value: StoredValue) -> Any:
-    """A key and what it holds."""
+    """Convert a stored key and value to etcd's ``KeyValue`` message."""
     return KeyValue(
         key=key_of(name),
         create_revision=value.created or value.version,

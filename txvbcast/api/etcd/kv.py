@@ -1,4 +1,4 @@
-"""etcd's KV service: reads from what this node has applied, writes through the log."""
+"""etcd's KV service. Reads are served from this node's applied state, and writes go through the log."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from txvbcast.api.etcd.proto.messages import (
     TxnResponse,
 )
 from txvbcast.api.etcd.proto.services import unary
-from txvbcast.api.etcd.ranges import range_parts
+from txvbcast.api.etcd.ranges import range_chunks
 from txvbcast.api.etcd.validation import (
     NO_SUCH_KEY,
     check_delete,
     check_put,
     check_range,
     check_txn,
-    setting,
-    transaction,
+    put_command,
+    txn_command,
 )
 from txvbcast.api.grpc.calls import CallError, ChunkedResponse, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
@@ -42,10 +42,10 @@ FAILURES: Final[Mapping[CommandFailure, CallError]] = {
 }
 
 
-def done(result: CommandResult) -> OpResponse:
-    """What a command has led to.
+def response_of(result: CommandResult) -> OpResponse:
+    """Return the response of a successful command.
 
-    :raises CallError: it has changed nothing, and this is why.
+    :raises CallError: if the command failed, in which case it changed nothing.
     """
     if result.failure:
         raise FAILURES.get(result.failure) or CallError(Code.INTERNAL, f"etcdserver: {result.failure.value}")
@@ -53,14 +53,14 @@ def done(result: CommandResult) -> OpResponse:
 
 
 class KvService:
-    """Answers for one node."""
+    """etcd's KV service on one node."""
 
     def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node
         self._clock = clock
 
     def methods(self) -> Sequence[Method]:
-        """All calls."""
+        """Return the service's gRPC methods."""
         service = "/etcdserverpb.KV"
         return (
             unary(f"{service}/Range", self.range),
@@ -73,127 +73,127 @@ class KvService:
     # --- calls --------------------------------------------------------------------------------
 
     def range(self, request: Any, caller: CallInfo) -> Any:
-        """Read a span of keys."""
+        """Read a key range."""
         check_range(request)
         if request.serializable and self._node.driver.serves_local_reads:
             return self._read(request)
         return self._read_current(request)
 
     async def _read_current(self, request: Any) -> Any:
-        await self._node.be_current()
+        await self._node.read_barrier()
         return self._read(request)
 
     async def put(self, request: Any, caller: CallInfo) -> Any:
         """Write a key."""
         check_put(request)
-        result = await self._node.perform(setting(request))
-        return self._header_of(self._put_answer(request, done(result)), result.revision)
+        result = await self._node.submit(put_command(request))
+        return self._with_header(self._put_response(request, response_of(result)), result.revision)
 
     async def delete(self, request: Any, caller: CallInfo) -> Any:
-        """Delete a span of keys."""
+        """Delete a key range."""
         check_delete(request)
-        result = await self._node.perform(DeleteRangeOp(request.key, end_of(request)))
-        return self._header_of(self._delete_answer(request, done(result)), result.revision)
+        result = await self._node.submit(DeleteRangeOp(request.key, end_of(request)))
+        return self._with_header(self._delete_response(request, response_of(result)), result.revision)
 
     async def transact(self, request: Any, caller: CallInfo) -> Any:
-        """Compare, and do one thing or another."""
+        """Handle Txn: evaluate the comparisons, then run the success or the failure operations."""
         check_txn(request)
-        command = transaction(request)
+        command = txn_command(request)
         if command.changes_nothing:
             is_local = all(step.serializable for step in _ranges(request))
             if not (is_local and self._node.driver.serves_local_reads):
-                await self._node.be_current()
+                await self._node.read_barrier()
             result = self._node.kv.look(command)
         else:
-            result = await self._node.perform(command)
-        answer = self._txn_answer(request, done(result).steps[0])
-        return self._header_of(answer, result.revision)
+            result = await self._node.submit(command)
+        response = self._txn_response(request, response_of(result).steps[0])
+        return self._with_header(response, result.revision)
 
     async def compact(self, request: Any, caller: CallInfo) -> Any:
-        """Forget what was before a revision."""
-        result = await self._node.perform(Compact(request.revision))
-        done(result)
-        return self._header_of(CompactionResponse(), result.revision)
+        """Discard the key history before a revision."""
+        result = await self._node.submit(Compact(request.revision))
+        response_of(result)
+        return self._with_header(CompactionResponse(), result.revision)
 
-    def _header_of(self, answer: Any, revision: int) -> Any:
+    def _with_header(self, response: Any, revision: int) -> Any:
         header = self._node.header()
         header.revision = revision
-        answer.header.CopyFrom(header)
-        return answer
+        response.header.CopyFrom(header)
+        return response
 
     # --- reading --------------------------------------------------------------------------------
 
     def _read(self, request: Any) -> Any:
-        """The answer, or how it is made if that takes long."""
-        parts = self._parts(request)
-        first, second = next(parts), next(parts, None)
-        return first if second is None else ChunkedResponse(chain((first, second), parts), self._clock)
+        """Return the range response, or a :class:`ChunkedResponse` if it takes several steps to build."""
+        chunks = self._chunks(request)
+        first, second = next(chunks), next(chunks, None)
+        return first if second is None else ChunkedResponse(chain((first, second), chunks), self._clock)
 
-    def _parts(self, request: Any) -> Iterator[Any]:
+    def _chunks(self, request: Any) -> Iterator[Any]:
         if request.range_end:
             for _ in self._node.kv.sort_keys():
                 yield RangeResponse()
         found = self._node.store.between(request.key, end_of(request), self._node.position_at(request.revision))
-        yield from range_parts(request, found, self._node.header())
+        yield from range_chunks(request, found, self._node.header())
 
-    # --- what came of steps -----------------------------------------------------------------------
+    # --- operation responses ----------------------------------------------------------------------
 
-    def _kept(self, place: int) -> int:
+    def _retained(self, position: int) -> int:
         """Return a history position, or report an unknown outcome if a snapshot or a revision jump has discarded it."""
-        if place < self._node.store.history.begin:
+        if position < self._node.store.history.begin:
             raise TIMED_OUT
-        return place
+        return position
 
-    def _change(self, place: int) -> Any:
-        return next(self._node.store.history.since(self._kept(place)), None)
+    def _change(self, position: int) -> Any:
+        return next(self._node.store.history.since(self._retained(position)), None)
 
-    def _put_answer(self, request: Any, step: OpResponse) -> Any:
+    def _put_response(self, request: Any, step: OpResponse) -> Any:
         change = self._change(step.place) if request.prev_kv else None
         if change is None or change.before is None:
             return PutResponse()
         return PutResponse(prev_kv=key_value(change.name, change.before))
 
-    def _delete_answer(self, request: Any, step: OpResponse) -> Any:
+    def _delete_response(self, request: Any, step: OpResponse) -> Any:
         count = step.count if request.prev_kv else 0
-        changes = islice(self._node.store.history.since(self._kept(step.place)), count) if count else ()
+        changes = islice(self._node.store.history.since(self._retained(step.place)), count) if count else ()
         return DeleteRangeResponse(
             deleted=step.count, prev_kvs=[key_value(change.name, change.before) for change in changes]
         )
 
-    def _txn_answer(self, request: Any, step: OpResponse) -> Any:
-        """Of a choice, with the answers to all that was done then."""
+    def _txn_response(self, request: Any, step: OpResponse) -> Any:
+        """Build a TxnResponse, including the responses of all operations in the branch that ran."""
         operations = request.success if step.succeeded else request.failure
-        answers = [self._answer(each, done) for each, done in zip(operations, step.steps, strict=True)]
-        return TxnResponse(succeeded=step.succeeded, responses=answers)
+        responses = [self._op_response(each, result) for each, result in zip(operations, step.steps, strict=True)]
+        return TxnResponse(succeeded=step.succeeded, responses=responses)
 
-    def _answer(self, operation: Any, step: OpResponse) -> Any:
+    def _op_response(self, operation: Any, step: OpResponse) -> Any:
         kind = operation.WhichOneof("request")
         request = getattr(operation, kind)
         revision = ResponseHeader(revision=step.revision)
         if kind == "request_range":
-            place = self._kept(step.place)
+            position = self._retained(step.place)
             if request.revision > 0:
-                place = min(place, self._node.store.history.position_after(request.revision))
-            found = self._node.store.between(request.key, end_of(request), place)
-            answer = RangeResponse()
-            for part in range_parts(request, found, revision):
-                answer.MergeFrom(part)
-            return ResponseOp(response_range=answer)
+                position = min(position, self._node.store.history.position_after(request.revision))
+            found = self._node.store.between(request.key, end_of(request), position)
+            response = RangeResponse()
+            for chunk in range_chunks(request, found, revision):
+                response.MergeFrom(chunk)
+            return ResponseOp(response_range=response)
         if kind == "request_put":
-            answer = self._put_answer(request, step)
-            answer.header.CopyFrom(revision)
-            return ResponseOp(response_put=answer)
+            response = self._put_response(request, step)
+            response.header.CopyFrom(revision)
+            return ResponseOp(response_put=response)
         if kind == "request_delete_range":
-            answer = self._delete_answer(request, step)
-            answer.header.CopyFrom(revision)
-            return ResponseOp(response_delete_range=answer)
-        answer = self._txn_answer(request, step)
-        answer.header.SetInParent()
-        return ResponseOp(response_txn=answer)
+            response = self._delete_response(request, step)
+            response.header.CopyFrom(revision)
+            return ResponseOp(response_delete_range=response)
+        response = self._txn_response(request, step)
+        response.header.SetInParent()
+        return ResponseOp(response_txn=response)
 
 
 def _ranges(request: Any) -> Iterable[Any]:
-    """All reads in a transaction."""
+    """Yield all range requests in a transaction, including those in nested transactions."""
     for operation in (*request.success, *request.failure):
         kind = operation.WhichOneof("request")
         if kind == "request_range":

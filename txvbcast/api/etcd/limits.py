@@ -1,4 +1,4 @@
-"""What one client may ask of the port of the etcd interface."""
+"""Resource limits of the etcd API port."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ import attrs
 
 @attrs.frozen
 class Limits:
-    """Bounds, each for what its name says.
+    """Limits on request size, concurrent calls and connections.
 
-    :ivar message_bytes_max: of a request.  As in etcd, there are 512 KiB beyond what a write may have, so that one
-        that is a little too large is told so.
-    :ivar streams_max: calls that may be under way on one connection.
-    :ivar connections_max: that calls may be under way on; some more may be there besides.
+    :ivar message_bytes_max: the maximum size of a request. As in etcd, this is 512 KiB above the limit for a write, so
+        that a slightly oversized write gets the specific "request is too large" error.
+    :ivar streams_max: the maximum number of concurrent calls on one connection.
+    :ivar connections_max: the maximum number of connections with calls in progress. A few more may be open.
     """
 
     message_bytes_max: int = 5 << 19

@@ -1,4 +1,4 @@
-"""etcd's services Lock and Election, made of keys and leases: who has written the oldest key under a name has it."""
+"""etcd's Lock and Election services, built on keys and leases. The oldest key under a name holds the lock."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from twisted.internet.interfaces import IReactorTime
 
 from txvbcast.api.etcd.backend import Backend
 from txvbcast.api.etcd.convert import key_value
-from txvbcast.api.etcd.kv import done
-from txvbcast.api.etcd.permissions import denial, under
+from txvbcast.api.etcd.kv import response_of
+from txvbcast.api.etcd.permissions import denial, queue_range
 from txvbcast.api.etcd.proto.messages import (
     CampaignResponse,
     LeaderKey,
@@ -43,17 +43,17 @@ from txvbcast.wire.kv_operations import (
     TxnCommand,
 )
 
-#: Of a lease for a client that has none.
-OWN_LEASE_S: Final = 60
+#: The TTL of the lease that the node grants for a client that supplies none.
+IMPLICIT_LEASE_S: Final = 60
 NO_LEADER: Final = CallError(Code.UNKNOWN, "election: no leader")
 NOT_LEADER: Final = CallError(Code.UNKNOWN, "election: not leader")
-NOBODY_NAMED: Final = CallError(Code.UNKNOWN, '"leader" field must be provided')
+MISSING_LEADER: Final = CallError(Code.UNKNOWN, '"leader" field must be provided')
 LEASE_LOST: Final = CallError(Code.UNKNOWN, "etcdserver: session is expired")
 
 
 @attrs.frozen
 class QueuePosition:
-    """In the queue for a name: a key, and the revision with which it was created."""
+    """A client's position in the queue for a lock or election: its key and that key's creation revision."""
 
     key: bytes
     created: int
@@ -62,7 +62,7 @@ class QueuePosition:
 
 
 class LockService:
-    """Answers for one node."""
+    """etcd's Lock and Election services on one node."""
 
     def __init__(self, node: Backend, clock: IReactorTime, new_lease: Callable[[], int]) -> None:
         self._node = node
@@ -70,7 +70,7 @@ class LockService:
         self._new_lease = new_lease
 
     def methods(self) -> Sequence[Method]:
-        """All calls."""
+        """Return the services' gRPC methods."""
         return (
             unary("/v3lockpb.Lock/Lock", self.lock),
             unary("/v3lockpb.Lock/Unlock", self.unlock),
@@ -82,46 +82,46 @@ class LockService:
         )
 
     async def lock(self, request: Any, caller: CallInfo) -> Any:
-        """Wait until the caller has the lock; it has it for as long as it keeps the lease."""
-        place = await self._queue(request, None)
-        return LockResponse(header=self._header(place.revision), key=place.key)
+        """Wait until the caller holds the lock. The lock is held until it is unlocked or its lease ends."""
+        position = await self._queue(request, None)
+        return LockResponse(header=self._header(position.revision), key=position.key)
 
     async def unlock(self, request: Any, caller: CallInfo) -> Any:
-        """Let another one have it."""
-        result = await self._perform(DeleteRangeOp(request.key, request.key + b"\0"))
+        """Release a lock by deleting its key."""
+        result = await self._submit(DeleteRangeOp(request.key, request.key + b"\0"))
         return UnlockResponse(header=self._header(result.revision))
 
     async def campaign(self, request: Any, caller: CallInfo) -> Any:
-        """Wait until the caller is leader; all others see its value."""
-        place = await self._queue(request, request.value)
-        leader = LeaderKey(name=request.name, key=place.key, rev=place.created, lease=place.lease)
-        return CampaignResponse(header=self._header(place.revision), leader=leader)
+        """Wait until the caller is the election's leader, and publish its value."""
+        position = await self._queue(request, request.value)
+        leader = LeaderKey(name=request.name, key=position.key, rev=position.created, lease=position.lease)
+        return CampaignResponse(header=self._header(position.revision), leader=leader)
 
     async def proclaim(self, request: Any, caller: CallInfo) -> Any:
-        """Give the leader another value."""
+        """Update the leader's value without a new election."""
         if not request.HasField("leader"):
-            raise NOBODY_NAMED
+            raise MISSING_LEADER
         leader = request.leader
-        lease = leader.lease or await self._own_lease()
+        lease = leader.lease or await self._implicit_lease()
         step = PutOp(leader.key, request.value, lease)
-        result = await self._perform(_if_created(leader.key, leader.rev, step))
-        if not done(result).steps[0].succeeded:
+        result = await self._submit(_if_created(leader.key, leader.rev, step))
+        if not response_of(result).steps[0].succeeded:
             raise NOT_LEADER
         return ProclaimResponse(header=self._header(result.revision))
 
     async def resign(self, request: Any, caller: CallInfo) -> Any:
-        """Let another one be leader."""
+        """Give up leadership, so that the next candidate takes over."""
         if not request.HasField("leader"):
-            raise NOBODY_NAMED
+            raise MISSING_LEADER
         leader = request.leader
         step = DeleteRangeOp(leader.key, leader.key + b"\0")
-        result = await self._perform(_if_created(leader.key, leader.rev, step))
+        result = await self._submit(_if_created(leader.key, leader.rev, step))
         return ResignResponse(header=self._header(result.revision))
 
     async def leader(self, request: Any, caller: CallInfo) -> Any:
-        """Who is leader, and with which value."""
+        """Return the current leader's key and value."""
         with _failing_as_client():
-            await self._node.be_current()
+            await self._node.read_barrier()
         found = leader_of(self._node, request.name)
         if found is None:
             raise NO_LEADER
@@ -130,87 +130,88 @@ class LockService:
     # --- waiting ------------------------------------------------------------------------------------
 
     async def _queue(self, request: Any, value: bytes | None) -> QueuePosition:
-        """Write a key behind all others under a name, and wait until it is the oldest.
+        """Add a key to the queue under a name, and wait until it is the oldest key there.
 
-        A client that gives up leaves nothing in the way of others, but for what goes with a lease of its own.
+        If the client cancels, its key is removed so that it does not block others. If it cancels before the key's write
+        has completed, and supplied its own lease, the key may remain until that lease ends.
 
-        :param value: what it is to hold, also if it is there already.
+        :param value: the value to store, even if the key already exists. None leaves an existing value unchanged.
         """
-        lease = request.lease or await self._own_lease()
+        lease = request.lease or await self._implicit_lease()
         prefix = request.name + b"/"
         key = prefix + b"%x" % lease
-        leaving: Command | None = None if request.lease else RevokeLease(lease)
+        cleanup: Command | None = None if request.lease else RevokeLease(lease)
         try:
-            place = await self._enter(key, value, lease)
-            leaving = leaving or DeleteRangeOp(key, key + b"\0")
-            await self._wait(prefix, place)
+            position = await self._enter(key, value, lease)
+            cleanup = cleanup or DeleteRangeOp(key, key + b"\0")
+            await self._wait(prefix, position)
         except CancelledError:
-            if leaving is not None:
-                left = Deferred.fromCoroutine(self._node.perform(leaving))
-                left.addErrback(lambda failure: failure.trap(CallError))  # the lease runs out
+            if cleanup is not None:
+                submitted = Deferred.fromCoroutine(self._node.submit(cleanup))
+                submitted.addErrback(lambda failure: failure.trap(CallError))  # the lease will expire anyway
             raise
-        return place
+        return position
 
     async def _enter(self, key: bytes, value: bytes | None, lease: int) -> QueuePosition:
-        result = await self._perform(_if_created(key, 0, PutOp(key, value or b"", lease)))
+        result = await self._submit(_if_created(key, 0, PutOp(key, value or b"", lease)))
         row = self._node.store.values.get(name_of(key))
         if row is None:
             raise LEASE_LOST
         if value is not None and row.value != value:
-            await self._perform(_if_created(key, row.created, PutOp(key, value, lease)))
+            await self._submit(_if_created(key, row.created, PutOp(key, value, lease)))
         return QueuePosition(key, row.created, lease, result.revision)
 
-    async def _wait(self, prefix: bytes, place: QueuePosition) -> None:
+    async def _wait(self, prefix: bytes, position: QueuePosition) -> None:
         store = self._node.store
         while True:
             earlier = [
                 (row.created, name)
                 for name, row in store.between(prefix, prefix[:-1] + b"0")
-                if row.created < place.created
+                if row.created < position.created
             ]
-            own = place.created, name_of(place.key)
+            own = position.created, name_of(position.key)
             if not self._exists(*own):
                 raise LEASE_LOST
             if not earlier:
                 return
-            await self._gone(max(earlier), own)
+            await self._wait_for_deletion(max(earlier), own)
 
     def _exists(self, created: int, name: str) -> bool:
         """Compare the creation revision too: one entry or snapshot can delete a key and create it again."""
         row = self._node.store.values.get(name)
         return row is not None and row.created == created
 
-    def _gone(self, *keys: tuple[int, str]) -> Deferred[None]:
+    def _wait_for_deletion(self, *keys: tuple[int, str]) -> Deferred[None]:
         """Fire when one of these keys, each a creation revision and a name, is deleted."""
 
-        def look() -> None:
-            if not gone.called and not all(self._exists(*key) for key in keys):
+        def check() -> None:
+            if not deleted.called and not all(self._exists(*key) for key in keys):
                 unsubscribe()
-                gone.callback(None)
+                deleted.callback(None)
 
-        unsubscribe = self._node.kv.subscribe(look)
-        gone: Deferred[None] = Deferred(lambda _: unsubscribe())
-        return gone
+        unsubscribe = self._node.kv.subscribe(check)
+        deleted: Deferred[None] = Deferred(lambda _: unsubscribe())
+        return deleted
 
-    # --- leases of those who have none ---------------------------------------------------------------
+    # --- implicit leases -----------------------------------------------------------------------------
 
-    async def _own_lease(self) -> int:
+    async def _implicit_lease(self) -> int:
         lease = self._new_lease()
-        await self._perform(GrantLease(lease, OWN_LEASE_S))
-        self._clock.callLater(OWN_LEASE_S / 3, self._keep, lease)
+        await self._submit(GrantLease(lease, IMPLICIT_LEASE_S))
+        self._clock.callLater(IMPLICIT_LEASE_S / 3, self._renew, lease)
         return lease
 
-    def _keep(self, lease: int) -> None:
-        """For as long as it has keys, and the node works."""
+    def _renew(self, lease: int) -> None:
+        """Renew an implicit lease periodically, until it has no keys or a renewal fails."""
         if self._node.store.held.get(lease):
-            kept = self._node.leases.keep(lease)
-            kept.addCallback(lambda _: self._clock.callLater(OWN_LEASE_S / 3, self._keep, lease))
-            kept.addErrback(lambda failure: failure.trap(SubmissionError))
+            renewed = self._node.leases.keep(lease)
+            renewed.addCallback(lambda _: self._clock.callLater(IMPLICIT_LEASE_S / 3, self._renew, lease))
+            renewed.addErrback(lambda failure: failure.trap(SubmissionError))
 
-    async def _perform(self, command: Command) -> CommandResult:
+    async def _submit(self, command: Command) -> CommandResult:
         with _failing_as_client():
-            result = await self._node.perform(command)
-            done(result)
+            result = await self._node.submit(command)
+            response_of(result)
         return result
 
     def _header(self, revision: int) -> Any:
@@ -221,7 +222,7 @@ class LockService:
 
 @contextmanager
 def _failing_as_client() -> Iterator[None]:
-    """As the services of etcd do it, which are clients themselves: all that fails has the same code."""
+    """Report every failure with code UNKNOWN, like etcd, whose lock and election services are clients themselves."""
     try:
         yield
     except CallError as error:
@@ -229,65 +230,65 @@ def _failing_as_client() -> Iterator[None]:
 
 
 def _if_created(key: bytes, revision: int, step: PutOp | DeleteRangeOp) -> TxnCommand:
-    """Do that if the key was created with that revision; 0: if it is not there."""
+    """Build a transaction that runs ``step`` if the key's creation revision is ``revision`` (0 for a missing key)."""
     compare = Compare(key, key + b"\0", Target.CREATED, Relation.EQUAL, revision)
     return TxnCommand((Txn((compare,), 1), step))
 
 
 def leader_of(node: Backend, name: bytes) -> Any:
-    """The oldest key under a name; None if there is none."""
+    """Return the oldest key under an election's name as a ``KeyValue``, or None if there is no candidate."""
     found = list(node.store.between(name + b"/", name + b"0"))
     return key_value(*min(found, key=lambda each: each[1].created)) if found else None
 
 
 class Observer:
-    """Tells of each leader, and of each value that one has."""
+    """The server side of an Observe stream, which reports each new leader and each new value of the leader."""
 
     def __init__(self, node: Backend, stream: CallStream) -> None:
         self._node = node
         self._stream = stream
         self._name = b""
-        self._place = 0
-        self._told: tuple[bytes, int] | None = None
+        self._position = 0
+        self._last_sent: tuple[bytes, int] | None = None
         self._unsubscribe: Callable[[], None] = lambda: None
-        self._let_go: Callable[[], None] = lambda: None
+        self._release_permission: Callable[[], None] = lambda: None
 
     def received(self, message: Any) -> None:
-        """Of whom to tell."""
+        """Start observing the election that the request names."""
         self._unsubscribe()
-        self._let_go()
+        self._release_permission()
         auth = self._stream.caller.auth
         try:
-            self._let_go = self._node.access.hold(
-                auth, Action.READ, under(message.name), lambda error: self._stream.end(denial(auth))
+            self._release_permission = self._node.access.hold(
+                auth, Action.READ, queue_range(message.name), lambda error: self._stream.end(denial(auth))
             )
         except Forbidden as error:
             raise denial(auth) from error
         self._name = message.name
-        self._place = self._node.store.history.end
-        self._unsubscribe = self._node.kv.subscribe(self._on_performed)
+        self._position = self._node.store.history.end
+        self._unsubscribe = self._node.kv.subscribe(self._on_applied)
         self.ready()
 
-    def _on_performed(self) -> None:
+    def _on_applied(self) -> None:
         history = self._node.store.history
-        begin, self._place = self._place, history.end
+        begin, self._position = self._position, history.end
         if begin < history.begin or any(
             key_of(change.name).startswith(self._name + b"/") for change in history.since(begin)
         ):
             self.ready()
 
     def ready(self) -> None:
-        """Tell of the leader, if it is another one, or has another value."""
+        """Send the current leader, if the leader or its value has changed since the last response."""
         found = leader_of(self._node, self._name)
-        if found is None or self._stream.is_full or self._told == (found.key, found.mod_revision):
+        if found is None or self._stream.is_full or self._last_sent == (found.key, found.mod_revision):
             return
-        self._told = found.key, found.mod_revision
+        self._last_sent = found.key, found.mod_revision
         self._stream.send(LeaderResponse(header=self._node.header(), kv=found))
 
     def half_closed(self) -> None:
-        """It listens."""
+        """Keep the stream open, because the client is still listening."""
 
     def lost(self) -> None:
-        """Nobody listens any more."""
+        """Stop observing the election."""
         self._unsubscribe()
-        self._let_go()
+        self._release_permission()

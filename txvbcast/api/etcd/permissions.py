@@ -1,4 +1,4 @@
-"""Who may call what: looked at before a service hears of a call."""
+"""Permission checks for etcd API calls, which run before a call reaches its service."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from txvbcast.security.requirements import NOTHING, READ_KEYS, Requirement, chec
 from txvbcast.wire.key_range import KeyRange
 
 DENIED: Final = CallError(Code.PERMISSION_DENIED, "etcdserver: permission denied")
-NOBODY_NAMED: Final = invalid("user name is empty")
+NO_USER_NAME: Final = invalid("user name is empty")
 
 
-#: What is wrong with a request, whoever makes it, etcd says first.
-_CORRECT: Final[Mapping[str, Callable[[Any], None]]] = {
+#: Request validators. etcd reports an invalid request before it checks permissions.
+_VALIDATORS: Final[Mapping[str, Callable[[Any], None]]] = {
     "/etcdserverpb.KV/Range": check_range,
     "/etcdserverpb.KV/Put": check_put,
     "/etcdserverpb.KV/DeleteRange": check_delete,
@@ -32,87 +32,87 @@ _CORRECT: Final[Mapping[str, Callable[[Any], None]]] = {
 
 
 def denial(auth: AuthContext, path: str = "") -> CallError:
-    """What somebody hears who may not call that; etcd's locks and elections have one code for all that fails."""
-    words = DENIED if auth.user else NOBODY_NAMED
-    return CallError(Code.UNKNOWN, words.message) if path.startswith("/v3") else words
+    """Return etcd's error for a denied call. Its Lock and Election services report every failure as UNKNOWN."""
+    error = DENIED if auth.user else NO_USER_NAME
+    return CallError(Code.UNKNOWN, error.message) if path.startswith("/v3") else error
 
 
 def cancel_reason(auth: AuthContext) -> str:
-    """The same for one watch of a stream."""
+    """Return etcd's ``cancel_reason`` for a watch that the caller is not permitted to have."""
     error = denial(auth)
     return f"rpc error: code = {error.code.name.title().replace('_', '')} desc = {error.message}"
 
 
 class PermissionGuard:
-    """Lets the services of a node hear only of calls that their callers may make."""
+    """A wrapper that passes a call to its service only if the caller has the required permission."""
 
     def __init__(self, node: Backend) -> None:
         self._node = node
 
     def guard(self, method: Method) -> Method:
-        """The same call, for those who may make it."""
-        if method.need is NOTHING:
+        """Return ``method`` wrapped with its permission check."""
+        if method.requirement is NOTHING:
             return method
         if method.call is not None:
             return attrs.evolve(method, call=partial(self._call, method))
         assert method.open is not None
-        return attrs.evolve(method, open=partial(self._open, method.need, method.open))
+        return attrs.evolve(method, open=partial(self._open, method.requirement, method.open))
 
     def _call(self, method: Method, request: Any, caller: CallInfo) -> Any:
         assert method.call is not None
         auth = caller.auth
         if auth is not OPEN and not auth.may_everything:
-            if method.path in _CORRECT:
-                _CORRECT[method.path](request)
+            if method.path in _VALIDATORS:
+                _VALIDATORS[method.path](request)
             try:
-                method.need.check(self._node.access, auth)
-                _CHECKS.get(method.path, _nothing_more)(self._node, auth, request)
+                method.requirement.check(self._node.access, auth)
+                _CHECKS.get(method.path, _no_check)(self._node, auth, request)
             except Forbidden as error:
                 raise denial(auth, method.path) from error
         return method.call(request, caller)
 
-    def _open(self, need: Requirement, open: StreamHandler, stream: CallStream) -> StreamReceiver:
-        """Whoever wants to read has each of his messages looked at by the service, and may have others answered."""
+    def _open(self, requirement: Requirement, open: StreamHandler, stream: CallStream) -> StreamReceiver:
+        """Open a stream if permitted. Watch and Observe check each request themselves, so that others can succeed."""
         auth = stream.caller.auth
-        if need is READ_KEYS:
+        if requirement is READ_KEYS:
             return open(stream)
         try:
-            need.check(self._node.access, auth)
+            requirement.check(self._node.access, auth)
         except Forbidden as error:
             raise denial(auth) from error
         return open(stream)
 
 
-# --- what a request speaks of ---------------------------------------------------------------------
+# --- per-request checks ---------------------------------------------------------------------------
 
 
-def _nothing_more(node: Backend, auth: AuthContext, request: Any) -> None:
+def _no_check(node: Backend, auth: AuthContext, request: Any) -> None:
     pass
 
 
-def _span(request: Any) -> KeyRange:
+def _key_range(request: Any) -> KeyRange:
     return KeyRange(request.key, end_of(request))
 
 
-def under(name: bytes) -> KeyRange:
-    """The keys of those who want a lock, or to be leader."""
+def queue_range(name: bytes) -> KeyRange:
+    """Return the key range that holds the waiters for a lock, or the candidates of an election."""
     return KeyRange(name + b"/", name + b"0")
 
 
 def _read(node: Backend, auth: AuthContext, request: Any) -> None:
-    node.access.check(auth, Action.READ, _span(request))
+    node.access.check(auth, Action.READ, _key_range(request))
 
 
 def _put(node: Backend, auth: AuthContext, request: Any) -> None:
-    span = KeyRange(request.key, request.key + b"\0")
-    node.access.check(auth, Action.WRITE, span)
+    key_range = KeyRange(request.key, request.key + b"\0")
+    node.access.check(auth, Action.WRITE, key_range)
     check_lease(node.access, auth, node.store.held.get(request.lease, ()))
     if request.prev_kv:
-        node.access.check(auth, Action.READ, span)
+        node.access.check(auth, Action.READ, key_range)
 
 
 def _delete(node: Backend, auth: AuthContext, request: Any) -> None:
-    node.access.check(auth, Action.WRITE, _span(request))
+    node.access.check(auth, Action.WRITE, _key_range(request))
     if request.prev_kv:
         _read(node, auth, request)
 
@@ -144,7 +144,7 @@ def _look_up(node: Backend, auth: AuthContext, request: Any) -> None:
 
 
 def _enter(node: Backend, auth: AuthContext, request: Any) -> None:
-    node.access.check(auth, Action.WRITE, under(request.name))
+    node.access.check(auth, Action.WRITE, queue_range(request.name))
     check_lease(node.access, auth, node.store.held.get(request.lease, ()))
 
 
@@ -158,7 +158,7 @@ def _lead(node: Backend, auth: AuthContext, request: Any) -> None:
 
 
 def _leader(node: Backend, auth: AuthContext, request: Any) -> None:
-    node.access.check(auth, Action.READ, under(request.name))
+    node.access.check(auth, Action.READ, queue_range(request.name))
 
 
 def _user(node: Backend, auth: AuthContext, request: Any) -> None:

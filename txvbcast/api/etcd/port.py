@@ -1,4 +1,4 @@
-"""The port of the etcd interface: one for gRPC, and for JSON over either version of HTTP."""
+"""The etcd API port, which serves gRPC over HTTP/2, and JSON over HTTP/1.1 or HTTP/2."""
 
 from __future__ import annotations
 
@@ -28,74 +28,74 @@ from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import prepare
 from txvbcast.security.access import OPEN, AuthContext
 
-#: So many bytes tell HTTP/2 from every method of HTTP/1.1.
-_TELLING_BYTES: Final = 3
+#: The number of initial bytes needed to distinguish the HTTP/2 preface from every HTTP/1.1 method.
+_SNIFF_BYTES: Final = 3
 
 _GRPC: Final = "application/grpc"
 
 
 class EtcdConnection(Protocol):
-    """A connection, which speaks the version of HTTP that its first bytes tell."""
+    """A client connection that detects the HTTP version from its first bytes and delegates to that protocol."""
 
     def __init__(self, port: EtcdPort) -> None:
         self._port = port
         self._start = b""
-        self._spoken: Any = None  # an Http2Connection or a JsonChannel, once that is known
+        self._protocol: Any = None  # an Http2Connection or a JsonChannel, once that is known
         self._tcp: Any = None  # provides ITCPTransport
         self._auth = OPEN
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands, or goes on with TLS."""
+        """Set the socket options, and register the connection with the port."""
         self._tcp = self.transport
         prepare(self._tcp)
         self._port.opened(self)
 
     def meet(self, auth: AuthContext) -> None:
-        """The port's word who it is that begins to speak."""
+        """Record the caller's identity, which the listener determines before any data is delivered."""
         self._auth = auth
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: bytes, cut anyhow."""
-        if self._spoken is None:
+        """Pass data to the HTTP protocol, once enough has arrived to detect the version."""
+        if self._protocol is None:
             self._start += data
             data = self._start
-            if len(data) < _TELLING_BYTES and PREFACE.startswith(data):
+            if len(data) < _SNIFF_BYTES and PREFACE.startswith(data):
                 return
-            self._spoken = self._port.speak(self, is_http_2=data.startswith(PREFACE[:_TELLING_BYTES]))
-            self._spoken.meet(self._auth)
-            self._spoken.makeConnection(self._tcp)
-        self._spoken.dataReceived(data)
+            self._protocol = self._port.build_http_protocol(self, is_http_2=data.startswith(PREFACE[:_SNIFF_BYTES]))
+            self._protocol.meet(self._auth)
+            self._protocol.makeConnection(self._tcp)
+        self._protocol.dataReceived(data)
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
-        if self._spoken is not None:
-            self._spoken.connectionLost(reason)
-        self._port.gone(self)
+        """Notify the HTTP protocol and the port that the connection has closed."""
+        if self._protocol is not None:
+            self._protocol.connectionLost(reason)
+        self._port.closed(self)
 
     def timeoutConnection(self) -> None:
-        """Another client needs the place."""
+        """Close this idle connection, to free its slot for another client."""
         self._tcp.loseConnection()
 
     def close(self) -> None:
-        """The node stops."""
-        if self._spoken is None:
+        """Close the connection gracefully, because the node is stopping."""
+        if self._protocol is None:
             self._tcp.loseConnection()
         else:
-            self._spoken.close()
+            self._protocol.close()
 
     def abort(self) -> None:
-        """Drop the connection with all that waits in it."""
+        """Abort the connection, discarding any unsent data."""
         self._tcp.abortConnection()
 
 
 class EtcdPort(Factory):
-    """Listen with this.
+    """The protocol factory for the etcd API port.
 
-    :param methods: what is served.
-    :param documents: what answers GET, by path: functions that give status, body and content type.
-    :param reactor: provides IReactorTime.
-    :param turn: whose end answers wait for, to be written together.
-    :param by_token: finds out who calls by a token.
+    :param methods: the gRPC methods to serve.
+    :param documents: the GET handlers, by path. Each returns the status, body and content type.
+    :param reactor: an IReactorTime provider.
+    :param turn: the queue that delays responses to the end of the reactor turn, so that they are written together.
+    :param by_token: authenticates a caller by token.
     """
 
     noisy = False
@@ -111,74 +111,74 @@ class EtcdPort(Factory):
     ) -> None:
         limits = limits or Limits()
         self._reactor = reactor
-        self._places = ConnectionLimiter(limits.connections_max)
+        self._limiter = ConnectionLimiter(limits.connections_max)
         self._body_bytes_max = limits.message_bytes_max * BODY_BYTES_PER_BYTE
         self._deadlines = Deadlines(reactor)
         self._grpc = GrpcServer(methods, limits.message_bytes_max, self._deadlines, by_token)
         self._gateway = Gateway(methods, documents, limits.message_bytes_max, self._deadlines, by_token)
-        room = ReceiveBudget(reactor, small_bytes=CREDIT_BYTES)
-        self._site = JsonSite(self._gateway, self._body_bytes_max, self._places, room, reactor)
-        self._shared = Http2Context(
-            reactor, turn or EndOfTurnQueue(reactor), self._places, room, limits.streams_max, self._answerer
+        budget = ReceiveBudget(reactor, small_bytes=CREDIT_BYTES)
+        self._site = JsonSite(self._gateway, self._body_bytes_max, self._limiter, budget, reactor)
+        self._http2_context = Http2Context(
+            reactor, turn or EndOfTurnQueue(reactor), self._limiter, budget, limits.streams_max, self._open_handler
         )
         self._open: dict[EtcdConnection, None] = {}
         self._closed: Deferred[None] | None = None
-        self._late: IDelayedCall | None = None
+        self._abort_timer: IDelayedCall | None = None
 
     @property
     def connected(self) -> int:
-        """How many connections there are."""
+        """The number of open connections."""
         return len(self._open)
 
     def buildProtocol(self, addr: IAddress | None) -> EtcdConnection | None:
-        """Twisted's: someone has connected."""
+        """Create a connection, or reject it if the port is closing."""
         return None if self._closed is not None else EtcdConnection(self)
 
     def close(self) -> Deferred[None]:
-        """End every call and every connection; the listening port is the caller's to stop.
+        """End all calls and close all connections. The caller must stop the listening port itself.
 
-        :return: fires when all are gone, after :data:`CLOSE_TIMEOUT_S` at the latest.
+        :return: a Deferred that fires when all connections have closed, within :data:`CLOSE_TIMEOUT_S`.
         """
         self._closed = Deferred()
-        self._late = self._reactor.callLater(CLOSE_TIMEOUT_S, self._abort_all)
+        self._abort_timer = self._reactor.callLater(CLOSE_TIMEOUT_S, self._abort_all)
         for connection in tuple(self._open):
             connection.close()
         self._deadlines.close()
-        self._check_all_gone()
+        self._check_all_closed()
         return self._closed
 
     def _abort_all(self) -> None:
         for connection in tuple(self._open):
             connection.abort()
 
-    # --- what the connections tell ---
+    # --- callbacks from connections ---
 
     def opened(self, connection: EtcdConnection) -> None:
-        """A connection stands, and has not said anything yet."""
+        """Register a new connection that has not sent any data yet."""
         self._open[connection] = None
-        self._places.opened(connection)
+        self._limiter.opened(connection)
 
-    def speak(self, connection: EtcdConnection, is_http_2: bool) -> Any:
-        """What takes over a connection that has said something."""
-        self._places.gone(connection)
+    def build_http_protocol(self, connection: EtcdConnection, is_http_2: bool) -> Any:
+        """Create the HTTP/1.1 or HTTP/2 protocol that takes over a connection."""
+        self._limiter.gone(connection)
         site: Any = self._site
-        return Http2Connection(self._shared) if is_http_2 else site.buildProtocol(None)
+        return Http2Connection(self._http2_context) if is_http_2 else site.buildProtocol(None)
 
-    def gone(self, connection: EtcdConnection) -> None:
-        """A connection is no more."""
+    def closed(self, connection: EtcdConnection) -> None:
+        """Unregister a closed connection."""
         del self._open[connection]
-        self._places.gone(connection)
-        self._check_all_gone()
+        self._limiter.gone(connection)
+        self._check_all_closed()
 
-    def _check_all_gone(self) -> None:
+    def _check_all_closed(self) -> None:
         if self._closed is None or self._open or self._closed.called:
             return
-        if self._late is not None and self._late.active():
-            self._late.cancel()
+        if self._abort_timer is not None and self._abort_timer.active():
+            self._abort_timer.cancel()
         self._closed.callback(None)
 
-    def _answerer(self, head: RequestHeaders, stream: Http2Stream) -> RequestHandler:
-        """What answers a request over HTTP/2, by its content type."""
-        if head.verb == "POST" and head.fields.get("content-type", "").startswith(_GRPC):
-            return self._grpc.open(head, stream)
-        return WebStream(head, stream, self._gateway, self._body_bytes_max)
+    def _open_handler(self, headers: RequestHeaders, stream: Http2Stream) -> RequestHandler:
+        """Choose the handler for an HTTP/2 request by its content type: gRPC or the JSON gateway."""
+        if headers.verb == "POST" and headers.fields.get("content-type", "").startswith(_GRPC):
+            return self._grpc.open(headers, stream)
+        return WebStream(headers, stream, self._gateway, self._body_bytes_max)

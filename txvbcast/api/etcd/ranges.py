@@ -1,4 +1,4 @@
-"""What etcd's Range answers, in parts that take a moment each, however many keys there are."""
+"""Build etcd's Range response in small chunks, so that a large range does not block the reactor."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from txvbcast.api.etcd.proto.messages import RangeResponse
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_values import StoredValue
 
-#: So many keys are looked at in one go; and so many, or so many bytes of values, are put into one part.
+#: The number of keys scanned per step, and the limits on the keys and value bytes in one chunk.
 ROWS_AT_ONCE: Final = 1000
-PART_KEYS: Final = 200
-PART_BYTES: Final = 1 << 18
+CHUNK_KEYS: Final = 200
+CHUNK_BYTES: Final = 1 << 18
 
-#: A key by its name in the store, and what it holds.
+#: A key's name in the store, and its stored value.
 Row = tuple[str, StoredValue]
 
-_FACTS: Final[Mapping[SortTarget, Callable[[Row], Any]]] = {
+_FIELD_GETTERS: Final[Mapping[SortTarget, Callable[[Row], Any]]] = {
     SortTarget.KEY: lambda row: key_of(row[0]),
     SortTarget.VERSION: lambda row: row[1].count,
     SortTarget.CREATE: lambda row: row[1].created or row[1].version,
@@ -37,31 +37,33 @@ _BOUNDS: Final = (
 )
 
 
-def range_parts(request: Any, found: Iterator[Row], header: Any) -> Iterator[Any]:
-    """The answer to a request, for which these keys were found: as
-    :class:`~txvbcast.api.grpc.calls.ChunkedResponse` has it."""
+def range_chunks(request: Any, found: Iterator[Row], header: Any) -> Iterator[Any]:
+    """Yield the response to a Range request, given the keys found in its range.
+
+    The chunks follow the rules of :class:`~txvbcast.api.grpc.calls.ChunkedResponse`.
+    """
     if not request.range_end and not any(getattr(request, name) for name, _, _ in _BOUNDS):
-        rows = list(found)  # of most reads: one key, which has no order and meets no limit
+        rows = list(found)  # the common case: a single key needs no sorting and no limit
         kvs = [] if request.count_only else _key_values(request, rows)
         yield RangeResponse(header=header, kvs=kvs, count=len(rows))
         return
     selection = _Selection(request)
-    while some := list(islice(found, ROWS_AT_ONCE)):
-        selection.add(some)
-        if len(some) == ROWS_AT_ONCE:
+    while batch := list(islice(found, ROWS_AT_ONCE)):
+        selection.add(batch)
+        if len(batch) == ROWS_AT_ONCE:
             yield RangeResponse()
     if request.count_only:
         yield RangeResponse(header=header, count=selection.count)
         return
-    parts = _cut(selection.rows())
-    first, second = next(parts, []), next(parts, None)
+    chunks = _split(selection.rows())
+    first, second = next(chunks, []), next(chunks, None)
     rest = RangeResponse(header=header, more=selection.has_more, count=selection.count)
     if second is None:
         rest.kvs.extend(_key_values(request, first))
         yield rest
         return
-    for part in chain((first, second), parts):
-        yield RangeResponse(kvs=_key_values(request, part))
+    for chunk in chain((first, second), chunks):
+        yield RangeResponse(kvs=_key_values(request, chunk))
     yield rest
 
 
@@ -73,23 +75,23 @@ def _key_values(request: Any, rows: list[Row]) -> list[Any]:
     return found
 
 
-def _cut(rows: Iterator[Row]) -> Iterator[list[Row]]:
-    part: list[Row] = []
+def _split(rows: Iterator[Row]) -> Iterator[list[Row]]:
+    chunk: list[Row] = []
     size_bytes = 0
     for row in rows:
-        part.append(row)
+        chunk.append(row)
         size_bytes += len(row[1].value)
-        if len(part) == PART_KEYS or size_bytes >= PART_BYTES:
-            yield part
-            part, size_bytes = [], 0
-    if part:
-        yield part
+        if len(chunk) == CHUNK_KEYS or size_bytes >= CHUNK_BYTES:
+            yield chunk
+            chunk, size_bytes = [], 0
+    if chunk:
+        yield chunk
 
 
 class _Selection:
-    """Which keys are told, and in which order.
+    """The keys that a Range request returns, after filtering, sorting and limiting.
 
-    :ivar count: all that were found.
+    :ivar count: the number of keys in the range, before filtering and limiting.
     """
 
     def __init__(self, request: Any) -> None:
@@ -97,33 +99,33 @@ class _Selection:
         order = SortOrder(request.sort_order)
         self.count = 0
         self._limit = request.limit if request.limit > 0 else None
-        self._bounds = [(_FACTS[fact], sign, sign * getattr(request, name)) for name, fact, sign in _BOUNDS]
+        self._bounds = [(_FIELD_GETTERS[field], sign, sign * getattr(request, name)) for name, field, sign in _BOUNDS]
         self._bounds = [bound for bound in self._bounds if bound[2]]
         self._is_sorted = bool(order) or target is not SortTarget.KEY
-        self._sorting: dict[str, Any] = {"key": _FACTS[target], "reverse": order is SortOrder.DESCEND}
-        # As etcd does it: who names what to sort by, and no order, has the first keys sorted, and not all.
-        is_whole = order or self._bounds or self._limit is None
-        self._looked_at_max = 0 if request.count_only else sys.maxsize if is_whole else request.limit + 1
+        self._sorting: dict[str, Any] = {"key": _FIELD_GETTERS[target], "reverse": order is SortOrder.DESCEND}
+        # As in etcd, a request with a sort target but no sort order sorts only the first ``limit + 1`` keys.
+        needs_all = order or self._bounds or self._limit is None
+        self._candidates_max = 0 if request.count_only else sys.maxsize if needs_all else request.limit + 1
         self._runs: list[list[Row]] = []
 
     def add(self, rows: list[Row]) -> None:
-        """More were found."""
-        looked_at = rows[: max(0, self._looked_at_max - self.count)]
+        """Add the next batch of keys from the range."""
+        candidates = rows[: max(0, self._candidates_max - self.count)]
         self.count += len(rows)
         if self._bounds:
-            looked_at = [
-                row for row in looked_at if all(sign * fact(row) >= bound for fact, sign, bound in self._bounds)
+            candidates = [
+                row for row in candidates if all(sign * field(row) >= bound for field, sign, bound in self._bounds)
             ]
         if self._is_sorted:
-            looked_at.sort(**self._sorting)
-        self._runs.append(looked_at)
+            candidates.sort(**self._sorting)
+        self._runs.append(candidates)
 
     @property
     def has_more(self) -> bool:
-        """Whether the limit has cut off some."""
+        """Whether the limit has excluded any keys."""
         return self._limit is not None and sum(map(len, self._runs)) > self._limit
 
     def rows(self) -> Iterator[Row]:
-        """Those that are told."""
+        """Iterate over the selected keys, in response order."""
         rows = merge(*self._runs, **self._sorting) if self._is_sorted else chain.from_iterable(self._runs)
         return islice(rows, self._limit)

@@ -1,6 +1,6 @@
-"""Clients that want no answer from a node that knows of no master: those whose metadata say ``hasleader: true``.
+"""Support for etcd's "require leader" option: fail calls with ``hasleader: true`` metadata if there is no master.
 
-etcd's own clients say so on their streams, and go on at another node when this one ends them.
+etcd's own clients set this option on their streams, and switch to another node when such a stream fails.
 """
 
 from __future__ import annotations
@@ -15,22 +15,23 @@ from txvbcast.api.grpc.calls import CallStream, Method, StreamHandler, StreamRec
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.runtime.clock import Clock, Timer
 
-#: How often it is looked whether there is a master; so many looks in vain end a stream, as no election takes so long.
+#: How often to check for a master, and how many consecutive checks must fail before the streams are ended. No election
+#: takes that long.
 POLL_INTERVAL_S: Final = 1.0
-LOOKS_IN_VAIN_MAX: Final = 4
+FAILED_POLLS_MAX: Final = 4
 
 
-def _wants_leader(caller: CallInfo) -> bool:
+def _requires_leader(caller: CallInfo) -> bool:
     return caller.metadata.get("hasleader") == "true"
 
 
 @attrs.define(eq=False)
 class _Guarded:
-    """A stream that ends without a master, between the transport and what the service has for it."""
+    """A receiver wrapper that tracks a "require leader" stream until it ends."""
 
     stream: CallStream
     receiver: StreamReceiver
-    among: dict[_Guarded, None]
+    registry: dict[_Guarded, None]
 
     def received(self, message: Any) -> None:
         self.receiver.received(message)
@@ -42,51 +43,51 @@ class _Guarded:
         self.receiver.ready()
 
     def lost(self) -> None:
-        del self.among[self]
+        del self.registry[self]
         self.receiver.lost()
 
 
 class LeaderGuard:
-    """Refuses these clients' calls while there is no master, and ends their streams when it does not come back."""
+    """A wrapper that rejects "require leader" calls without a master, and ends such streams if none returns."""
 
     def __init__(self, node: Backend, clock: Clock) -> None:
         self._node = node
         self._clock = clock
         self._streams: dict[_Guarded, None] = {}
         self._timer: Timer | None = None
-        self._looks_in_vain = 0
+        self._failed_polls = 0
 
     def guard(self, method: Method) -> Method:
-        """The same call, for all clients."""
+        """Return ``method`` wrapped with the "require leader" check."""
         if method.call is not None:
             return attrs.evolve(method, call=partial(self._call, method.call))
         assert method.open is not None
         return attrs.evolve(method, open=partial(self._open, method.open))
 
     def _call(self, call: UnaryHandler, request: Any, caller: CallInfo) -> Any:
-        if _wants_leader(caller):
+        if _requires_leader(caller):
             self._check()
         return call(request, caller)
 
     def _open(self, open: StreamHandler, stream: CallStream) -> StreamReceiver:
-        if not _wants_leader(stream.caller):
+        if not _requires_leader(stream.caller):
             return open(stream)
         self._check()
         guarded = _Guarded(stream, open(stream), self._streams)
         self._streams[guarded] = None
         if self._timer is None:
-            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._look)
+            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)
         return guarded
 
     def _check(self) -> None:
         if not self._node.driver.replica.master:
             raise NO_LEADER
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         self._timer = None
-        self._looks_in_vain = 0 if self._node.driver.replica.master else self._looks_in_vain + 1
-        if self._looks_in_vain >= LOOKS_IN_VAIN_MAX:
+        self._failed_polls = 0 if self._node.driver.replica.master else self._failed_polls + 1
+        if self._failed_polls >= FAILED_POLLS_MAX:
             for guarded in tuple(self._streams):
                 guarded.stream.end(NO_LEADER)
         if self._streams:
-            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._look)
+            self._timer = self._clock.callLater(POLL_INTERVAL_S, self._poll)

@@ -1,4 +1,4 @@
-"""The etcd interface of a node: all services together, and the documents beside them."""
+"""Assemble a node's etcd API: all gRPC services, plus the ``/version`` and ``/health`` endpoints."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ from txvbcast.api.grpc.calls import Method
 
 _JSON: Final = "application/json"
 
-#: Answers a plain GET: the HTTP status, the body, and its type.
+#: A GET handler, which returns the HTTP status, body and content type.
 Document = Callable[[], tuple[int, bytes, str]]
 
 
 def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
-    """Every call that is answered."""
+    """Return the methods of all services, wrapped with the "require leader" and permission checks."""
     leases = LeaseService(node, clock)
     services = (
         KvService(node, clock),
@@ -38,12 +38,12 @@ def methods(node: Backend, clock: IReactorTime) -> Sequence[Method]:
         SnapshotService(node, clock),
         AuthService(node),
     )
-    has_leader, has_right = LeaderGuard(node, clock).guard, PermissionGuard(node).guard
-    return tuple(has_leader(has_right(method)) for service in services for method in service.methods())
+    require_leader, require_permission = LeaderGuard(node, clock).guard, PermissionGuard(node).guard
+    return tuple(require_leader(require_permission(method)) for service in services for method in service.methods())
 
 
 def documents(node: Backend) -> Mapping[str, Document]:
-    """What programs look at before they call anything."""
+    """Return the handlers for ``/version`` and ``/health``, which clients query before they make calls."""
 
     def version() -> tuple[int, bytes, str]:
         versions = {"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"}

@@ -1,4 +1,4 @@
-"""etcd's snapshots: what ``etcdctl snapshot save`` gets is the keys as of one revision, and a checksum."""
+"""The etcd snapshot stream: ``etcdctl snapshot save`` receives all keys at one revision, followed by a checksum."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from txvbcast.api.etcd.proto.messages import SnapshotResponse
 from txvbcast.api.etcd.proto.services import streaming
 from txvbcast.api.grpc.calls import CallStream, Method
 
-#: Of one answer, about.
+#: The approximate size of one response.
 CHUNK_BYTES: Final = 32 << 10
-#: Clients look whether the length is a whole number of these, with a SHA-256 behind them.
+#: Clients check that the snapshot is a whole number of pages, followed by a SHA-256 digest.
 PAGE_BYTES: Final = 512
 
 
 class SnapshotService:
-    """Answers for one node.
+    """etcd's Maintenance.Snapshot method on one node.
 
-    The keys are messages of etcd's type ``KeyValue``, each behind its length in four bytes.  It is no database of etcd:
-    ``vbcast backup`` is for restoring a cluster.
+    The snapshot is a sequence of etcd ``KeyValue`` messages, each prefixed with its length in four bytes. It is not an
+    etcd database file. To restore a cluster, use ``vbcast backup`` instead.
     """
 
     def __init__(self, node: Backend, clock: IReactorTime) -> None:
@@ -32,62 +32,62 @@ class SnapshotService:
         self.clock = clock
 
     def methods(self) -> Sequence[Method]:
-        """The one call."""
+        """Return the service's only gRPC method."""
         return (streaming("/etcdserverpb.Maintenance/Snapshot", lambda stream: Snapshot(self, stream)),)
 
 
 class Snapshot:
-    """One that is being sent."""
+    """The server side of one etcd snapshot transfer."""
 
     def __init__(self, service: SnapshotService, stream: CallStream) -> None:
         self._service = service
         self._stream = stream
-        self._pieces: Iterator[bytes] | None = None
+        self._chunks: Iterator[bytes] | None = None
         self._digest = sha256()
         self._is_over = False
 
     def received(self, message: Any) -> None:
-        """The client wants it."""
-        if self._pieces is None:
-            self._pieces = _pieces(self._service.node)
-            self._go_on()
+        """Start the transfer when the client's request arrives."""
+        if self._chunks is None:
+            self._chunks = _chunks(self._service.node)
+            self._send_next()
 
-    def _go_on(self) -> None:
-        if self._is_over or self._pieces is None or self._stream.is_full:
+    def _send_next(self) -> None:
+        if self._is_over or self._chunks is None or self._stream.is_full:
             return
-        piece = next(self._pieces, None)
-        if piece is None:
+        chunk = next(self._chunks, None)
+        if chunk is None:
             self._stream.send(SnapshotResponse(header=self._service.node.header(), blob=self._digest.digest()))
             self._stream.end()
             return
-        if piece:
-            self._digest.update(piece)
-            self._stream.send(SnapshotResponse(header=self._service.node.header(), remaining_bytes=1, blob=piece))
-        self._service.clock.callLater(0.0, self._go_on)
+        if chunk:
+            self._digest.update(chunk)
+            self._stream.send(SnapshotResponse(header=self._service.node.header(), remaining_bytes=1, blob=chunk))
+        self._service.clock.callLater(0.0, self._send_next)
 
     def half_closed(self) -> None:
-        """It listens."""
+        """Keep the stream open, because the client is still listening."""
 
     def ready(self) -> None:
-        """The client takes more."""
-        self._go_on()
+        """Resume the transfer now that the client has caught up."""
+        self._send_next()
 
     def lost(self) -> None:
-        """Nobody wants more."""
+        """Stop the transfer."""
         self._is_over = True
 
 
-def _pieces(node: Backend) -> Iterator[bytes]:
-    """All keys, in whole pages; empty ones while they are put in order."""
+def _chunks(node: Backend) -> Iterator[bytes]:
+    """Yield all keys in chunks, padded to whole pages. Empty chunks are yielded while the keys are being sorted."""
     for _ in node.kv.sort_keys():
         yield b""
-    size, waiting = 0, bytearray()
+    size, buffer = 0, bytearray()
     for name, value in node.store.between(b"", None):
         data = key_value(name, value).SerializeToString()
-        waiting += len(data).to_bytes(4, "big") + data
-        if len(waiting) >= CHUNK_BYTES:
-            size += len(waiting)
-            yield bytes(waiting)
-            waiting.clear()
-    size += len(waiting)
-    yield bytes(waiting) + bytes(-size % PAGE_BYTES)
+        buffer += len(data).to_bytes(4, "big") + data
+        if len(buffer) >= CHUNK_BYTES:
+            size += len(buffer)
+            yield bytes(buffer)
+            buffer.clear()
+    size += len(buffer)
+    yield bytes(buffer) + bytes(-size % PAGE_BYTES)

@@ -1,4 +1,4 @@
-"""What is wrong with a request to the KV service, in etcd's words; and transactions as commands to the store."""
+"""Validate KV requests, with etcd's error messages, and convert them to key-value store commands."""
 
 from __future__ import annotations
 
@@ -48,7 +48,10 @@ _RELATIONS: Final[Mapping[int, Relation]] = {
 
 
 def check_range(request: Any) -> None:
-    """:raises CallError: it names no key, or an order that there is not."""
+    """Validate a Range request.
+
+    :raises CallError: if the key is missing or a sort option is invalid.
+    """
     if not request.key:
         raise NO_KEY
     if request.sort_order not in _ORDERS or request.sort_target not in _SORT_TARGETS:
@@ -56,7 +59,10 @@ def check_range(request: Any) -> None:
 
 
 def check_put(request: Any) -> None:
-    """:raises CallError: it names no key, or gives what it says to leave alone."""
+    """Validate a Put request.
+
+    :raises CallError: if the key is missing, or a value or lease is given together with its ``ignore_*`` flag.
+    """
     if not request.key:
         raise NO_KEY
     if request.ignore_value and request.value:
@@ -66,13 +72,19 @@ def check_put(request: Any) -> None:
 
 
 def check_delete(request: Any) -> None:
-    """:raises CallError: it names no key."""
+    """Validate a DeleteRange request.
+
+    :raises CallError: if the key is missing.
+    """
     if not request.key:
         raise NO_KEY
 
 
 def check_txn(request: Any) -> None:
-    """:raises CallError: it has too many operations, or some that cannot be done, or not together."""
+    """Validate a Txn request.
+
+    :raises CallError: if it has too many operations, an invalid operation, or conflicting writes.
+    """
     _check_operations(request, OPERATIONS_MAX)
     for operations in (request.success, request.failure):
         _writes(operations)
@@ -100,12 +112,14 @@ def _check_operations(request: Any, allowed: int) -> None:
 
 
 def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, bytes]]]:
-    """Which keys are set, and which spans deleted.
+    """Return the keys that the operations put, and the key ranges that they delete.
 
-    :raises CallError: a key would be set twice, or set and deleted.
+    :raises CallError: if a key would be put twice, or both put and deleted.
     """
     kinds = [(operation.WhichOneof("request"), operation) for operation in operations]
-    deleted = [_span(operation.request_delete_range) for kind, operation in kinds if kind == "request_delete_range"]
+    deleted = [
+        _key_range(operation.request_delete_range) for kind, operation in kinds if kind == "request_delete_range"
+    ]
     written: set[bytes] = set()
     for kind, operation in kinds:
         if kind != "request_txn":
@@ -123,7 +137,7 @@ def _writes(operations: Sequence[Any]) -> tuple[set[bytes], list[tuple[bytes, by
     return written, deleted
 
 
-def _span(request: Any) -> tuple[bytes, bytes]:
+def _key_range(request: Any) -> tuple[bytes, bytes]:
     return request.key, request.range_end or request.key + b"\0"
 
 
@@ -135,18 +149,18 @@ def _check_new(keys: set[bytes], written: set[bytes], deleted: Sequence[tuple[by
 # --- commands -----------------------------------------------------------------------------------
 
 
-def setting(request: Any) -> PutOp:
-    """The command of a put."""
+def put_command(request: Any) -> PutOp:
+    """Convert a Put request to a store command."""
     value = None if request.ignore_value else request.value
     return PutOp(request.key, value, None if request.ignore_lease else request.lease)
 
 
-def transaction(request: Any) -> TxnCommand:
-    """The command of a transaction."""
-    return TxnCommand(tuple(_choice(request)))
+def txn_command(request: Any) -> TxnCommand:
+    """Convert a Txn request to a store command."""
+    return TxnCommand(tuple(_txn_steps(request)))
 
 
-def _choice(request: Any) -> Iterator[Step]:
+def _txn_steps(request: Any) -> Iterator[Step]:
     branches = [
         [step for operation in each for step in _steps(operation)] for each in (request.success, request.failure)
     ]
@@ -159,9 +173,9 @@ def _steps(operation: Any) -> Iterator[Step]:
     kind = operation.WhichOneof("request")
     request = getattr(operation, kind)
     if kind == "request_txn":
-        yield from _choice(request)
+        yield from _txn_steps(request)
     elif kind == "request_put":
-        yield setting(request)
+        yield put_command(request)
     elif kind == "request_delete_range":
         yield DeleteRangeOp(request.key, end_of(request))
     else:

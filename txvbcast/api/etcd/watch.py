@@ -1,7 +1,8 @@
-"""etcd's Watch service: every change of some keys, in order, from any revision that is known.
+"""etcd's Watch service: stream all changes to a key range in order, from any revision in the key history.
 
-Whoever keeps up is told of changes as they are performed: those who watch the same keys share the work.  A slow reader
-continues from the key history when it has read what was sent, and is cancelled only if that history was compacted.
+Watches that keep up receive changes as they are applied, and watches on the same range share the responses. A slow
+reader continues from the key history once it has read what was sent, and is cancelled only if that history was
+compacted.
 """
 
 from __future__ import annotations
@@ -28,15 +29,15 @@ from txvbcast.wire.key_names import key_of
 from txvbcast.wire.key_range import KeyRange
 from txvbcast.wire.kv_values import KeyEvent, StoredValue
 
-#: So many changes are looked at in one go for a watch that is behind, or so many that have as much as a fragment.
+#: The number of events processed per step. A step also ends once its values reach :data:`FRAGMENT_BYTES`.
 CHANGES_AT_ONCE: Final = 2000
-#: A quiet watch that wants to know hears so often how far the store is.
+#: The interval between progress notifications for an idle watch with ``progress_notify``.
 PROGRESS_S: Final = 600.0
-#: How often it is looked which ones are quiet.
+#: The interval between checks for idle watches.
 POLL_INTERVAL_S: Final = 60.0
-#: Of an answer, where the client takes it in fragments.
+#: The size of a response fragment, for watches that accept fragments.
 FRAGMENT_BYTES: Final = 1 << 20
-#: Of one stream, with those that have ended and that the client has not cancelled.
+#: The maximum number of watches on one stream, including ended ones that the client has not cancelled.
 WATCHES_MAX: Final = 100_000
 
 _FILTERS: Final[Mapping[int, EventType]] = {
@@ -50,20 +51,22 @@ TOO_MANY: Final = CallError(Code.RESOURCE_EXHAUSTED, "etcdserver: too many watch
 
 
 class WatchOptions(msgspec.Struct, frozen=True):
-    """What a watch is told of a change, and how.
+    """The options that determine which events a watch receives, and in which form.
 
     :ivar compacted: the compaction revision if the watch starts there, otherwise 0. As in etcd, the events of that
         revision have no previous values.
-    :ivar left_out: the types of events that it does not want.
+    :ivar prev_kv: whether events include the key's previous value.
+    :ivar is_fragmented: whether large responses are split into fragments.
+    :ivar filtered: the event types to omit.
     """
 
     compacted: int
-    has_before: bool
+    prev_kv: bool
     is_fragmented: bool
-    left_out: frozenset[int]
+    filtered: frozenset[int]
 
-    def answers(self, changes: Sequence[KeyEvent], node: Backend) -> list[Any]:
-        """The messages that tell of these changes, without the id of a watch."""
+    def responses(self, changes: Sequence[KeyEvent], node: Backend) -> list[Any]:
+        """Build the WatchResponse messages for these changes, without a watch ID."""
         events = self._events(changes)
         if not events:
             return []
@@ -73,35 +76,35 @@ class WatchOptions(msgspec.Struct, frozen=True):
         return [*fragments, WatchResponse(header=header, events=last)]
 
     def _events(self, changes: Sequence[KeyEvent]) -> list[Any]:
-        befores = _befores(changes) if self.has_before else repeat(None)
+        previous = _previous_values(changes) if self.prev_kv else repeat(None)
         return [
             _event(change, before if change.after.modified > self.compacted else None)
-            for change, before in zip(changes, befores, strict=False)
-            if _type_of(change) not in self.left_out
+            for change, before in zip(changes, previous, strict=False)
+            if _type_of(change) not in self.filtered
         ]
 
 
 @attrs.define(eq=False)
 class EtcdWatch:
-    """One of a stream.
+    """One watch on a watch stream.
 
     :ivar start_revision: the revision that the client asked to start at, or 0 if it did not name one.
-    :ivar next_revision: changes before this revision were sent already, or are not wanted.
-    :ivar told_s: when it was told something last.
-    :ivar let_go: it is not to be ended any more when its client may not read these keys.
-    :ivar is_behind: the watch reads the key history from ``next_revision`` instead of receiving new changes.
-    :ivar is_catching_up: it goes on in the next turn.
+    :ivar next_revision: changes before this revision have already been sent, or are not wanted.
+    :ivar last_sent_s: when the watch was last sent a response.
+    :ivar release_permission: stops monitoring the client's permission to read the watched keys.
+    :ivar is_behind: whether the watch reads the key history from ``next_revision`` instead of receiving new changes.
+    :ivar is_catching_up: whether the next catch-up step is already scheduled.
     """
 
     id: int
-    span: KeyRange
+    key_range: KeyRange
     stream: WatchStream
-    manner: WatchOptions
+    options: WatchOptions
     start_revision: int
     next_revision: int
     wants_progress: bool
-    told_s: float
-    let_go: Callable[[], None]
+    last_sent_s: float
+    release_permission: Callable[[], None]
     is_behind: bool = False
     is_catching_up: bool = False
 
@@ -110,8 +113,8 @@ def _type_of(change: KeyEvent) -> EventType:
     return EventType.PUT if change.after.count else EventType.DELETE
 
 
-def _befores(changes: Sequence[KeyEvent]) -> Iterator[StoredValue | None]:
-    """What the key of each change held before the whole transaction, unless this creates the key."""
+def _previous_values(changes: Sequence[KeyEvent]) -> Iterator[StoredValue | None]:
+    """Yield each changed key's value from before the whole transaction, or None if the change creates the key."""
     firsts: dict[str, KeyEvent] = {}
     for change in changes:
         first = firsts.get(change.name)
@@ -124,41 +127,41 @@ def _event(change: KeyEvent, value_before: StoredValue | None) -> Any:
     before = None if value_before is None else key_value(change.name, value_before)
     if change.after.count:
         return Event(kv=key_value(change.name, change.after), prev_kv=before)
-    gone = KeyValue(key=key_of(change.name), mod_revision=change.after.modified)
-    return Event(type=EventType.DELETE, kv=gone, prev_kv=before)
+    deleted = KeyValue(key=key_of(change.name), mod_revision=change.after.modified)
+    return Event(type=EventType.DELETE, kv=deleted, prev_kv=before)
 
 
 class WatchService:
-    """All watches on a node."""
+    """etcd's Watch service on one node, which dispatches applied changes to all watches."""
 
     def __init__(self, node: Backend, clock: IReactorTime) -> None:
         self.node = node
         self.clock = clock
         self.watches: RangeIndex[EtcdWatch] = RangeIndex()
-        self._place = 0  # the history position and the revision up to which changes were dispatched
+        self._position = 0  # the history position and the revision up to which changes were dispatched
         self._revision = 0
-        self._listens = False
+        self._is_subscribed = False
 
     def methods(self) -> Sequence[Method]:
-        """The one call."""
+        """Return the service's only gRPC method."""
         return (streaming("/etcdserverpb.Watch/Watch", lambda stream: WatchStream(self, stream)),)
 
     def add(self, watch: EtcdWatch) -> None:
-        """Tell it of what comes."""
-        if not self._listens:
-            self._listens = True
-            self._place, self._revision = self.node.store.history.end, self.node.store.revision
-            self.node.kv.subscribe(self._on_performed)
-        self.watches.add(watch.span, watch)
+        """Start dispatching new changes to a watch."""
+        if not self._is_subscribed:
+            self._is_subscribed = True
+            self._position, self._revision = self.node.store.history.end, self.node.store.revision
+            self.node.kv.subscribe(self._on_applied)
+        self.watches.add(watch.key_range, watch)
 
     def remove(self, watch: EtcdWatch) -> None:
-        """It hears no more."""
-        self.watches.remove(watch.span, watch)
+        """Stop dispatching changes to a watch."""
+        self.watches.remove(watch.key_range, watch)
 
-    def _on_performed(self) -> None:
+    def _on_applied(self) -> None:
         """Dispatch the changes of one entry, or of all the entries that a snapshot replaces."""
         store = self.node.store
-        place, self._place = self._place, store.history.end
+        position, self._position = self._position, store.history.end
         revision, self._revision = self._revision, store.revision
         if not self.watches:
             return
@@ -167,22 +170,22 @@ class WatchService:
             for watch in tuple(self.watches):
                 if not watch.is_behind and watch.next_revision < oldest:
                     watch.stream.cancel_compacted(watch)
-            place = store.history.position_after(oldest - 1)
-        while place < self._place and (changes := tuple(_some(store.history.since(place)))):
-            place += len(changes)
+            position = store.history.position_after(oldest - 1)
+        while position < self._position and (changes := tuple(_next_batch(store.history.since(position)))):
+            position += len(changes)
             self._dispatch(changes)
 
     def _dispatch(self, changes: Sequence[KeyEvent]) -> None:
-        concerned: dict[int, tuple[dict[EtcdWatch, None], list[KeyEvent]]] = {}
+        affected: dict[int, tuple[dict[EtcdWatch, None], list[KeyEvent]]] = {}
         for change in changes:
             for group in self.watches.groups(key_of(change.name)):
-                concerned.setdefault(id(group), (group, []))[1].append(change)
-        for group, found in concerned.values():
-            self._tell(tuple(group), found)
+                affected.setdefault(id(group), (group, []))[1].append(change)
+        for group, found in affected.values():
+            self._deliver(tuple(group), found)
 
-    def _tell(self, watches: Sequence[EtcdWatch], changes: Sequence[KeyEvent]) -> None:
-        """Those who watch in one manner share the messages."""
-        answers: dict[tuple[WatchOptions, int], list[Any]] = {}
+    def _deliver(self, watches: Sequence[EtcdWatch], changes: Sequence[KeyEvent]) -> None:
+        """Send changes to a group of watches. Watches with the same options and start revision share the messages."""
+        responses: dict[tuple[WatchOptions, int], list[Any]] = {}
         first, last = changes[0].after.modified, changes[-1].after.modified
         for watch in watches:
             if watch.is_behind or watch.next_revision > last:
@@ -191,34 +194,34 @@ class WatchService:
             if watch.stream.is_full:
                 watch.next_revision, watch.is_behind = start, True
                 continue
-            found = answers.get((watch.manner, start))
+            found = responses.get((watch.options, start))
             if found is None:
                 wanted = [change for change in changes if change.after.modified >= start]
-                found = answers[watch.manner, start] = watch.manner.answers(wanted, self.node)
+                found = responses[watch.options, start] = watch.options.responses(wanted, self.node)
             watch.next_revision = last + 1
-            watch.stream.tell(watch, found)
+            watch.stream.send_events(watch, found)
 
 
 class WatchStream:
-    """A client's stream of watches."""
+    """The server side of one Watch stream, which multiplexes a client's watches."""
 
     def __init__(self, service: WatchService, stream: CallStream) -> None:
         self._service = service
         self._node = service.node
         self._stream = stream
         self._watches: dict[int, EtcdWatch] = {}
-        self._taken: set[int] = set()  # also by watches that have ended by themselves
+        self._taken: set[int] = set()  # IDs in use, including those of watches that the server has ended
         self._next_id = 0
-        self._is_asked = False
-        self._timer = service.clock.callLater(POLL_INTERVAL_S, self._look)
+        self._progress_requested = False
+        self._timer = service.clock.callLater(POLL_INTERVAL_S, self._notify_idle_watches)
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
         return self._stream.is_full
 
     def received(self, message: Any) -> None:
-        """The client wants another watch, or none of one any more, or to know how far it is."""
+        """Handle a create, cancel or progress request."""
         kind = message.WhichOneof("request_union")
         if kind == "create_request":
             self._create(message.create_request)
@@ -226,17 +229,17 @@ class WatchStream:
             watch_id = message.cancel_request.watch_id
             self._taken.remove(watch_id)
             if watch_id in self._watches:
-                self._forget(self._watches[watch_id])
+                self._remove(self._watches[watch_id])
             self._send(watch_id, canceled=True)
-            self._tell_progress()
+            self._send_progress()
         elif kind == "progress_request":
-            self._is_asked = True
-            self._tell_progress()
+            self._progress_requested = True
+            self._send_progress()
 
     def _create(self, request: Any) -> None:
         request.key = request.key or b"\0"
-        span = KeyRange(request.key, end_of(request))
-        is_empty = span.end is not None and span.end <= span.key
+        key_range = KeyRange(request.key, end_of(request))
+        is_empty = key_range.end is not None and key_range.end <= key_range.key
         if is_empty or request.watch_id and request.watch_id in self._taken:
             self._send(-1, created=True, canceled=True, cancel_reason=EMPTY_RANGE if is_empty else DUPLICATE_ID)
             return
@@ -244,8 +247,8 @@ class WatchStream:
         if len(self._taken) >= WATCHES_MAX:
             raise TOO_MANY
         try:
-            let_go = self._node.access.hold(
-                self._stream.caller.auth, Action.READ, span, lambda error: self._deny(watch_id)
+            release_permission = self._node.access.hold(
+                self._stream.caller.auth, Action.READ, key_range, lambda error: self._deny(watch_id)
             )
         except Forbidden:
             self._send(-1, created=True, canceled=True, cancel_reason=cancel_reason(self._stream.caller.auth))
@@ -253,22 +256,30 @@ class WatchStream:
         self._taken.add(watch_id)
         store, now_s = self._node.store, self._service.clock.seconds()
         start = request.start_revision
-        manner = WatchOptions(
+        options = WatchOptions(
             compacted=start if start == store.compacted_at else 0,
-            has_before=request.prev_kv,
+            prev_kv=request.prev_kv,
             is_fragmented=request.fragment,
-            left_out=frozenset(_FILTERS[each] for each in request.filters if each in _FILTERS),
+            filtered=frozenset(_FILTERS[each] for each in request.filters if each in _FILTERS),
         )
         watch = EtcdWatch(
-            watch_id, span, self, manner, start, start or store.revision + 1, request.progress_notify, now_s, let_go
+            watch_id,
+            key_range,
+            self,
+            options,
+            start,
+            start or store.revision + 1,
+            request.progress_notify,
+            now_s,
+            release_permission,
         )
         self._send(watch_id, created=True)
         if start and start < store.watched_from:
-            answer = WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.watched_from)
-            answer.header.CopyFrom(self._node.header())
-            answer.header.revision = 0
-            self._stream.send(answer)
-            let_go()
+            response = WatchResponse(watch_id=watch_id, canceled=True, compact_revision=store.watched_from)
+            response.header.CopyFrom(self._node.header())
+            response.header.revision = 0
+            self._stream.send(response)
+            release_permission()
             return
         self._watches[watch_id] = watch
         self._service.add(watch)
@@ -277,18 +288,18 @@ class WatchStream:
             self._catch_up(watch)
 
     def _deny(self, watch_id: int) -> None:
-        """The client may not read the keys of a watch any more."""
-        self._forget(self._watches[watch_id])
+        """Cancel a watch whose client has lost the permission to read its keys."""
+        self._remove(self._watches[watch_id])
         self._send(watch_id, canceled=True, cancel_reason=cancel_reason(self._stream.caller.auth))
-        self._tell_progress()
+        self._send_progress()
 
-    def _tell_progress(self) -> None:
+    def _send_progress(self) -> None:
         """Answer a progress request once no watch is behind: the client relies on having every event up to there.
 
         As in etcd, the request is dropped if a watch has not started yet.
         """
-        if self._is_asked and not any(watch.is_behind for watch in self._watches.values()):
-            self._is_asked = False
+        if self._progress_requested and not any(watch.is_behind for watch in self._watches.values()):
+            self._progress_requested = False
             if all(map(self._has_started, self._watches.values())):
                 self._send(-1)
 
@@ -298,7 +309,7 @@ class WatchStream:
         return watch.start_revision <= revision
 
     def _free_id(self) -> int:
-        """For a client that has not chosen one."""
+        """Allocate a watch ID for a create request that has none."""
         while self._next_id in self._taken:
             self._next_id += 1
         self._next_id += 1
@@ -306,82 +317,82 @@ class WatchStream:
 
     # --- events ---------------------------------------------------------------------------------
 
-    def tell(self, watch: EtcdWatch, answers: Sequence[Any]) -> None:
-        """Its keys have changed, as these messages say."""
-        if not answers:
+    def send_events(self, watch: EtcdWatch, responses: Sequence[Any]) -> None:
+        """Send event responses to a watch, after setting their watch ID."""
+        if not responses:
             return
-        watch.told_s = self._service.clock.seconds()
-        for answer in answers:
-            answer.watch_id = watch.id
-            self._stream.send(answer)
+        watch.last_sent_s = self._service.clock.seconds()
+        for response in responses:
+            response.watch_id = watch.id
+            self._stream.send(response)
 
     def _catch_up(self, watch: EtcdWatch) -> None:
-        """Tell a watch that is behind of some changes, as many as the client takes."""
+        """Send a lagging watch the next batch of events from the key history, unless the stream is full."""
         if watch.is_catching_up or not watch.is_behind or self.is_full:
             return
         store = self._node.store
         if watch.next_revision < store.watched_from:
             self.cancel_compacted(watch)
             return
-        place = store.history.position_after(watch.next_revision - 1)
-        some = tuple(_some(store.history.since(place)))
-        watch.is_behind = place + len(some) < store.history.end
-        watch.next_revision = (some[-1].after.modified if watch.is_behind else store.revision) + 1
-        changes = [change for change in some if watch.span.has(key_of(change.name))]
-        self.tell(watch, watch.manner.answers(changes, self._node))
+        position = store.history.position_after(watch.next_revision - 1)
+        batch = tuple(_next_batch(store.history.since(position)))
+        watch.is_behind = position + len(batch) < store.history.end
+        watch.next_revision = (batch[-1].after.modified if watch.is_behind else store.revision) + 1
+        changes = [change for change in batch if watch.key_range.has(key_of(change.name))]
+        self.send_events(watch, watch.options.responses(changes, self._node))
         if not watch.is_behind:
-            self._tell_progress()
+            self._send_progress()
             return
         watch.is_catching_up = True
-        self._service.clock.callLater(0.0, self._go_on, watch)
+        self._service.clock.callLater(0.0, self._resume_catch_up, watch)
 
-    def _go_on(self, watch: EtcdWatch) -> None:
+    def _resume_catch_up(self, watch: EtcdWatch) -> None:
         watch.is_catching_up = False
         if self._watches.get(watch.id) is watch:
             self._catch_up(watch)
 
     def cancel_compacted(self, watch: EtcdWatch) -> None:
         """Cancel a watch that needs compacted revisions."""
-        self._forget(watch)
+        self._remove(watch)
         self._send(watch.id, canceled=True, compact_revision=self._node.store.watched_from)
-        self._tell_progress()
+        self._send_progress()
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- progress notifications, lifecycle---------------------------------------------------------
 
-    def _look(self) -> None:
-        self._timer = self._service.clock.callLater(POLL_INTERVAL_S, self._look)
+    def _notify_idle_watches(self) -> None:
+        self._timer = self._service.clock.callLater(POLL_INTERVAL_S, self._notify_idle_watches)
         now_s = self._service.clock.seconds()
         for watch in self._watches.values():
-            is_due = watch.wants_progress and now_s - watch.told_s >= PROGRESS_S
+            is_due = watch.wants_progress and now_s - watch.last_sent_s >= PROGRESS_S
             if is_due and not watch.is_behind and self._has_started(watch):
-                watch.told_s = now_s
+                watch.last_sent_s = now_s
                 self._send(watch.id)
 
-    def _send(self, watch_id: int, **facts: Any) -> None:
-        self._stream.send(WatchResponse(header=self._node.header(), watch_id=watch_id, **facts))
+    def _send(self, watch_id: int, **fields: Any) -> None:
+        self._stream.send(WatchResponse(header=self._node.header(), watch_id=watch_id, **fields))
 
-    def _forget(self, watch: EtcdWatch) -> None:
+    def _remove(self, watch: EtcdWatch) -> None:
         del self._watches[watch.id]
-        watch.let_go()
+        watch.release_permission()
         self._service.remove(watch)
 
     def half_closed(self) -> None:
-        """The client still listens."""
+        """Keep the stream open, because the client is still listening."""
 
     def ready(self) -> None:
-        """The client has read what was sent: go on where it was."""
+        """Resume the lagging watches now that the client has read the pending data."""
         for watch in tuple(self._watches.values()):
             self._catch_up(watch)
 
     def lost(self) -> None:
-        """Nobody listens any more."""
+        """Remove all of the stream's watches."""
         self._timer.cancel()
         for watch in tuple(self._watches.values()):
-            self._forget(watch)
+            self._remove(watch)
 
 
-def _some(changes: Iterator[KeyEvent]) -> Iterator[KeyEvent]:
-    """The first of them, up to the end of a revision."""
+def _next_batch(changes: Iterator[KeyEvent]) -> Iterator[KeyEvent]:
+    """Yield one batch of events, which always ends at a revision boundary."""
     last = size_bytes = 0
     for count, change in enumerate(changes):
         if change.after.modified != last and (count >= CHANGES_AT_ONCE or size_bytes >= FRAGMENT_BYTES):
@@ -392,7 +403,7 @@ def _some(changes: Iterator[KeyEvent]) -> Iterator[KeyEvent]:
 
 
 def _fragments(events: Sequence[Any]) -> Iterator[Sequence[Any]]:
-    """Parts of as many events as fit, one at least."""
+    """Split events into fragments of up to :data:`FRAGMENT_BYTES`, each with at least one event."""
     part: list[Any] = []
     size_bytes = 0
     for event in events:

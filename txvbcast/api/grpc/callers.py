@@ -1,4 +1,4 @@
-"""Who calls: whom the connection names, or a token that is sent with a call."""
+"""Authenticate the caller of a gRPC call, by its connection or by a token in the call's metadata."""
 
 from __future__ import annotations
 
@@ -13,31 +13,32 @@ from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.access import WITHOUT_TLS, AuthContext, Unauthenticated
 from txvbcast.security.requirements import NOTHING
 
-#: What each call fails with that came without TLS to a port that wants it.
-TLS_WANTED: Final = CallError(
+#: The error for every plaintext call to a port that requires TLS.
+TLS_REQUIRED: Final = CallError(
     Code.FAILED_PRECONDITION,
-    "this port speaks TLS alone: use https://, as in etcdctl --endpoints=https://HOST:PORT --cacert=ca.pem",
+    "this port is TLS-only; use https://, as in etcdctl --endpoints=https://HOST:PORT --cacert=ca.pem",
 )
 
-#: etcd's own words: its clients get themselves another token when they hear them.
+#: etcd's exact message, which makes its clients fetch a new token.
 BAD_TOKEN: Final = CallError(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 
 _BEARER: Final = "Bearer "
 
-#: Finds out whose token that is, given it and the address from which it came.
+#: Authenticates a caller, given the token and the client's address.
 ByToken = Callable[[str, str], AuthContext]
 
 
-def identified(method: Method, caller: CallInfo, by_token: ByToken) -> CallInfo:
-    """``caller`` as the one whose token is in the metadata, if there is one.
+def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInfo:
+    """Return ``caller``, authenticated by the token in the call's metadata if there is one.
 
-    :raises CallError: it is nobody's; or nothing is done for whoever calls.
+    :raises CallError: if the token is invalid, the client's address is being throttled, or the connection lacks the
+        required TLS.
     """
     if caller.auth.may_everything:
         return caller
     if caller.auth == WITHOUT_TLS:
-        raise TLS_WANTED
-    if method.need is NOTHING:  # whoever logs in anew may still send the token from before
+        raise TLS_REQUIRED
+    if method.requirement is NOTHING:  # a client that logs in again may still send its old token
         return caller
     token = caller.metadata.get("token") or caller.metadata.get("authorization", "").removeprefix(_BEARER)
     if not token:

@@ -1,4 +1,4 @@
-"""What the transport of the etcd interface and its services agree on: calls, streams, and how they fail."""
+"""The contract between the gRPC transport and its services: methods, streams and errors."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Code(IntEnum):
 
 
 class CallError(Exception):
-    """A call has failed: the client gets exactly this code and these words."""
+    """A failed call. The client receives exactly this status code and message."""
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -43,83 +43,84 @@ class CallError(Exception):
         self.message = message
 
 
-def invalid(words: str) -> CallError:
-    """Something in a request cannot be, as etcd says it."""
-    return CallError(Code.INVALID_ARGUMENT, f"etcdserver: {words}")
+def invalid(message: str) -> CallError:
+    """Return an INVALID_ARGUMENT error with etcd's ``etcdserver:`` prefix."""
+    return CallError(Code.INVALID_ARGUMENT, f"etcdserver: {message}")
 
 
 @attrs.frozen
 class ChunkedResponse:
-    """A large answer, which is made and encoded a part at a time while the node does its other work.
+    """A large response that is built and encoded in chunks, so that the node can do other work in between.
 
-    :ivar parts: messages that are the answer when they are merged.  The last has all but a list; the others have
-        nothing but some of that, or nothing at all.
-    :ivar clock: provides IReactorTime.
+    :ivar chunks: messages that form the response when merged. Every chunk but the last is empty or holds only items of
+        one repeated field. The last chunk holds all other fields.
+    :ivar clock: an IReactorTime provider.
     """
 
-    parts: Iterator[Any]
+    chunks: Iterator[Any]
     clock: Any
 
 
-#: Answers one request: takes the message and the caller, returns the answer (a message, or a
-#: :class:`ChunkedResponse`), a
-#: Deferred of it, or (``async def``) a coroutine.  Raises :class:`CallError`.  When the client gives up or its deadline
-#: passes, the Deferred is cancelled.
+#: The handler of a unary method. It takes the request and the caller, and returns the response (a message or a
+#: :class:`ChunkedResponse`), directly or through a Deferred or coroutine. It reports failure by raising
+#: :class:`CallError`. The Deferred is cancelled if the client cancels the call or its deadline passes.
 UnaryHandler = Callable[[Any, CallInfo], Any]
 
 
 class CallStream(Protocol):
-    """A call whose messages come and go as they please; the transport gives it to a :data:`StreamHandler`."""
+    """The transport's side of a streaming call, which is passed to a :data:`StreamHandler`."""
 
     @property
     def caller(self) -> CallInfo:
-        """Who calls."""
+        """The caller's identity, address and metadata."""
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread: keep further messages back until :meth:`StreamReceiver.ready`."""
+        """Whether the client has too much unread data. If so, hold messages back until :meth:`StreamReceiver.ready`."""
 
     def send(self, message: Any, /) -> None:
-        """Send a message as it is now.  Nothing happens once the stream is over."""
+        """Serialize a message immediately and send it. Do nothing if the stream has ended."""
 
     def end(self, error: CallError | None = None, /) -> None:
-        """End the stream behind all that was sent: well, or with an error.  Calls :meth:`StreamReceiver.lost`."""
+        """End the stream after all sent messages, with status OK or ``error``. Calls :meth:`StreamReceiver.lost`."""
 
 
 class StreamReceiver(Protocol):
-    """The service's side of a stream."""
+    """The service's side of a streaming call."""
 
     def received(self, message: Any, /) -> None:
-        """The client has sent a message.  A :class:`CallError` raised here ends the stream."""
+        """Handle a message from the client. Raising :class:`CallError` ends the stream."""
 
     def half_closed(self) -> None:
-        """The client sends no more, and may still listen."""
+        """Handle the end of the client's messages. The client may still be reading responses."""
 
     def ready(self) -> None:
-        """The stream, which was full, takes more again."""
+        """Resume sending, because the stream is no longer full."""
 
     def lost(self) -> None:
-        """The stream is over, whoever ended it.  Called once, and last."""
+        """Clean up after either side has ended the stream. This is called exactly once, and last."""
 
 
-#: Opens a stream; what it returns hears of all that follows.  Raises :class:`CallError` to refuse.
+#: The handler of a streaming method. It returns the receiver for the stream's events, or raises :class:`CallError` to
+#: reject the call.
 StreamHandler = Callable[[CallStream], StreamReceiver]
 
 
 @attrs.frozen
 class Method:
-    """One call that is served, with either ``call`` or ``open``.
+    """A gRPC method and its handler: ``call`` if it is unary, or ``open`` if it is streaming.
 
-    :ivar path: as in gRPC, ``/etcdserverpb.KV/Range``.
-    :ivar request: its class of messages; ``response`` likewise.
-    :ivar json_path: where JSON is answered, ``/v3/kv/range``; empty: nowhere.
-    :ivar need: what a caller has to be allowed.
+    :ivar path: the gRPC path, such as ``/etcdserverpb.KV/Range``.
+    :ivar request: the request message class.
+    :ivar response: the response message class.
+    :ivar json_path: the JSON gateway path, such as ``/v3/kv/range``, or empty if there is none.
+    :ivar requirement: the permission that the caller needs.
     """
 
     path: str
     request: Any
     response: Any
     json_path: str
-    need: Requirement
+    requirement: Requirement
     call: UnaryHandler | None = None
     open: StreamHandler | None = None

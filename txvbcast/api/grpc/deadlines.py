@@ -1,4 +1,4 @@
-"""Calls whose clients wait for a limited time only."""
+"""gRPC deadlines: parse ``grpc-timeout``, and expire the calls that exceed it."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Final, Protocol
 
 from txvbcast.runtime.clock import Clock, Timer
 
-#: A deadline is noticed so late at most: many that pass one after the other are looked at together.
-GRAIN_S: Final = 0.01
+#: The timer's resolution. A call expires at most this late, so that nearby deadlines are handled together.
+RESOLUTION_S: Final = 0.01
 
-#: It is looked at least so often: a client may name more seconds than an event loop can count.
+#: The longest timer delay. A client can specify a timeout that is too large for the reactor.
 POLL_INTERVAL_S: Final = 3600.0
 
 
@@ -19,9 +19,9 @@ _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 
 
 
 def seconds_of(timeout: str) -> float | None:
-    """How long a client waits that says ``timeout`` in its field ``grpc-timeout``; None: for ever.
+    """Convert a ``grpc-timeout`` value to seconds. Return None for an empty value, which means no deadline.
 
-    :raises ValueError: it says so in no way that gRPC has.
+    :raises ValueError: if the value is malformed.
     """
     if not timeout:
         return None
@@ -32,50 +32,50 @@ def seconds_of(timeout: str) -> float | None:
 
 
 class Expiring(Protocol):
-    """A call that waits."""
+    """A call that has a deadline."""
 
     def expire(self) -> None:
-        """Its client waits no longer."""
+        """End the call, because its deadline has passed."""
 
 
 class Deadlines:
-    """One timer for all of them, since nearly every call is answered in time."""
+    """The deadlines of all calls on a port. They share one timer, because nearly every call finishes in time."""
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._ends_s: dict[Expiring, float] = {}
         self._timer: Timer | None = None
-        self._looks_s = 0.0
+        self._next_check_s = 0.0
 
     def add(self, call: Expiring, timeout_s: float) -> None:
-        """``call`` expires after ``timeout_s`` seconds, unless it is answered."""
+        """Expire ``call`` after ``timeout_s`` seconds, unless it is removed first."""
         end_s = self._clock.seconds() + timeout_s
         self._ends_s[call] = end_s
-        if self._timer is None or end_s < self._looks_s - GRAIN_S:
-            self._look_at(end_s)
+        if self._timer is None or end_s < self._next_check_s - RESOLUTION_S:
+            self._schedule(end_s)
 
     def remove(self, call: Expiring) -> None:
-        """``call`` is answered, or given up."""
+        """Remove the deadline of a call that has finished or was cancelled."""
         self._ends_s.pop(call, None)
 
     def close(self) -> None:
-        """Nobody waits any more."""
+        """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _look_at(self, end_s: float) -> None:
+    def _schedule(self, end_s: float) -> None:
         self.close()
         now_s = self._clock.seconds()
-        delay_s = min(max(end_s - now_s, GRAIN_S), POLL_INTERVAL_S)
-        self._looks_s = now_s + delay_s
-        self._timer = self._clock.callLater(delay_s, self._look)
+        delay_s = min(max(end_s - now_s, RESOLUTION_S), POLL_INTERVAL_S)
+        self._next_check_s = now_s + delay_s
+        self._timer = self._clock.callLater(delay_s, self._expire_due)
 
-    def _look(self) -> None:
+    def _expire_due(self) -> None:
         self._timer = None
         now_s = self._clock.seconds()
         for call in [call for call, end_s in self._ends_s.items() if end_s <= now_s]:
             if self._ends_s.pop(call, None) is not None:
                 call.expire()
         if self._ends_s:
-            self._look_at(min(self._ends_s.values()))
+            self._schedule(min(self._ends_s.values()))

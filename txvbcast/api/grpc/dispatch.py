@@ -1,4 +1,4 @@
-"""Calls in progress, whatever brought them: what a service does reaches the client, and the other way round."""
+"""Dispatch calls to services and relay their responses, for both gRPC and the JSON gateway."""
 
 from __future__ import annotations
 
@@ -15,69 +15,70 @@ from txvbcast.api.listeners.caller import CallInfo
 
 log = Logger()
 
-#: Ends what the node no longer serves, because it stops.
+#: The error for calls that are in progress when the node stops.
 STOPPED: Final = CallError(Code.UNAVAILABLE, "etcdserver: server stopped")
 
-#: Ends what took longer than its client wanted to wait.
-LATE: Final = CallError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+#: The error for calls whose deadline has passed.
+DEADLINE_EXCEEDED: Final = CallError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 
 
 class Responder(Protocol):
-    """Takes the answer to a unary call, which is one of these."""
+    """The transport's side of a unary call, which receives either :meth:`respond` or :meth:`fail`."""
 
     def encode(self, message: Any, /) -> bytes:
-        """A message, or a part of one, as it travels."""
+        """Encode a response message, or one chunk of it, for the wire."""
 
-    def answer(self, parts: Sequence[bytes], /) -> None:
-        """The answer is there, in parts that :class:`~.calls.ChunkedResponse` describes."""
+    def respond(self, chunks: Sequence[bytes], /) -> None:
+        """Send the response, given as encoded chunks; see :class:`~.calls.ChunkedResponse`."""
 
     def fail(self, error: CallError, /) -> None:
-        """There is none."""
+        """Send an error instead of a response."""
 
 
 class StreamSink(Protocol):
-    """Takes what a service says on a stream."""
+    """The transport's output for a streaming call."""
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
 
     def send(self, message: Any, /) -> None:
         """Send a message."""
 
     def end(self, error: CallError | None, /) -> None:
-        """End the stream."""
+        """End the stream with ``error``, or with status OK if it is None."""
 
 
 def as_call_error(method: Method, error: BaseException) -> CallError:
-    """What a client hears of ``error``.  The log hears of one that is no :class:`CallError`."""
+    """Convert an exception to the error that the client receives. Unexpected exceptions are logged."""
     if isinstance(error, CallError):
         return error
     if isinstance(error, CancelledError):
         return CallError(Code.CANCELLED, "context canceled")
-    log.failure("answering {path} failed", Failure(error), path=method.path)
-    return CallError(Code.INTERNAL, "the node failed to answer; the reason is in its log")
+    log.failure("unexpected error while handling {path}", Failure(error), path=method.path)
+    return CallError(Code.INTERNAL, "internal error; see the node's log")
 
 
-async def _answer_by_parts(spread: ChunkedResponse, to: Responder) -> None:
-    parts = []
-    for part in spread.parts:
-        parts.append(to.encode(part))
-        await deferLater(spread.clock, 0.0)
-    to.answer(parts)
+async def _respond_in_chunks(response: ChunkedResponse, to: Responder) -> None:
+    chunks = []
+    for chunk in response.chunks:
+        chunks.append(to.encode(chunk))
+        await deferLater(response.clock, 0.0)
+    to.respond(chunks)
 
 
-def perform(method: Method, request: Any, caller: CallInfo, to: Responder) -> Deferred[Any] | None:
-    """Have the service answer ``request``.
+def invoke(method: Method, request: Any, caller: CallInfo, to: Responder) -> Deferred[Any] | None:
+    """Call a unary method's handler, and pass its response or error to ``to``.
 
-    :return: the answer that is still to come: to be cancelled when nobody waits for it any more.
+    :return: a Deferred for the pending response, which must be cancelled if the client stops waiting. None if the call
+        has already finished.
     """
     assert method.call is not None
 
-    def answer(answer: Any) -> Deferred[None] | None:
-        if answer.__class__ is ChunkedResponse:
-            return Deferred.fromCoroutine(_answer_by_parts(answer, to))
-        to.answer((to.encode(answer),))
+    def respond(response: Any) -> Deferred[None] | None:
+        if response.__class__ is ChunkedResponse:
+            return Deferred.fromCoroutine(_respond_in_chunks(response, to))
+        to.respond((to.encode(response),))
         return None
 
     def failed(failure: Failure) -> None:
@@ -87,21 +88,21 @@ def perform(method: Method, request: Any, caller: CallInfo, to: Responder) -> De
     try:
         result = method.call(request, caller)
         if result.__class__ is method.response:
-            to.answer((to.encode(result),))
+            to.respond((to.encode(result),))
             return None
         if result.__class__ is ChunkedResponse:
             result = succeed(result)
-        coming: Deferred[Any] = result if isinstance(result, Deferred) else Deferred.fromCoroutine(result)
+        pending: Deferred[Any] = result if isinstance(result, Deferred) else Deferred.fromCoroutine(result)
     except Exception as error:  # noqa: BLE001
         to.fail(as_call_error(method, error))
         return None
-    coming.addCallback(answer)
-    coming.addErrback(failed)
-    return coming
+    pending.addCallback(respond)
+    pending.addErrback(failed)
+    return pending
 
 
 class ServedStream:
-    """A stream between a service and ``sink``: provides :class:`txvbcast.api.grpc.calls.CallStream`."""
+    """A streaming call that connects a service to ``sink``. Implements :class:`txvbcast.api.grpc.calls.CallStream`."""
 
     __slots__ = ("_is_over", "_method", "_receiver", "_sink", "_was_full", "caller")
 
@@ -117,18 +118,18 @@ class ServedStream:
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
         is_full = self._sink.is_full
         self._was_full |= is_full
         return is_full
 
     def send(self, message: Any) -> None:
-        """Send a message, unless the stream is over."""
+        """Send a message, unless the stream has ended."""
         if not self._is_over:
             self._sink.send(message)
 
     def end(self, error: CallError | None = None) -> None:
-        """End the stream behind all that was sent."""
+        """End the stream after all sent messages."""
         if not self._is_over:
             self._sink.end(error)
             self.lost()
@@ -136,42 +137,42 @@ class ServedStream:
     # --- for the transport ---
 
     def open(self) -> None:
-        """Tell the service of the stream."""
+        """Call the method's handler to open the stream."""
         assert self._method.open is not None
         try:
             self._receiver = self._method.open(self)
         except Exception as error:  # noqa: BLE001
             self.end(as_call_error(self._method, error))
             return
-        if self._is_over:  # it was ended right away
-            self._tell(self._receiver.lost)
+        if self._is_over:  # the handler ended the stream immediately
+            self._notify(self._receiver.lost)
 
     def received(self, message: Any) -> None:
-        """The client has sent a message."""
+        """Pass a message from the client to the service."""
         if not self._is_over:
-            self._tell(self._receiver.received, message)
+            self._notify(self._receiver.received, message)
 
     def half_closed(self) -> None:
-        """The client sends no more."""
+        """Notify the service that the client has finished sending."""
         if not self._is_over:
-            self._tell(self._receiver.half_closed)
+            self._notify(self._receiver.half_closed)
 
     def ready(self) -> None:
-        """All that was sent has left."""
+        """Notify the service that the send buffer has drained, if it was waiting for that."""
         if self._was_full and not self._is_over:
             self._was_full = False
-            self._tell(self._receiver.ready)
+            self._notify(self._receiver.ready)
 
     def lost(self) -> None:
-        """Nothing can be sent any more."""
+        """Mark the stream as ended, and notify the service once."""
         if self._is_over:
             return
         self._is_over = True
         if self._receiver is not None:
-            self._tell(self._receiver.lost)
+            self._notify(self._receiver.lost)
 
-    def _tell(self, call: Callable[..., None], *args: Any) -> None:
-        """Tell the service something; if it fails, the stream ends with that."""
+    def _notify(self, call: Callable[..., None], *args: Any) -> None:
+        """Call the service's receiver. If it raises an exception, end the stream with that error."""
         try:
             call(*args)
         except Exception as error:  # noqa: BLE001

@@ -1,4 +1,4 @@
-"""How gRPC puts messages into a body: before each, five bytes say whether it is compressed and how long it is."""
+"""gRPC's length-prefixed message framing: a compression flag and a four-byte length precede each message."""
 
 from __future__ import annotations
 
@@ -14,50 +14,49 @@ _PLAIN: Final = ("", "identity")
 
 
 def with_prefix(message: bytes) -> bytes:
-    """``message`` as it travels."""
+    """Frame ``message`` as an uncompressed, length-prefixed message."""
     return b"\0" + len(message).to_bytes(4) + message
 
 
 def too_large(size_bytes: int, bytes_max: int) -> CallError:
-    """What a client hears whose request is too large."""
+    """Return the error for a request message that exceeds the size limit."""
     return CallError(Code.RESOURCE_EXHAUSTED, f"grpc: received message larger than max ({size_bytes} vs. {bytes_max})")
 
 
 class MessageReader:
-    """Finds messages in a body that is cut anyhow.
+    """An incremental parser for the length-prefixed messages in a request body.
 
-    :param bytes_max: of a message.
-    :param encoding: how messages are compressed that are, by the request's ``grpc-encoding``.
-    :ivar missing_bytes: of the message that has begun; 0: none has.
+    :param bytes_max: the maximum message size, both before and after decompression.
+    :param encoding: the request's ``grpc-encoding``, which applies to messages with the compression flag.
     """
 
     def __init__(self, bytes_max: int, encoding: str) -> None:
         self._bytes_max = bytes_max
         self._encoding = encoding
-        self._left = bytearray()
+        self._buffer = bytearray()
         self._needed_bytes = PREFIX_BYTES
 
     @property
     def missing_bytes(self) -> int:
-        """How many bytes are missing of the message that has begun; 0: none has."""
-        return self._needed_bytes - len(self._left) if self._left else 0
+        """The number of bytes still missing from a partially received message, or 0 if there is none."""
+        return self._needed_bytes - len(self._buffer) if self._buffer else 0
 
     def read(self, data: bytes) -> Iterator[bytes]:
-        """The messages that are complete now.
+        """Add ``data`` to the buffer, and yield each complete message.
 
-        :raises CallError: what comes is too large, or cannot be understood.
+        :raises CallError: if a message is too large or cannot be decompressed.
         """
-        self._left += data
-        while len(self._left) >= self._needed_bytes:
-            size = int.from_bytes(self._left[1:PREFIX_BYTES])
+        self._buffer += data
+        while len(self._buffer) >= self._needed_bytes:
+            size = int.from_bytes(self._buffer[1:PREFIX_BYTES])
             if size > self._bytes_max:
                 raise too_large(size, self._bytes_max)
             self._needed_bytes = end = PREFIX_BYTES + size
-            if len(self._left) < end:
+            if len(self._buffer) < end:
                 return
-            message = bytes(self._left[PREFIX_BYTES:end])
-            is_compressed = self._left[0]
-            del self._left[:end]
+            message = bytes(self._buffer[PREFIX_BYTES:end])
+            is_compressed = self._buffer[0]
+            del self._buffer[:end]
             self._needed_bytes = PREFIX_BYTES
             yield self._decompressed(message) if is_compressed else message
 
@@ -68,13 +67,13 @@ class MessageReader:
             raise CallError(
                 Code.UNIMPLEMENTED, f"grpc: Decompressor is not installed for grpc-encoding {self._encoding!r}"
             )
-        unpacking = zlib.decompressobj(_GZIP)
+        decompressor = zlib.decompressobj(_GZIP)
         try:
-            unpacked = unpacking.decompress(message, self._bytes_max + 1)
+            decompressed = decompressor.decompress(message, self._bytes_max + 1)
         except zlib.error as error:
             raise CallError(Code.INTERNAL, f"grpc: failed to decompress the received message: {error}") from None
-        if len(unpacked) > self._bytes_max:
-            raise too_large(len(unpacked), self._bytes_max)
-        if not unpacking.eof:
+        if len(decompressed) > self._bytes_max:
+            raise too_large(len(decompressed), self._bytes_max)
+        if not decompressor.eof:
             raise CallError(Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF")
-        return unpacked
+        return decompressed

@@ -1,4 +1,4 @@
-"""Calls as JSON, and plain documents, whichever HTTP brings them."""
+"""The JSON gateway, which serves gRPC methods as JSON and simple GET endpoints, over any HTTP version."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ import msgspec
 from twisted.internet.defer import Deferred
 
 from txvbcast.api.grpc import json_codec
-from txvbcast.api.grpc.callers import TLS_WANTED, ByToken, identified
+from txvbcast.api.grpc.callers import TLS_REQUIRED, ByToken, authenticate
 from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
-from txvbcast.api.grpc.dispatch import LATE, STOPPED, ServedStream, perform
+from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
 from txvbcast.api.grpc.framing import too_large
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.api.listeners.http_request import other_site
 from txvbcast.security.access import OPEN, WITHOUT_TLS, AuthContext
 
-#: A body may be longer than the message in it, whose bytes are base64 there.
+#: The body size limit, as a multiple of the message size limit. JSON is larger, because it encodes bytes as base64.
 BODY_BYTES_PER_BYTE: Final = 2
 
-#: Where etcd answers too what it answers at the second place.
+#: Path prefixes that etcd also serves, as (alias, canonical prefix).
 _ALIASES: Final = (("/v3beta/", "/v3/"), ("/v3/kv/lease/", "/v3/lease/"))
 
 _METADATA: Final = "grpc-metadata-"
@@ -46,18 +46,18 @@ _STATUSES: Final = {
     Code.UNAUTHENTICATED: HTTPStatus.UNAUTHORIZED,
 }
 
-#: Status, body and content type of a document.
+#: A GET handler, which returns the HTTP status, body and content type.
 Document = Callable[[], tuple[int, bytes, str]]
 
 
 @attrs.frozen
 class WebRequest:
-    """A whole request.
+    """A completely received HTTP request.
 
-    :ivar path: without its query.
-    :ivar fields: of its header, by lower-case name.
-    :ivar timeout: how long the client waits, as gRPC says it; empty: for ever.
-    :ivar auth: who asks.
+    :ivar path: the path, without the query string.
+    :ivar fields: the header fields, by lower-case name.
+    :ivar timeout: the ``grpc-timeout`` value, or empty if there is no deadline.
+    :ivar auth: the identity established by the connection.
     """
 
     verb: str
@@ -71,43 +71,43 @@ class WebRequest:
 
 
 class WebResponse(Protocol):
-    """Takes the answer to a request: all at once, or in pieces."""
+    """The writer of an HTTP response, which is either sent whole or streamed."""
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
 
-    def answer(self, status: int, content_type: str, body: bytes, /) -> None:
-        """Answer."""
+    def respond(self, status: int, content_type: str, body: bytes, /) -> None:
+        """Send a complete response."""
 
     def begin(self, status: int, content_type: str, /) -> None:
-        """Begin an answer in pieces."""
+        """Start a streamed response by sending its headers."""
 
     def send(self, data: bytes, /) -> None:
-        """Send a piece."""
+        """Send a chunk of a streamed response."""
 
     def end(self) -> None:
-        """There are no more pieces."""
+        """Finish a streamed response."""
 
 
 class PendingResponse(Protocol):
-    """An answer that is still to come, or to end."""
+    """A response that has not started or not finished yet."""
 
     def ready(self) -> None:
-        """All that was sent has left."""
+        """Resume sending, because the send buffer has drained."""
 
     def lost(self) -> None:
-        """The client is gone."""
+        """Cancel the call, because the client has disconnected."""
 
     def stop(self) -> None:
-        """The node stops."""
+        """End the call with an error, because the node is stopping."""
 
 
 class Gateway:
-    """Answers requests of HTTP that are not gRPC's.
+    """The handler for all HTTP requests on the port that are not gRPC.
 
-    :param documents: what answers GET, by path.
-    :param message_bytes_max: of a request.
+    :param documents: the GET handlers, by path.
+    :param message_bytes_max: the maximum size of a request message.
     """
 
     def __init__(
@@ -125,45 +125,48 @@ class Gateway:
         self._deadlines = deadlines
 
     def serve(self, request: WebRequest, to: WebResponse) -> PendingResponse | None:
-        """Answer ``request``.
+        """Handle an HTTP request, and write the response to ``to``.
 
-        :return: what has to hear of the client from now on; None: it is answered.
+        :return: the pending response, which must be notified of connection events, or None if the response is complete.
         """
         path = request.path
-        for alias, place in _ALIASES:
-            path = place + path.removeprefix(alias) if path.startswith(alias) else path
+        for alias, prefix in _ALIASES:
+            path = prefix + path.removeprefix(alias) if path.startswith(alias) else path
         method = self._methods.get(path)
         document = self._documents.get(path)
         if request.auth == WITHOUT_TLS:
-            to.answer(*_failure(TLS_WANTED))
-        elif request.verb == "OPTIONS":  # a browser asks whether a page of another site may send something: it may not
-            to.answer(200, _TEXT, b"")
+            to.respond(*_failure(TLS_REQUIRED))
+        # A CORS preflight; without CORS headers in the response, the browser blocks the request.
+        elif request.verb == "OPTIONS":
+            to.respond(200, _TEXT, b"")
         elif method is None and document is None:
-            to.answer(404, _TEXT, b"Not Found\n")
+            to.respond(404, _TEXT, b"Not Found\n")
         elif request.verb != ("GET" if method is None else "POST"):
-            to.answer(405, _TEXT, b"Method Not Allowed\n")
+            to.respond(405, _TEXT, b"Method Not Allowed\n")
         elif document is not None:
             status, body, content_type = document()
-            to.answer(status, content_type, body)
+            to.respond(status, content_type, body)
         elif method is not None:
             return self._call(method, request, to)
         return None
 
     def _call(self, method: Method, request: WebRequest, to: WebResponse) -> PendingResponse | None:
         try:
-            _check_site(request)
+            _check_origin(request)
             timeout_s = _timeout_s(request)
             messages = _messages(method, request.body)
             self._check_size(messages)
-            caller = identified(method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token)
+            caller = authenticate(
+                method, CallInfo(_metadata(request.fields), request.peer, request.auth), self._by_token
+            )
         except CallError as error:
-            to.answer(*_failure(error))
+            to.respond(*_failure(error))
             return None
         kind = StreamResponse if method.call is None else UnaryResponse
-        answer = kind(method, messages, caller, to, self._deadlines)
-        if timeout_s is not None and not answer.is_over:
-            self._deadlines.add(answer, timeout_s)
-        return answer
+        response = kind(method, messages, caller, to, self._deadlines)
+        if timeout_s is not None and not response.is_over:
+            self._deadlines.add(response, timeout_s)
+        return response
 
     def _check_size(self, messages: Iterable[Any]) -> None:
         for message in messages:
@@ -171,17 +174,17 @@ class Gateway:
                 raise too_large(message.ByteSize(), self._message_bytes_max)
 
 
-def _check_site(request: WebRequest) -> None:
-    """:raises CallError: it comes from a page of another site."""
+def _check_origin(request: WebRequest) -> None:
+    """Raise :class:`CallError` if the request is a cross-origin request from a browser."""
     site = other_site(request.fields.get("origin"), request.host)
     if site is not None:
-        raise CallError(Code.PERMISSION_DENIED, f"the request comes from a page of {site}, not of this node")
+        raise CallError(Code.PERMISSION_DENIED, f"cross-origin request from {site} rejected")
 
 
 def _timeout_s(request: WebRequest) -> float | None:
-    """How long the client waits; None: for ever.
+    """Return the request's timeout in seconds, or None if it has no deadline.
 
-    :raises CallError: it says so in no way that gRPC has.
+    :raises CallError: if ``grpc-timeout`` is malformed.
     """
     try:
         return seconds_of(request.timeout)
@@ -190,9 +193,9 @@ def _timeout_s(request: WebRequest) -> float | None:
 
 
 def _messages(method: Method, body: bytes) -> list[Any]:
-    """The first message in ``body``; for a stream all of them, up to one that cannot be understood.
+    """Decode the first message in ``body`` or, for a streaming method, all messages before the first invalid one.
 
-    :raises CallError: that is the first one.
+    :raises CallError: if the first message is invalid.
     """
     messages = json_codec.decode_all(method.request, body)
     if method.call is not None:
@@ -207,7 +210,7 @@ def _messages(method: Method, body: bytes) -> list[Any]:
 
 
 class UnaryResponse:
-    """The answer to one request: provides :class:`PendingResponse` and :class:`~.serving.Answering`."""
+    """The JSON response to a unary call. Implements :class:`PendingResponse` and :class:`~.dispatch.Responder`."""
 
     def __init__(
         self, method: Method, messages: list[Any], caller: CallInfo, to: WebResponse, deadlines: Deadlines
@@ -215,50 +218,53 @@ class UnaryResponse:
         self.is_over = False
         self._to = to
         self._deadlines = deadlines
-        self._coming: Deferred[Any] | None = None
-        self._coming = perform(method, messages[0], caller, self)
+        self._pending: Deferred[Any] | None = None
+        self._pending = invoke(method, messages[0], caller, self)
 
     def encode(self, message: Any) -> bytes:
-        """A message, or a part of one, as it travels."""
+        """Encode a response message, or one chunk of it, as JSON."""
         return json_codec.encode(message)
 
-    def answer(self, parts: Sequence[bytes]) -> None:
-        """The service has answered."""
-        self._end(200, _JSON, json_codec.merged(parts))
+    def respond(self, chunks: Sequence[bytes]) -> None:
+        """Merge the encoded chunks, and send them with status 200."""
+        self._end(200, _JSON, json_codec.merged(chunks))
 
     def fail(self, error: CallError) -> None:
-        """There is no answer."""
+        """Send a JSON error response."""
         self._end(*_failure(error))
 
     def _end(self, status: int, content_type: str, body: bytes) -> None:
         if not self.is_over:
             self._deadlines.remove(self)
             self.is_over = True
-            self._to.answer(status, content_type, body)
+            self._to.respond(status, content_type, body)
 
     def ready(self) -> None:
-        """All that was sent has left: of no interest here."""
+        """Do nothing: a unary response is written all at once."""
 
     def lost(self) -> None:
-        """The client is gone."""
+        """Cancel the call, because the client has disconnected."""
         self._deadlines.remove(self)
         self.is_over = True
-        if self._coming is not None:
-            self._coming.cancel()
+        if self._pending is not None:
+            self._pending.cancel()
 
     def expire(self) -> None:
-        """The client waits no longer."""
-        self.fail(LATE)
+        """Fail and cancel the call, because its deadline has passed."""
+        self.fail(DEADLINE_EXCEEDED)
         self.lost()
 
     def stop(self) -> None:
-        """The node stops."""
+        """Fail and cancel the call, because the node is stopping."""
         self.fail(STOPPED)
         self.lost()
 
 
 class StreamResponse:
-    """Messages as lines of JSON: provides :class:`PendingResponse` and :class:`~.serving.Sink`."""
+    """The response to a streaming call, with one line of JSON per message.
+
+    Implements :class:`PendingResponse` and :class:`~.dispatch.StreamSink`.
+    """
 
     def __init__(
         self, method: Method, messages: list[Any], caller: CallInfo, to: WebResponse, deadlines: Deadlines
@@ -275,21 +281,21 @@ class StreamResponse:
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
         return self._to.is_full
 
     def send(self, message: Any) -> None:
-        """Send a message."""
+        """Send a message as one line of JSON."""
         line = b'{"result":%b}\n' % json_codec.encode(message)
         self._begin()
         self._to.send(line)
 
     def end(self, error: CallError | None) -> None:
-        """End the stream."""
+        """End the stream. An error is sent as the last line, and sets the HTTP status if nothing was sent before."""
         self._deadlines.remove(self)
         self.is_over = True
         if error is not None and not self._has_begun:
-            self._to.answer(_status(error), _JSON, _last_line(error))
+            self._to.respond(_status(error), _JSON, _last_line(error))
             return
         self._begin()
         if error is not None:
@@ -302,25 +308,25 @@ class StreamResponse:
             self._to.begin(200, _JSON)
 
     def ready(self) -> None:
-        """All that was sent has left."""
+        """Notify the service that the send buffer has drained."""
         self._served.ready()
 
     def lost(self) -> None:
-        """The client is gone."""
+        """End the call, because the client has disconnected."""
         self._deadlines.remove(self)
         self._served.lost()
 
     def expire(self) -> None:
-        """The client waits no longer."""
-        self._served.end(LATE)
+        """Fail the call, because its deadline has passed."""
+        self._served.end(DEADLINE_EXCEEDED)
 
     def stop(self) -> None:
-        """The node stops."""
+        """Fail the call, because the node is stopping."""
         self._served.end(STOPPED)
 
 
 def _metadata(fields: Mapping[str, str]) -> dict[str, str]:
-    """What a client says beside its request, by the names that gRPC has for it."""
+    """Extract the gRPC metadata from the ``Grpc-Metadata-*`` and ``Authorization`` headers."""
     metadata = {name.removeprefix(_METADATA): value for name, value in fields.items() if name.startswith(_METADATA)}
     return metadata | {name: fields[name] for name in ("authorization",) if name in fields}
 
@@ -330,18 +336,18 @@ def _status(error: CallError) -> HTTPStatus:
 
 
 def _failure(error: CallError) -> tuple[int, str, bytes]:
-    """Status, content type and body of an answer that says what is wrong."""
+    """Return the status, content type and body of an error response."""
     document = {"error": error.message, "message": error.message, "code": int(error.code)}
     return _status(error), _JSON, msgspec.json.encode(document)
 
 
 def too_long(body_bytes: int, body_bytes_max: int) -> tuple[int, str, bytes]:
-    """What a client is told whose body is too long: status, content type and body."""
+    """Return the status, content type and body of the error response to an oversized request body."""
     return _failure(too_large(body_bytes, body_bytes_max))
 
 
 def _last_line(error: CallError) -> bytes:
-    """How a stream ends that has failed."""
+    """Return the final line of a stream that has failed."""
     status = _status(error)
     document = {
         "grpc_code": int(error.code),

@@ -1,4 +1,4 @@
-"""HTTP/1.1 on the port of the etcd interface: JSON and plain documents."""
+"""The JSON gateway over HTTP/1.1, using ``twisted.web``."""
 
 from __future__ import annotations
 
@@ -18,59 +18,59 @@ from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
 
 class JsonRequest(BoundedRequest):
-    """A request; :class:`Http1Response` answers it."""
+    """An HTTP/1.1 request to the gateway. An :class:`Http1Response` writes its response."""
 
-    _answer: Http1Response | None = None
+    _response: Http1Response | None = None
 
     def too_large(self) -> tuple[bytes, bytes]:
-        """What a client is told whose body is too large: content type and body."""
+        """Return the content type and body of the error response to an oversized request body."""
         _, content_type, body = too_long(self.received_bytes, self.bytes_max)
         return content_type.encode(), body
 
     def process(self) -> None:
-        """The request is complete."""
+        """Pass the completely received request to the gateway."""
         if self.is_cut_off:
             return
-        self._answer = Http1Response(self)
+        self._response = Http1Response(self)
         if self.is_too_large:
-            self._answer.answer(*too_long(self.received_bytes, self.bytes_max))
+            self._response.respond(*too_long(self.received_bytes, self.bytes_max))
         else:
             channel: Any = self.channel
-            self._answer.serve(channel.site.gateway)
+            self._response.serve(channel.site.gateway)
 
     def connectionLost(self, reason: Failure) -> None:
-        """Twisted's: the client is gone."""
+        """Cancel the call, because the client has disconnected."""
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
-        if self._answer is not None:
-            self._answer.lost()
+        if self._response is not None:
+            self._response.lost()
 
     def stop(self) -> None:
-        """The node stops."""
-        if self._answer is not None:
-            self._answer.stop()
+        """End the call with an error, because the node is stopping."""
+        if self._response is not None:
+            self._response.stop()
 
 
 @implementer(IPushProducer)
 class Http1Response:
-    """Answers a request: provides :class:`~txvbcast.api.grpc.gateway.WebResponse`.
+    """The writer of an HTTP/1.1 response. Implements :class:`~txvbcast.api.grpc.gateway.WebResponse`.
 
-    As the producer of an answer in pieces it is told when the client does not read.
+    For a streamed response, it registers as a push producer to learn when the client stops reading.
     """
 
     def __init__(self, request: Any) -> None:
         self._request = request
-        self._ongoing: PendingResponse | None = None
+        self._pending: PendingResponse | None = None
         self.is_full = False
 
     def serve(self, gateway: Gateway) -> None:
-        """Have ``gateway`` answer the request."""
+        """Pass the request to ``gateway``, which writes its response to this object."""
         request = self._request
         fields = {
             name.decode("latin-1").lower(): values[-1].decode("latin-1")
             for name, values in request.requestHeaders.getAllRawHeaders()
         }
         peer = request.getClientAddress()
-        self._ongoing = gateway.serve(
+        self._pending = gateway.serve(
             WebRequest(
                 verb=request.method.decode("latin-1"),
                 path=request.path.decode("latin-1"),
@@ -84,77 +84,78 @@ class Http1Response:
             self,
         )
 
-    def answer(self, status: int, content_type: str, body: bytes) -> None:
-        """Answer."""
-        self._set_head(status, content_type)
+    def respond(self, status: int, content_type: str, body: bytes) -> None:
+        """Send a complete response."""
+        self._set_headers(status, content_type)
         self._request.setHeader("Content-Length", str(len(body)))
         self._request.write(body)
         self._request.finish()
 
     def begin(self, status: int, content_type: str) -> None:
-        """Begin an answer in pieces."""
-        self._set_head(status, content_type)
+        """Start a streamed response."""
+        self._set_headers(status, content_type)
         self._request.registerProducer(self, True)
 
-    def _set_head(self, status: int, content_type: str) -> None:
+    def _set_headers(self, status: int, content_type: str) -> None:
         self._request.setResponseCode(status, HTTPStatus(status).phrase.encode())
         self._request.setHeader("Content-Type", content_type)
         self._request.setHeader("X-Content-Type-Options", "nosniff")
 
     def send(self, data: bytes) -> None:
-        """Send a piece."""
+        """Send a chunk of a streamed response."""
         self._request.write(data)
 
     def end(self) -> None:
-        """There are no more pieces."""
+        """Finish a streamed response."""
         self._request.unregisterProducer()
         self._request.finish()
 
-    # --- what becomes of it ---
+    # --- connection events ---
 
     def pauseProducing(self) -> None:
-        """The channel's word that the client does not read fast enough."""
+        """Mark the response as full, because the client is reading too slowly."""
         self.is_full = True
 
     def resumeProducing(self) -> None:
-        """The channel's word that the client has read what was under way."""
+        """Resume the call, because the client has read the pending data."""
         self.is_full = False
-        if self._ongoing is not None:
-            self._ongoing.ready()
+        if self._pending is not None:
+            self._pending.ready()
 
     def stopProducing(self) -> None:
-        """The channel's word that the client is gone; :meth:`lost` says it again."""
+        """Do nothing: :meth:`lost` is also called when the client disconnects."""
 
     def lost(self) -> None:
-        """The client is gone."""
-        if self._ongoing is not None:
-            self._ongoing.lost()
+        """Cancel the call, because the client has disconnected."""
+        if self._pending is not None:
+            self._pending.lost()
 
     def stop(self) -> None:
-        """The node stops."""
-        if self._ongoing is not None:
-            self._ongoing.stop()
+        """End the call with an error, because the node is stopping."""
+        if self._pending is not None:
+            self._pending.stop()
 
 
 class JsonChannel(ApiChannel):
-    """A connection of HTTP/1.1."""
+    """An HTTP/1.1 connection to the etcd API port."""
 
     requests: list[JsonRequest]
 
     def close(self) -> None:
-        """The node stops: tell whoever waits, and end the connection."""
+        """Fail the calls in progress and close the connection, because the node is stopping."""
         for request in tuple(self.requests):
             request.stop()
         self.loseConnection()  # type: ignore[no-untyped-call]
 
 
 class JsonSite(Site):
-    """Serves HTTP/1.1.
+    """The HTTP/1.1 site of the etcd API port.
 
-    :ivar gateway: answers the requests.
+    :ivar gateway: handles the requests.
     """
 
-    protocol = JsonChannel  # type: ignore[assignment]  # Twisted's own chooses between this and HTTP/2
+    noisy = False
+    protocol = JsonChannel  # type: ignore[assignment]  # Twisted's default would also negotiate HTTP/2
     requestFactory = JsonRequest
 
     def __init__(
@@ -169,4 +170,4 @@ class JsonSite(Site):
         self.room = room
 
     def log(self, request: object) -> None:
-        """Nothing: there may be hundreds of requests a second."""
+        """Skip the access log, because there may be hundreds of requests per second."""

@@ -1,4 +1,4 @@
-"""Requests on streams of HTTP/2 that are not gRPC's."""
+"""The JSON gateway over HTTP/2."""
 
 from __future__ import annotations
 
@@ -9,92 +9,101 @@ from txvbcast.api.http2.streams import Http2Stream
 
 
 class WebStream:
-    """Takes in a whole request, and has it answered: provides :class:`.Receiver` and :class:`.WebAnswer`.
+    """An HTTP/2 stream that buffers a whole request and passes it to the gateway.
 
-    :param body_bytes_max: of the request.
+    Implements :class:`~txvbcast.api.http2.streams.RequestHandler` and :class:`~.gateway.WebResponse`.
+
+    :param body_bytes_max: the maximum size of the request body.
     """
 
-    def __init__(self, head: RequestHeaders, stream: Http2Stream, gateway: Gateway, body_bytes_max: int) -> None:
-        self._head = head
+    def __init__(self, headers: RequestHeaders, stream: Http2Stream, gateway: Gateway, body_bytes_max: int) -> None:
+        self._headers = headers
         self._stream = stream
         self._gateway = gateway
         self._body = bytearray()
         self._body_bytes_max = body_bytes_max
-        self._ongoing: PendingResponse | None = None
+        self._pending: PendingResponse | None = None
 
     # --- the request ---
 
     def opened(self) -> None:
-        """The stream stands: nothing is answered before the request is complete."""
+        """Do nothing until the request is complete."""
 
     def received(self, data: bytes, has_ended: bool) -> None:
-        """More of the request has come, and perhaps all."""
+        """Buffer request data, and start the call once the request is complete."""
         self._body += data
         if len(self._body) > self._body_bytes_max:
-            self.answer(*too_long(len(self._body), self._body_bytes_max))
+            self.respond(*too_long(len(self._body), self._body_bytes_max))
         elif has_ended:
             self._stream.begin_call(self._begin)
         else:
-            self._stream.want(self._expected_bytes() - len(self._body))
+            self._stream.expect(self._expected_bytes() - len(self._body))
 
     def _expected_bytes(self) -> int:
-        """How long the body is, or may be if the client does not say."""
-        length = self._head.fields.get("content-length", "")
+        """Return the body's Content-Length, capped at one byte over the limit, which is also the default."""
+        length = self._headers.fields.get("content-length", "")
         return min(int(length), self._body_bytes_max + 1) if length.isdecimal() else self._body_bytes_max + 1
 
     def _begin(self) -> None:
-        self._stream.leave_room()
-        head = self._head
-        path = head.path.partition("?")[0]
-        caller = head.caller
+        self._stream.release_budget()
+        headers = self._headers
+        path = headers.path.partition("?")[0]
+        caller = headers.caller
         request = WebRequest(
-            head.verb, path, head.host, head.fields, caller.peer, head.timeout, bytes(self._body), caller.auth
+            headers.verb,
+            path,
+            headers.host,
+            headers.fields,
+            caller.peer,
+            headers.timeout,
+            bytes(self._body),
+            caller.auth,
         )
-        self._ongoing = self._gateway.serve(request, self)
+        self._pending = self._gateway.serve(request, self)
 
-    # --- the answer ---
+    # --- the response ---
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
         return self._stream.is_full
 
-    def answer(self, status: int, content_type: str, body: bytes) -> None:
-        """Answer."""
-        head = block_of([*_fields(status, content_type), ("content-length", str(len(body)))])
-        self._stream.answer(head, body, self._last())
+    def respond(self, status: int, content_type: str, body: bytes) -> None:
+        """Send a complete response."""
+        headers = block_of([*_fields(status, content_type), ("content-length", str(len(body)))])
+        self._stream.respond(headers, body, self._last())
 
     def begin(self, status: int, content_type: str) -> None:
-        """Begin an answer in pieces."""
+        """Start a streamed response by sending its headers."""
         self._stream.begin(block_of(_fields(status, content_type)))
 
     def send(self, data: bytes) -> None:
-        """Send a piece."""
+        """Send a chunk of a streamed response."""
         self._stream.send(data)
 
     def end(self) -> None:
-        """There are no more pieces."""
+        """Finish a streamed response."""
         self._stream.send(b"", self._last())
 
     def _last(self) -> bytes:
         return frame(DATA, END_STREAM, self._stream.stream_id)
 
-    # --- what becomes of it ---
+    # --- stream events ---
 
     def ready(self) -> None:
-        """All that was sent has left."""
-        if self._ongoing is not None:
-            self._ongoing.ready()
+        """Resume the call, because the send buffer has drained."""
+        if self._pending is not None:
+            self._pending.ready()
 
     def lost(self) -> None:
-        """The client has given up, or is gone."""
-        if self._ongoing is not None:
-            self._ongoing.lost()
+        """Cancel the call, because the client has reset the stream or disconnected."""
+        if self._pending is not None:
+            self._pending.lost()
 
     def stop(self) -> None:
-        """The node stops."""
-        if self._ongoing is not None:
-            self._ongoing.stop()
+        """End the call with an error, because the node is stopping."""
+        if self._pending is not None:
+            self._pending.stop()
 
 
 def _fields(status: int, content_type: str) -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Messages as JSON, as the protocol has it: 64-bit integers are strings, bytes are base64, defaults are left out."""
+"""The protobuf JSON mapping: 64-bit integers are strings, bytes are base64, and default values are omitted."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 
 from txvbcast.api.grpc.calls import CallError, Code
 
-#: How deeply messages may be nested, as in their binary form.
+#: The maximum nesting depth of messages, the same as for protobuf's binary encoding.
 DEPTH_MAX: Final = 100
 
-#: How much of a client's own words is quoted.
+#: How much of a client's input is quoted in an error message.
 _EXCERPT_CHARS_MAX: Final = 80
 
 _LONG_INTEGERS: Final = (FieldDescriptor.TYPE_INT64, FieldDescriptor.TYPE_UINT64)
@@ -27,63 +27,66 @@ _decoder = json.JSONDecoder()
 
 
 def encode(message: Any) -> bytes:
-    """``message`` as JSON."""
-    return msgspec.json.encode(_document(message))
+    """Encode a protobuf message as JSON."""
+    return msgspec.json.encode(_to_json(message))
 
 
-def merged(parts: Sequence[bytes]) -> bytes:
-    """One message of its parts, as :class:`~txvbcast.api.grpc.calls.ChunkedResponse` describes them."""
-    lists, rest = [part for part in parts[:-1] if part != b"{}"], parts[-1]
+def merged(chunks: Sequence[bytes]) -> bytes:
+    """Merge the JSON-encoded chunks of a :class:`~txvbcast.api.grpc.calls.ChunkedResponse` into one JSON object."""
+    lists, rest = [chunk for chunk in chunks[:-1] if chunk != b"{}"], chunks[-1]
     if not lists:
         return rest
     begin = lists[0].index(b"[") + 1
-    pieces: list[bytes | memoryview] = [lists[0][:begin]]
-    for part in lists:
-        pieces += memoryview(part)[begin:-2], b","
-    return b"".join([*pieces[:-1], b"],", rest[1:]])
+    output: list[bytes | memoryview] = [lists[0][:begin]]
+    for chunk in lists:
+        output += memoryview(chunk)[begin:-2], b","
+    return b"".join([*output[:-1], b"],", rest[1:]])
 
 
 def decode_all(message_type: Any, body: bytes) -> Iterator[Any]:
-    """The messages in ``body``, which may hold several documents.  An empty one holds none; null is empty, too.
+    """Lazily decode the concatenated JSON values in ``body`` into messages.
 
-    :raises CallError: the next one cannot be understood; nobody looks at what is behind the last that is taken.
+    An empty body yields nothing, and ``null`` yields an empty message. Input after the last message that the caller
+    consumes is not parsed.
+
+    :raises CallError: if the next value is invalid.
     """
     try:
         text = body.decode()
-        at = _next(text, 0)
+        at = _skip_whitespace(text, 0)
         while at < len(text):
             document, end = _decoder.raw_decode(text, at)
             yield _message(message_type, {} if document is None else document)
-            at = _next(text, end)
+            at = _skip_whitespace(text, end)
     except RecursionError:
-        raise _refusal("the JSON document is nested too deeply") from None
+        raise _invalid("the JSON document is nested too deeply") from None
     except ValueError as error:
-        raise _refusal(f"the body is not JSON: {error}") from None
+        raise _invalid(f"the body is not JSON: {error}") from None
 
 
 def _message(message_type: Any, document: Any) -> Any:
     arguments = _arguments(message_type.DESCRIPTOR, document, 0)
     try:
         return message_type(**arguments)
-    except ValueError as error:  # an integer out of range, or a choice that there is not
-        raise _refusal(f"{message_type.__name__}: {error}") from None
+    except ValueError as error:  # an integer out of range, or an unknown enum name
+        raise _invalid(f"{message_type.__name__}: {error}") from None
 
 
-def _next(text: str, at: int) -> int:
-    """Where the next document begins."""
+def _skip_whitespace(text: str, at: int) -> int:
+    """Skip whitespace, and return the offset of the next JSON value."""
     while at < len(text) and text[at] in " \t\r\n":
         at += 1
     return at
 
 
-def _refusal(words: str) -> CallError:
-    return CallError(Code.INVALID_ARGUMENT, words)
+def _invalid(message: str) -> CallError:
+    return CallError(Code.INVALID_ARGUMENT, message)
 
 
-# --- from messages -----------------------------------------------------------------------
+# --- encoding ----- -----------------------------------------------------------------------
 
 
-def _document(message: Any) -> dict[str, Any]:
+def _to_json(message: Any) -> dict[str, Any]:
     document = {}
     for field, value in message.ListFields():
         name, write = _writer(field)
@@ -93,14 +96,14 @@ def _document(message: Any) -> dict[str, Any]:
 
 @cache
 def _writer(field: FieldDescriptor) -> tuple[str, Callable[[Any], Any]]:
-    """The name of a field, and what makes JSON of its values."""
+    """Return a field's name, and a function that converts its value to JSON."""
     one = _writer_of_one(field)
     return field.name, (lambda values: [one(value) for value in values]) if field.is_repeated else one
 
 
 def _writer_of_one(field: FieldDescriptor) -> Callable[[Any], Any]:
     if field.message_type is not None:
-        return _document
+        return _to_json
     if field.type == FieldDescriptor.TYPE_BYTES:
         return lambda value: b64encode(value).decode()
     if field.type in _LONG_INTEGERS:
@@ -111,18 +114,18 @@ def _writer_of_one(field: FieldDescriptor) -> Callable[[Any], Any]:
     return lambda value: value
 
 
-# --- to messages -------------------------------------------------------------------------
+# --- decoding --- -------------------------------------------------------------------------
 
 
 def _arguments(kind: Descriptor, document: Any, depth: int) -> dict[str, Any]:
-    """What makes the message of that kind that is in ``document``.
+    """Convert a JSON object to constructor arguments for the message type ``kind``.
 
-    :raises CallError: it is none.
+    :raises CallError: if the value does not match the message type.
     """
     if not isinstance(document, dict):
-        raise _refusal(f"{kind.name} is a JSON object, not {_excerpt(document)}")
+        raise _invalid(f"{kind.name} must be a JSON object, not {_excerpt(document)}")
     if depth > DEPTH_MAX:
-        raise _refusal(f"messages are nested more than {DEPTH_MAX} deep")
+        raise _invalid(f"messages are nested more than {DEPTH_MAX} levels deep")
     fields = _fields(kind)
     return {
         fields[name].name: _value(fields[name], value, depth)
@@ -133,7 +136,7 @@ def _arguments(kind: Descriptor, document: Any, depth: int) -> dict[str, Any]:
 
 @cache
 def _fields(kind: Descriptor) -> dict[str, FieldDescriptor]:
-    """The fields of a message, by either of their names: ``range_end`` and ``rangeEnd``."""
+    """Return a message's fields, indexed by both of their names, such as ``range_end`` and ``rangeEnd``."""
     return {name: field for field in kind.fields for name in (field.name, field.camelcase_name)}
 
 
@@ -141,7 +144,7 @@ def _value(field: FieldDescriptor, value: Any, depth: int) -> Any:
     if not field.is_repeated:
         return _one_value(field, value, depth)
     if not isinstance(value, list):
-        raise _refusal(f"{field.name}: a JSON array is expected, not {_excerpt(value)}")
+        raise _invalid(f"{field.name}: expected a JSON array, got {_excerpt(value)}")
     return [_one_value(field, each, depth) for each in value]
 
 
@@ -154,7 +157,7 @@ def _one_value(field: FieldDescriptor, value: Any, depth: int) -> Any:
             return read(value)
         except ValueError:
             pass
-    raise _refusal(f"{field.name}: {wanted} is expected, not {_excerpt(value)}")
+    raise _invalid(f"{field.name}: expected {wanted}, got {_excerpt(value)}")
 
 
 def _integer(value: int | str) -> int:
@@ -164,21 +167,21 @@ def _integer(value: int | str) -> int:
 
 
 def _bytes(text: str) -> bytes:
-    """What is in base64, which may be cut into lines."""
+    """Decode base64, ignoring line breaks."""
     return b64decode(text.replace("\n", "").replace("\r", ""), validate=True)
 
 
 def _excerpt(value: Any) -> str:
-    """The beginning of ``value``, for people."""
+    """Return ``value`` as JSON, truncated for an error message."""
     text = json.dumps(value)
     return text if len(text) <= _EXCERPT_CHARS_MAX else f"{text[:_EXCERPT_CHARS_MAX]}..."
 
 
-#: For each type: what is expected, the types of JSON that it may have there, and what reads them.
+#: For each field type: its description in errors, the accepted JSON types, and the conversion function.
 _READERS: Final[dict[int, tuple[str, tuple[type, ...], Callable[[Any], Any]]]] = {
     FieldDescriptor.TYPE_BOOL: ("true or false", (bool,), bool),
     FieldDescriptor.TYPE_BYTES: ("base64", (str,), _bytes),
-    FieldDescriptor.TYPE_ENUM: ("the name or number of a choice", (str, int), lambda value: value),
-    FieldDescriptor.TYPE_STRING: ("a text", (str,), str),
+    FieldDescriptor.TYPE_ENUM: ("an enum name or number", (str, int), lambda value: value),
+    FieldDescriptor.TYPE_STRING: ("a string", (str,), str),
     **dict.fromkeys(_INTEGERS, ("an integer", (int, str), _integer)),
 }

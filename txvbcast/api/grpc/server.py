@@ -1,4 +1,4 @@
-"""gRPC on a stream of HTTP/2: calls with one request and one answer, and streams of messages."""
+"""gRPC over HTTP/2: unary and streaming calls."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError
 from twisted.internet.defer import Deferred
 
-from txvbcast.api.grpc.callers import ByToken, identified
+from txvbcast.api.grpc.callers import ByToken, authenticate
 from txvbcast.api.grpc.calls import CallError, Code, Method
 from txvbcast.api.grpc.deadlines import Deadlines, seconds_of
-from txvbcast.api.grpc.dispatch import LATE, STOPPED, ServedStream, perform
+from txvbcast.api.grpc.dispatch import DEADLINE_EXCEEDED, STOPPED, ServedStream, invoke
 from txvbcast.api.grpc.framing import MessageReader, with_prefix
 from txvbcast.api.http2.frames import END_HEADERS, END_STREAM, HEADERS, frame
 from txvbcast.api.http2.headers import RequestHeaders, block_of
@@ -20,18 +20,18 @@ from txvbcast.api.http2.streams import Http2Stream, RequestHandler
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.requirements import NOTHING
 
-_HEAD_FIELDS: Final = [(":status", "200"), ("content-type", "application/grpc")]
-_HEAD: Final = block_of(_HEAD_FIELDS)
+_RESPONSE_FIELDS: Final = [(":status", "200"), ("content-type", "application/grpc")]
+_RESPONSE_HEADERS: Final = block_of(_RESPONSE_FIELDS)
 _OK: Final = block_of([("grpc-status", "0")])
 
-#: Characters of a status message that need no escape, beside letters, digits and ``_.-~``.
+#: The characters that need no percent-encoding in ``grpc-message``, besides letters, digits and ``_.-~``.
 _PLAIN_CHARS: Final = " !\"#$&'()*+,/:;<=>?@[\\]^`{|}"
 
 
 class GrpcServer:
-    """Answers requests whose content type is that of gRPC.
+    """The handler for HTTP/2 requests that have the gRPC content type.
 
-    :param message_bytes_max: of a request.
+    :param message_bytes_max: the maximum size of a request message.
     """
 
     def __init__(
@@ -43,56 +43,59 @@ class GrpcServer:
         self._deadlines = deadlines
         self._by_token = by_token
 
-    def open(self, head: RequestHeaders, stream: Http2Stream) -> RequestHandler:
-        """Find out who answers a request."""
-        method, caller = self._methods.get(head.path) or self._unknown(head.path), head.caller
+    def open(self, headers: RequestHeaders, stream: Http2Stream) -> RequestHandler:
+        """Look up the method, authenticate the caller, and return the handler for a new stream."""
+        method, caller = self._methods.get(headers.path) or self._unknown(headers.path), headers.caller
         try:
-            timeout_s = seconds_of(head.timeout)
+            timeout_s = seconds_of(headers.timeout)
         except ValueError:
-            method, timeout_s = _refusing(CallError(Code.INTERNAL, f"malformed grpc-timeout: {head.timeout!r}")), None
+            method, timeout_s = (
+                _rejecting(CallError(Code.INTERNAL, f"malformed grpc-timeout: {headers.timeout!r}")),
+                None,
+            )
         try:
-            caller = identified(method, caller, self._by_token)
+            caller = authenticate(method, caller, self._by_token)
         except CallError as error:
-            method = _refusing(error)
-        reader = MessageReader(self._message_bytes_max, head.fields.get("grpc-encoding", ""))
+            method = _rejecting(error)
+        reader = MessageReader(self._message_bytes_max, headers.fields.get("grpc-encoding", ""))
         kind = StreamCall if method.call is None else UnaryCall
         return kind(method, caller, stream, reader, self._deadlines, timeout_s)
 
     def _unknown(self, path: str) -> Method:
-        """What answers a call that nobody serves, in etcd's words."""
+        """Return a method that rejects a call to an unknown path, with the same message as etcd."""
         service, _, name = path.rpartition("/")
         if not service.startswith("/"):
-            words = f"malformed method name: {path!r}"
+            message = f"malformed method name: {path!r}"
         elif service in self._services:
-            words = f"unknown method {name} for service {service[1:]}"
+            message = f"unknown method {name} for service {service[1:]}"
         else:
-            words = f"unknown service {service[1:]}"
-        return _refusing(CallError(Code.UNIMPLEMENTED, words))
+            message = f"unknown service {service[1:]}"
+        return _rejecting(CallError(Code.UNIMPLEMENTED, message))
 
 
-def _refusing(error: CallError) -> Method:
-    """A call that fails before any message has come."""
+def _rejecting(error: CallError) -> Method:
+    """Return a method that fails with ``error`` before reading any message."""
 
-    def refuse(stream: object) -> NoReturn:
+    def reject(stream: object) -> NoReturn:
         raise error
 
-    return Method("", None, None, "", NOTHING, open=refuse)
+    return Method("", None, None, "", NOTHING, open=reject)
 
 
-def _last(stream: Http2Stream, block: bytes) -> bytes:
-    """The frame that ends ``stream`` with that block of fields."""
+def _trailers(stream: Http2Stream, block: bytes) -> bytes:
+    """Return the HEADERS frame that ends ``stream`` with the given field block."""
     return frame(HEADERS, END_HEADERS | END_STREAM, stream.stream_id, block)
 
 
 def _status(error: CallError) -> list[tuple[str, str]]:
-    words = quote(error.message, safe=_PLAIN_CHARS, errors="replace")
-    return [("grpc-status", str(int(error.code))), ("grpc-message", words)]
+    message = quote(error.message, safe=_PLAIN_CHARS, errors="replace")
+    return [("grpc-status", str(int(error.code))), ("grpc-message", message)]
 
 
 def _parsed(method: Method, message: bytes) -> Any:
-    """The request in ``message``.
+    """Deserialize a request message.
 
-    :raises CallError: it is none.
+    :raises CallError: if the message is malformed.
     """
     try:
         return method.request.FromString(message)
@@ -101,10 +104,10 @@ def _parsed(method: Method, message: bytes) -> Any:
 
 
 class UnaryCall:
-    """A call with one request and one answer: provides :class:`RequestHandler` and :class:`~.serving.Answering`."""
+    """A unary gRPC call. Implements :class:`RequestHandler` and :class:`~.dispatch.Responder`."""
 
     __slots__ = (
-        "_caller", "_coming", "_deadlines", "_is_over", "_message", "_method", "_reader", "_stream", "_timeout_s"
+        "_caller", "_deadlines", "_is_over", "_message", "_method", "_pending", "_reader", "_stream", "_timeout_s"
     )  # fmt: skip
 
     def __init__(
@@ -123,16 +126,16 @@ class UnaryCall:
         self._deadlines = deadlines
         self._timeout_s = timeout_s
         self._message: bytes | None = None  # the request
-        self._coming: Deferred[Any] | None = None  # the answer
+        self._pending: Deferred[Any] | None = None  # the response
         self._is_over = False
 
     # --- the request ---
 
     def opened(self) -> None:
-        """The stream stands: nothing is answered before the request is complete."""
+        """Do nothing until the request is complete."""
 
     def received(self, data: bytes, has_ended: bool) -> None:
-        """More of the request has come, and perhaps all."""
+        """Parse request data, and start the call once the request is complete."""
         try:
             for message in self._reader.read(data):
                 self._message = message
@@ -140,76 +143,76 @@ class UnaryCall:
             self.fail(error)
             return
         if not has_ended:
-            self._stream.want(self._reader.missing_bytes)
+            self._stream.expect(self._reader.missing_bytes)
         elif self._message is None:
-            self.fail(CallError(Code.INTERNAL, "the call has ended without a request"))
+            self.fail(CallError(Code.INTERNAL, "the stream ended without a request message"))
         else:
             self._stream.begin_call(self._begin)
 
     def _begin(self) -> None:
-        if self._is_over:  # the client has given up before its turn came
+        if self._is_over:  # the client cancelled the call while it was queued
             return
-        self._stream.leave_room()
+        self._stream.release_budget()
         try:
             request = _parsed(self._method, self._message or b"")
         except CallError as error:
             self.fail(error)
             return
-        self._coming = perform(self._method, request, self._caller, self)
+        self._pending = invoke(self._method, request, self._caller, self)
         if self._timeout_s is not None and not self._is_over:
             self._deadlines.add(self, self._timeout_s)
 
-    # --- the answer ---
+    # --- the response ---
 
     def encode(self, message: Any) -> bytes:
-        """A message, or a part of one, as it travels."""
+        """Serialize a response message, or one chunk of it."""
         data: bytes = message.SerializeToString()
         return data
 
-    def answer(self, parts: Sequence[bytes]) -> None:
-        """The service has answered."""
+    def respond(self, chunks: Sequence[bytes]) -> None:
+        """Send the response message, followed by trailers with status OK."""
         if self._end():
-            self._stream.answer(_HEAD, with_prefix(b"".join(parts)), _last(self._stream, _OK))
+            self._stream.respond(_RESPONSE_HEADERS, with_prefix(b"".join(chunks)), _trailers(self._stream, _OK))
 
     def fail(self, error: CallError) -> None:
-        """There is no answer."""
+        """Send a trailers-only response with the error's status."""
         if self._end():
-            self._stream.send(b"", _last(self._stream, block_of(_HEAD_FIELDS + _status(error))))
+            self._stream.send(b"", _trailers(self._stream, block_of(_RESPONSE_FIELDS + _status(error))))
 
     def _end(self) -> bool:
-        """The call is over; False: it was before."""
+        """Mark the call as finished. Return False if it had already finished."""
         was_over, self._is_over = self._is_over, True
         if self._timeout_s is not None:
             self._deadlines.remove(self)
         return not was_over
 
-    # --- who waits no longer ---
+    # --- stream events ---
 
     def ready(self) -> None:
-        """All that was sent has left: of no interest here."""
+        """Do nothing: a unary response is written all at once."""
 
     def lost(self) -> None:
-        """The client has given up, or is gone."""
+        """Cancel the call, because the client has reset the stream or disconnected."""
         self._end()
         self._cancel()
 
     def stop(self) -> None:
-        """The node stops."""
+        """Fail and cancel the call, because the node is stopping."""
         self.fail(STOPPED)
         self._cancel()
 
     def expire(self) -> None:
-        """The client waits no longer."""
-        self.fail(LATE)
+        """Fail and cancel the call, because its deadline has passed."""
+        self.fail(DEADLINE_EXCEEDED)
         self._cancel()
 
     def _cancel(self) -> None:
-        if self._coming is not None:
-            self._coming.cancel()
+        if self._pending is not None:
+            self._pending.cancel()
 
 
 class StreamCall:
-    """A call of many messages: provides :class:`RequestHandler` and :class:`~.serving.Sink`."""
+    """A streaming gRPC call. Implements :class:`RequestHandler` and :class:`~.dispatch.StreamSink`."""
 
     __slots__ = ("_deadlines", "_has_begun", "_is_over", "_method", "_reader", "_served", "_stream", "_timeout_s")
 
@@ -228,22 +231,22 @@ class StreamCall:
         self._deadlines = deadlines
         self._timeout_s = timeout_s
         self._served = ServedStream(method, caller, self)
-        self._has_begun = False  # to answer
+        self._has_begun = False  # the response headers have been sent
         self._is_over = False
 
     # --- the request ---
 
     def opened(self) -> None:
-        """The stream stands: tell the service of it."""
+        """Open the stream in the service, and start the deadline."""
         self._served.open()
         if self._timeout_s is not None and not self._is_over:
             self._deadlines.add(self, self._timeout_s)
 
     def received(self, data: bytes, has_ended: bool) -> None:
-        """More of the request has come, and perhaps all."""
+        """Parse request data, and pass each complete message to the service."""
         try:
             for message in self._reader.read(data):
-                self._stream.leave_room()
+                self._stream.release_budget()
                 self._served.received(_parsed(self._method, message))
                 if self._is_over:
                     return
@@ -253,60 +256,60 @@ class StreamCall:
         if has_ended:
             self._served.half_closed()
         else:
-            self._go_on()
+            self._request_more()
 
-    def _go_on(self) -> None:
-        """Let the client send more, unless it leaves too much unread."""
+    def _request_more(self) -> None:
+        """Let the client send more, unless it has too much unread response data."""
         if not self._stream.is_full:
-            self._stream.want(self._reader.missing_bytes)
+            self._stream.expect(self._reader.missing_bytes)
 
-    # --- the answer ---
+    # --- the response ---
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
         return self._stream.is_full
 
     def send(self, message: Any) -> None:
-        """Send a message."""
+        """Send a response message, preceded by the response headers if it is the first."""
         data = with_prefix(message.SerializeToString())
         self._begin()
         self._stream.send(data)
 
     def end(self, error: CallError | None) -> None:
-        """End the stream."""
+        """End the stream with trailers that carry ``error``, or status OK if it is None."""
         self._is_over = True
         self._deadlines.remove(self)
         if error is None:
             self._begin()
             block = _OK
         else:
-            block = block_of(_status(error) if self._has_begun else _HEAD_FIELDS + _status(error))
-        self._stream.send(b"", _last(self._stream, block))
+            block = block_of(_status(error) if self._has_begun else _RESPONSE_FIELDS + _status(error))
+        self._stream.send(b"", _trailers(self._stream, block))
 
     def _begin(self) -> None:
         if not self._has_begun:
             self._has_begun = True
-            self._stream.begin(_HEAD)
+            self._stream.begin(_RESPONSE_HEADERS)
 
     def ready(self) -> None:
-        """All that was sent has left."""
+        """Resume the service and the client's requests, because the send buffer has drained."""
         self._served.ready()
         if not self._is_over:
-            self._go_on()
+            self._request_more()
 
-    # --- who waits no longer ---
+    # --- stream events ---
 
     def lost(self) -> None:
-        """The client has given up, or is gone."""
+        """End the call, because the client has reset the stream or disconnected."""
         self._is_over = True
         self._deadlines.remove(self)
         self._served.lost()
 
     def stop(self) -> None:
-        """The node stops."""
+        """Fail the call, because the node is stopping."""
         self._served.end(STOPPED)
 
     def expire(self) -> None:
-        """The client waits no longer."""
-        self._served.end(LATE)
+        """Fail the call, because its deadline has passed."""
+        self._served.end(DEADLINE_EXCEEDED)

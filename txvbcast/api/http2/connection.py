@@ -1,4 +1,4 @@
-"""One connection of HTTP/2: how it begins and ends, and when it is read from."""
+"""An HTTP/2 connection: startup, shutdown and back-pressure."""
 
 from __future__ import annotations
 
@@ -31,61 +31,61 @@ CLOSE_TIMEOUT_S: Final = 1.0
 
 @attrs.frozen
 class Http2Context:
-    """What all connections of a port have in common.
+    """The state and settings that all HTTP/2 connections of a port share.
 
-    :ivar reactor: provides IReactorTime.
-    :ivar open: finds out who answers a request.
-    :ivar streams_max: of one connection.
+    :ivar reactor: an IReactorTime provider.
+    :ivar streams_max: the maximum number of concurrent streams per connection.
+    :ivar open: returns the handler for a new request.
     """
 
     reactor: Any
     turn: EndOfTurnQueue
-    places: ConnectionLimiter
-    room: ReceiveBudget
+    limiter: ConnectionLimiter
+    budget: ReceiveBudget
     streams_max: int
     open: Callable[[RequestHeaders, Http2Stream], RequestHandler]
 
 
 @implementer(IPushProducer)
 class Http2Connection(Protocol):
-    """A client's.  As the producer of its transport it is told when that is full."""
+    """The server side of an HTTP/2 connection. It registers as a push producer to learn when the transport is full."""
 
-    auth = OPEN  # who it is
+    auth = OPEN  # the caller's identity
 
-    def __init__(self, shared: Http2Context) -> None:
-        self._shared = shared
+    def __init__(self, context: Http2Context) -> None:
+        self._context = context
         self._frames = FrameReader()
-        self._is_closing = False  # nothing is believed any more
+        self._is_closing = False  # further input is ignored
         self._deadline: IDelayedCall | None = None
         self._tcp: Any = None  # provides ITCPTransport, IConsumer and IHalfCloseableDescriptor
-        self._outflow: FrameWriter
+        self._writer: FrameWriter
         self._streams: Demultiplexer
 
     def meet(self, auth: AuthContext) -> None:
-        """The port's word who it is that speaks."""
+        """Record the caller's identity, which the listener determines before any data is delivered."""
         self.auth = auth
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands."""
-        shared = self._shared
+        """Set up the connection, and send the server's connection preface."""
+        context = self._context
         self._tcp = self.transport
         peer = self._tcp.getPeer()
-        self._outflow = FrameWriter(self._tcp, shared.turn)
+        self._writer = FrameWriter(self._tcp, context.turn)
         self._streams = Demultiplexer(
             HeaderDecoder(f"{peer.host}:{peer.port}", self.auth),
-            self._outflow,
-            shared.room,
-            shared.reactor,
-            shared.streams_max,
-            shared.open,
+            self._writer,
+            context.budget,
+            context.reactor,
+            context.streams_max,
+            context.open,
             self._on_busy,
         )
         self._tcp.registerProducer(self, True)
-        shared.places.opened(self)
-        self._streams.greet()
+        context.limiter.opened(self)
+        self._streams.send_preface()
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: bytes, cut anyhow."""
+        """Process received frames, unless the connection is closing."""
         if not self._is_closing:
             self._read(data)
 
@@ -95,66 +95,65 @@ class Http2Connection(Protocol):
                 self._streams.on_frame(*each)
                 if self._is_closing:
                     return
-        except H2ConnectionError as fault:
+        except H2ConnectionError as error:
             log.warn(
-                "ending the connection of an etcd client at {host}: {fault}", host=self._tcp.getPeer().host, fault=fault
+                "closing the connection of etcd client {host}: {error}", host=self._tcp.getPeer().host, error=error
             )
-            self._end(fault.reason, str(fault))
+            self._end(error.code, str(error))
 
     def _on_busy(self, is_busy: bool) -> None:
         if is_busy:
-            self._shared.places.asked(self)
+            self._context.limiter.asked(self)
         elif not self._is_closing:
-            self._shared.places.answered(self)
+            self._context.limiter.answered(self)
 
     # --- back-pressure ---
 
     def pauseProducing(self) -> None:
-        """The transport's word that it is full: the client is slow to read, and nothing more is read of it."""
-        self._outflow.is_full = True
+        """Stop sending DATA frames and stop reading, because the client is reading too slowly."""
+        self._writer.is_full = True
         self._tcp.pauseProducing()
 
     def resumeProducing(self) -> None:
-        """The transport's word that it has passed on everything."""
-        self._outflow.on_budget_available()
-        if not self._outflow.is_full:
+        """Resume sending now that the transport has drained, and resume reading unless it fills up again."""
+        self._writer.on_writable()
+        if not self._writer.is_full:
             self._tcp.resumeProducing()
 
     def stopProducing(self) -> None:
-        """The transport's word that the connection is lost; :meth:`connectionLost` says it again."""
+        """Do nothing: :meth:`connectionLost` is also called when the connection is lost."""
 
-    # --- the end ---
+    # --- shutdown ---
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
+        """Cancel all streams, and release the connection's slot."""
         self._is_closing = True
         if self._deadline is not None and self._deadline.active():
             self._deadline.cancel()
         self._streams.lose_all()
-        self._shared.places.gone(self)
+        self._context.limiter.gone(self)
 
     def close(self) -> None:
-        """The node stops: tell whoever waits, and end the connection."""
+        """Fail the calls in progress and close the connection, because the node is stopping."""
         self._streams.stop()
-        self._end(ErrorCode.NO_ERROR, "the node stops")
+        self._end(ErrorCode.NO_ERROR, "the node is stopping")
 
     def timeoutConnection(self) -> None:
-        """There are too many connections, and nothing is under way on this one."""
-        self._end(ErrorCode.NO_ERROR, "other clients need the place")
+        """Close this idle connection, because the port has reached its connection limit."""
+        self._end(ErrorCode.NO_ERROR, "connection limit reached; closing an idle connection")
 
-    def _end(self, reason: ErrorCode, words: str) -> None:
-        """Say why, end our side behind what waits, and give the client a moment to end its own.
+    def _end(self, code: ErrorCode, message: str) -> None:
+        """Send GOAWAY after the pending frames, half-close, and give the client a moment to close its side.
 
-        An outright close with unread input would reset the connection, and the client might never
-        read the last words.
+        Closing outright with unread input would reset the connection, and the client might never read the GOAWAY.
         """
         if self._is_closing:
             return
         self._is_closing = True
         self._streams.lose_all()
-        self._outflow.write(frames.goaway(self._streams.last_id, reason, words))
-        self._outflow.flush()
+        self._writer.write(frames.goaway(self._streams.last_id, code, message))
+        self._writer.flush()
         self._tcp.unregisterProducer()
-        self._tcp.resumeProducing()  # of input, which is thrown away
+        self._tcp.resumeProducing()  # read and discard further input
         self._tcp.loseWriteConnection()
-        self._deadline = self._shared.reactor.callLater(CLOSE_TIMEOUT_S, self._tcp.abortConnection)
+        self._deadline = self._context.reactor.callLater(CLOSE_TIMEOUT_S, self._tcp.abortConnection)

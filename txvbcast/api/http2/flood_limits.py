@@ -1,6 +1,7 @@
-"""Frames of HTTP/2 that lead to nothing: pings, settings, calls that are taken back at once.
+"""Limit HTTP/2 frames that do no useful work, such as pings, settings and immediately reset streams.
 
-A client needs some, and more the more it asks.  One that sends nothing else keeps the node busy for nothing.
+A legitimate client sends some of these, in proportion to its requests. A client that sends nothing else only wastes the
+node's CPU time.
 """
 
 from __future__ import annotations
@@ -10,17 +11,17 @@ from typing import Final
 from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError
 from txvbcast.runtime.clock import Clock
 
-#: So many may come in a row without a call that is answered.
-OVERHEAD_MAX: Final = 10_000
+#: The maximum number of such frames since the last completed response.
+CONTROL_FRAMES_MAX: Final = 10_000
 
-#: And so many a second besides, for clients that only listen.
-OVERHEAD_PER_S: Final = 1_000
+#: The additional allowance per second, for clients that only listen to streams.
+CONTROL_FRAMES_PER_S: Final = 1_000
 
 
 class ControlFrameLimiter:
-    """Of one connection.
+    """The flood limit of one connection.
 
-    :ivar count: since the last call that was answered, less what is forgiven with time.
+    :ivar count: the control frames received since the last completed response, minus the time-based allowance.
     """
 
     __slots__ = ("_clock", "_counted_s", "count")
@@ -31,15 +32,15 @@ class ControlFrameLimiter:
         self.count = 0.0
 
     def add(self) -> None:
-        """One more has come.
+        """Count one control frame.
 
-        :raises H2ConnectionError: that is one too many.
+        :raises H2ConnectionError: if the limit is exceeded.
         """
         now_s = self._clock.seconds()
-        self.count = max(0.0, self.count - (now_s - self._counted_s) * OVERHEAD_PER_S) + 1
+        self.count = max(0.0, self.count - (now_s - self._counted_s) * CONTROL_FRAMES_PER_S) + 1
         self._counted_s = now_s
-        if self.count > OVERHEAD_MAX:
+        if self.count > CONTROL_FRAMES_MAX:
             raise H2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM,
-                f"more than {OVERHEAD_MAX} pings, settings, resets and empty frames came, and no call was answered",
+                f"received over {CONTROL_FRAMES_MAX} pings, settings, resets or empty frames without a completed call",
             )

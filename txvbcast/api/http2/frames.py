@@ -1,4 +1,4 @@
-"""Frames of HTTP/2 (RFC 9113): bytes to frames and back, and the ways to break the protocol."""
+"""HTTP/2 frame parsing and serialization, error codes and errors (RFC 9113)."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final
 
-#: What a client says first.
+#: The client connection preface.
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
-# Types of frames.
+# Frame types.
 DATA: Final = 0
 HEADERS: Final = 1
 PRIORITY: Final = 2
@@ -37,7 +37,7 @@ INITIAL_WINDOW_SIZE: Final = 4
 MAX_FRAME_SIZE: Final = 5
 MAX_HEADER_LIST_SIZE: Final = 6
 
-#: What holds for both sides until they say otherwise.
+#: The initial window size and maximum frame size, which apply until SETTINGS changes them.
 WINDOW_BYTES: Final = 65_535
 FRAME_BYTES_MAX: Final = 16_384
 
@@ -51,7 +51,7 @@ Frame = tuple[int, int, int, bytes]
 
 
 class ErrorCode(IntEnum):
-    """Why a stream or a connection ends."""
+    """The error codes of RST_STREAM and GOAWAY frames."""
 
     NO_ERROR = 0
     PROTOCOL_ERROR = 1
@@ -70,66 +70,66 @@ class ErrorCode(IntEnum):
 
 
 class H2ConnectionError(Exception):
-    """The client has broken the protocol so that its connection has to end."""
+    """A connection error: a protocol violation by the client that requires closing the connection."""
 
-    def __init__(self, reason: ErrorCode, words: str) -> None:
-        super().__init__(words)
-        self.reason = reason
+    def __init__(self, code: ErrorCode, message: str) -> None:
+        super().__init__(message)
+        self.code = code
 
 
 class H2StreamError(Exception):
-    """The client has broken the protocol for one stream."""
+    """A stream error: a protocol violation by the client that affects only one stream."""
 
-    def __init__(self, reason: ErrorCode) -> None:
-        super().__init__(reason.name)
-        self.reason = reason
+    def __init__(self, code: ErrorCode) -> None:
+        super().__init__(code.name)
+        self.code = code
 
 
 def frame(kind: int, flags: int, stream_id: int, body: bytes | memoryview = b"") -> bytes:
-    """One frame, as it travels."""
+    """Serialize one frame."""
     return _HEADER.pack(len(body) >> 8, len(body) & 0xFF, kind, flags, stream_id) + body
 
 
 def settings(values: dict[int, int]) -> bytes:
-    """A frame with settings."""
+    """Serialize a SETTINGS frame."""
     return frame(SETTINGS, 0, 0, b"".join(struct.pack(">HI", *each) for each in values.items()))
 
 
-def goaway(last_stream_id: int, reason: ErrorCode, words: str) -> bytes:
-    """The last frame of a connection."""
-    return frame(GOAWAY, 0, 0, struct.pack(">II", last_stream_id, reason) + words.encode())
+def goaway(last_stream_id: int, code: ErrorCode, message: str) -> bytes:
+    """Serialize a GOAWAY frame, with ``message`` as its debug data."""
+    return frame(GOAWAY, 0, 0, struct.pack(">II", last_stream_id, code) + message.encode())
 
 
 def window_update(stream_id: int, more_bytes: int) -> bytes:
-    """Let the client send more, on one stream or (0) on all of them."""
+    """Serialize a WINDOW_UPDATE frame for a stream, or for the connection if ``stream_id`` is 0."""
     return frame(WINDOW_UPDATE, 0, stream_id, more_bytes.to_bytes(4))
 
 
-def rst_stream(stream_id: int, reason: ErrorCode) -> bytes:
-    """End one stream at once."""
-    return frame(RST_STREAM, 0, stream_id, reason.to_bytes(4))
+def rst_stream(stream_id: int, code: ErrorCode) -> bytes:
+    """Serialize a RST_STREAM frame."""
+    return frame(RST_STREAM, 0, stream_id, code.to_bytes(4))
 
 
 class FrameReader:
-    """Finds frames in bytes that are cut anyhow, behind the client's preface."""
+    """An incremental parser for the client's connection preface and the frames after it."""
 
     def __init__(self) -> None:
-        self._left = b""
-        self._begun = False
+        self._buffer = b""
+        self._has_preface = False
 
     def read(self, data: bytes) -> Iterator[Frame]:
-        """Type, flags, stream and body of each frame that is complete now.
+        """Yield the type, flags, stream ID and payload of each frame that ``data`` completes.
 
-        To stop before the end loses what is left.
+        If the caller stops iterating early, the remaining input is lost.
 
-        :raises H2ConnectionError: what comes is no frame that may be sent to us.
+        :raises H2ConnectionError: if the preface is invalid or a frame is too large.
         """
-        if self._left:
-            data = self._left + data
+        if self._buffer:
+            data = self._buffer + data
         at = 0
-        if not self._begun:
-            if not self._begins(data):
-                self._left = data
+        if not self._has_preface:
+            if not self._check_preface(data):
+                self._buffer = data
                 return
             at = len(PREFACE)
         size = len(data)
@@ -138,45 +138,43 @@ class FrameReader:
             start = at + _HEADER_BYTES
             end = start + (high << 8 | low)
             if end - start > FRAME_BYTES_MAX:
-                raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"a frame has more than {FRAME_BYTES_MAX} bytes")
+                raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, f"frame exceeds {FRAME_BYTES_MAX} bytes")
             if end > size:
                 break
             at = end
             yield kind, flags, stream_id & _STREAM_BITS, data[start:end]
-        self._left = data[at:]
+        self._buffer = data[at:]
 
-    def _begins(self, data: bytes) -> bool:
-        """Whether the preface is complete."""
+    def _check_preface(self, data: bytes) -> bool:
+        """Check the bytes received so far against the connection preface, and return whether it is complete."""
         start = data[: len(PREFACE)]
         if not PREFACE.startswith(start):
-            raise H2ConnectionError(
-                ErrorCode.PROTOCOL_ERROR, "the connection does not begin with the preface of HTTP/2"
-            )
-        self._begun = start == PREFACE
-        return self._begun
+            raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface")
+        self._has_preface = start == PREFACE
+        return self._has_preface
 
 
 def unpadded(flags: int, body: bytes) -> bytes:
-    """The body of a frame of DATA or HEADERS without its padding.
+    """Return the payload of a DATA or HEADERS frame without its padding.
 
-    :raises H2ConnectionError: there is more padding than body.
+    :raises H2ConnectionError: if the padding is longer than the payload.
     """
     if not flags & PADDED:
         return body
     padding = body[0] + 1 if body else 1
     if padding > len(body):
-        raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "a frame has more padding than it has bytes")
+        raise H2ConnectionError(ErrorCode.PROTOCOL_ERROR, "padding is longer than the frame payload")
     return body[1 : len(body) - padding + 1]
 
 
 def header_block(flags: int, body: bytes) -> bytes:
-    """The part of a block of header fields that is in a frame of HEADERS.
+    """Return the field block fragment of a HEADERS frame.
 
-    :raises H2ConnectionError: the frame is too short.
+    :raises H2ConnectionError: if the frame is too short for its padding or priority fields.
     """
     body = unpadded(flags, body)
     if not flags & HAS_PRIORITY:
         return body
     if len(body) < _PRIORITY_BYTES:
-        raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "a frame of HEADERS is too short for its priority")
+        raise H2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS frame is too short for its priority fields")
     return body[_PRIORITY_BYTES:]

@@ -1,6 +1,6 @@
-"""Header fields of HTTP/2: what a request says of itself, and blocks of fields for answers.
+"""Decode HTTP/2 request headers, and encode response headers.
 
-Most requests of a connection have the same fields, and then the same bytes: these are looked up, not decoded.
+Most requests on a connection have the same fields and therefore the same encoded bytes, so decoded headers are cached.
 """
 
 from __future__ import annotations
@@ -15,19 +15,19 @@ from txvbcast.api.http2.frames import ErrorCode, H2ConnectionError, H2StreamErro
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.security.access import OPEN, AuthContext
 
-#: The most that the fields of a request may have, as HTTP/2 counts it: 32 bytes for each beside name and value.
-HEAD_BYTES_MAX: Final = 16_384
+#: The maximum size of a request's field section. HTTP/2 counts each field as its name and value plus 32 bytes.
+HEADER_LIST_BYTES_MAX: Final = 16_384
 _FIELD_BYTES: Final = 32
 
-#: Requests that are known by their bytes.
-_KNOWN_MAX: Final = 64
+#: The maximum number of entries in each header cache.
+_CACHE_ENTRIES_MAX: Final = 64
 
-#: A field of the header table whose place fits into one byte has this bit, and 1 to 126 in the others.
+#: An indexed HPACK field whose index fits into one byte has this bit set, and the index (1 to 126) in the other bits.
 _INDEXED: Final = 0x80
 _LONG_INDEX: Final = 0xFF
 
 _PSEUDO_FIELDS: Final = frozenset({b":method", b":scheme", b":path", b":authority"})
-_FIELDS_OF_HTTP_1: Final = frozenset(
+_CONNECTION_SPECIFIC_FIELDS: Final = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
 
@@ -39,11 +39,12 @@ _Key = TypeVar("_Key", bytes, Fields)
 
 @attrs.frozen
 class RequestHeaders:
-    """What a request says before its body.
+    """The decoded headers of a request.
 
-    :ivar path: with its query.
-    :ivar fields: by lower-case name, without those whose name begins with a colon, and ``timeout``.
-    :ivar timeout: ``grpc-timeout``, the one field in which calls of a program differ; empty: there is none.
+    :ivar path: the path, including the query string.
+    :ivar fields: the header fields by lower-case name, excluding pseudo-header fields and ``grpc-timeout``.
+    :ivar timeout: the ``grpc-timeout`` value, or empty if there is none. It is kept apart because it is the only field
+        that differs between a client's calls.
     """
 
     verb: str
@@ -55,45 +56,45 @@ class RequestHeaders:
 
 
 class HeaderDecoder:
-    """Reads the heads of one connection's requests.
+    """The HPACK decoder and header cache of one connection.
 
     :param peer: the client's address.
-    :param auth: who it is.
+    :param auth: the identity established by the connection.
     """
 
     def __init__(self, peer: str, auth: AuthContext = OPEN) -> None:
         self._peer = peer
         self._auth = auth
-        self._decoder = Decoder(HEAD_BYTES_MAX)
-        self._by_block: dict[bytes, RequestHeaders] = {}  # as long as the header table stays as it is
+        self._decoder = Decoder(HEADER_LIST_BYTES_MAX)
+        self._by_block: dict[bytes, RequestHeaders] = {}  # valid until the dynamic table changes
         self._by_fields: dict[Fields, RequestHeaders] = {}
 
     def read(self, block: bytes) -> RequestHeaders:
-        """The head in a whole block of header fields.
+        """Decode and validate the complete field block of a request.
 
-        :raises H2ConnectionError: it cannot be decoded, nor can any later one.
-        :raises H2StreamError: the request is malformed.
+        :raises H2ConnectionError: if HPACK decoding fails, which makes all later blocks undecodable too.
+        :raises H2StreamError: if the request is malformed.
         """
-        head = self._by_block.get(block)
-        if head is None:
+        headers = self._by_block.get(block)
+        if headers is None:
             fields, is_same = self.decode(block)
-            head = self._known(fields)
+            headers = self._headers_for(fields)
             if is_same:
-                _keep(self._by_block, block, head)
-        return head
+                _remember(self._by_block, block, headers)
+        return headers
 
     def decode(self, block: bytes) -> tuple[Fields, bool]:
-        """The fields in ``block``, and whether the header table stays as it was.
+        """Return the fields in ``block``, and whether decoding left the dynamic table unchanged.
 
-        :raises H2ConnectionError: see :meth:`read`.
+        :raises H2ConnectionError: if HPACK decoding fails.
         """
         try:
             return self._decode(block)
         except HPACKError as error:
-            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, f"header fields cannot be decoded: {error}") from None
+            raise H2ConnectionError(ErrorCode.COMPRESSION_ERROR, f"cannot decode the header block: {error}") from None
 
     def _decode(self, block: bytes) -> tuple[Fields, bool]:
-        """Look up the fields at the beginning that are in the header table; let the library decode the others."""
+        """Look up the leading indexed fields directly, and let the ``hpack`` library decode the rest."""
         table = self._decoder.header_table
         fields = []
         for byte in block:
@@ -109,47 +110,49 @@ class HeaderDecoder:
             self._by_block.clear()
         return tuple(fields), is_same
 
-    def _known(self, fields: Fields) -> RequestHeaders:
-        """The head with these fields, whose parts may be those of another one."""
+    def _headers_for(self, fields: Fields) -> RequestHeaders:
+        """Return the request headers for these fields, reusing a cached request that differs only in its timeout."""
         timeout = b"".join(value for name, value in fields if name == _TIMEOUT_NAME)
         if timeout:
             fields = tuple(field for field in fields if field[0] != _TIMEOUT_NAME)
-        head = self._by_fields.get(fields)
-        if head is None:
-            head = _head(fields, self._peer, self._auth)
-            _keep(self._by_fields, fields, head)
+        headers = self._by_fields.get(fields)
+        if headers is None:
+            headers = _parse_fields(fields, self._peer, self._auth)
+            _remember(self._by_fields, fields, headers)
         if not timeout:
-            return head
-        return RequestHeaders(head.verb, head.path, head.host, head.fields, head.caller, timeout.decode("latin-1"))
+            return headers
+        return RequestHeaders(
+            headers.verb, headers.path, headers.host, headers.fields, headers.caller, timeout.decode("latin-1")
+        )
 
 
-def _keep(known: dict[_Key, RequestHeaders], key: _Key, head: RequestHeaders) -> None:
-    if len(known) == _KNOWN_MAX:
-        known.clear()
-    known[key] = head
+def _remember(cache: dict[_Key, RequestHeaders], key: _Key, headers: RequestHeaders) -> None:
+    if len(cache) == _CACHE_ENTRIES_MAX:
+        cache.clear()
+    cache[key] = headers
 
 
-def _head(fields: Fields, peer: str, auth: AuthContext) -> RequestHeaders:
-    if sum(len(name) + len(value) + _FIELD_BYTES for name, value in fields) > HEAD_BYTES_MAX:
+def _parse_fields(fields: Fields, peer: str, auth: AuthContext) -> RequestHeaders:
+    if sum(len(name) + len(value) + _FIELD_BYTES for name, value in fields) > HEADER_LIST_BYTES_MAX:
         raise H2StreamError(ErrorCode.ENHANCE_YOUR_CALM)
     pseudo: dict[bytes, str] = {}
-    plain: dict[str, str] = {}
+    regular: dict[str, str] = {}
     for name, value in fields:
         if name.startswith(b":"):
-            if plain or name in pseudo or name not in _PSEUDO_FIELDS:
+            if regular or name in pseudo or name not in _PSEUDO_FIELDS:
                 raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
             pseudo[name] = value.decode("latin-1")
             continue
-        if name in _FIELDS_OF_HTTP_1 or name != name.lower():
+        if name in _CONNECTION_SPECIFIC_FIELDS or name != name.lower():
             raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
         key, text = name.decode("latin-1"), value.decode("latin-1")
-        plain[key] = f"{plain[key]},{text}" if key in plain else text
+        regular[key] = f"{regular[key]},{text}" if key in regular else text
     if not (pseudo.get(b":method") and pseudo.get(b":path") and b":scheme" in pseudo):
         raise H2StreamError(ErrorCode.PROTOCOL_ERROR)
-    host = pseudo.get(b":authority") or plain.get("host", "")
-    return RequestHeaders(pseudo[b":method"], pseudo[b":path"], host, plain, CallInfo(plain, peer, auth))
+    host = pseudo.get(b":authority") or regular.get("host", "")
+    return RequestHeaders(pseudo[b":method"], pseudo[b":path"], host, regular, CallInfo(regular, peer, auth))
 
 
 def block_of(fields: Iterable[tuple[str, str]]) -> bytes:
-    """A block of header fields that needs no header table, and leaves the client's as it is."""
+    """Encode a field block that does not use or change the client's dynamic table."""
     return Encoder().encode([(name, value, True) for name, value in fields], huffman=False)

@@ -1,4 +1,4 @@
-"""One stream of HTTP/2: a request, its answer, and what the client may send of it."""
+"""An HTTP/2 stream: one request, its response, and flow control for the request body."""
 
 from __future__ import annotations
 
@@ -9,143 +9,146 @@ from txvbcast.api.http2.frames import END_HEADERS, HEADERS, WINDOW_BYTES, ErrorC
 from txvbcast.api.http2.writer import FrameWriter, OutStream
 from txvbcast.api.listeners.receive_budget import ReceiveBudget
 
-#: What a client may send of a request without being asked for more.  So many streams of one client hold so much.
+#: A stream's initial receive window. This limits the memory that each stream can hold without a receive budget.
 CREDIT_BYTES: Final = 16_384
 
-#: A client may have sent more before it heard of that: as much as HTTP/2 lets it.
+#: The lowest valid receive window. Until the client has seen our SETTINGS, it may use HTTP/2's larger default window.
 _CREDIT_BYTES_MIN: Final = CREDIT_BYTES - WINDOW_BYTES
 
-#: A stream is full when its client leaves so much unread.
+#: A stream counts as full when this much response data is waiting to be sent.
 FULL_BYTES: Final = 1 << 16
 
 
 class RequestHandler(Protocol):
-    """Takes in a request, and answers on its stream."""
+    """The application's side of a stream, which consumes the request and writes the response."""
 
     def opened(self) -> None:
-        """The stream stands: from here on it can be answered."""
+        """Handle the opening of the stream. The handler may respond from now on."""
 
     def received(self, data: bytes, has_ended: bool, /) -> None:
-        """More of the request has come, and perhaps all."""
+        """Handle request data. ``has_ended`` is true if the request is now complete."""
 
     def ready(self) -> None:
-        """All that was sent has left."""
+        """Resume sending, because the send buffer has drained."""
 
     def lost(self) -> None:
-        """The client has given up, or is gone."""
+        """Clean up, because the stream was reset or the connection was lost."""
 
     def stop(self) -> None:
-        """The node stops: tell the client, and end the stream."""
+        """End the stream with an error response, because the node is stopping."""
 
 
 class StreamOwner(Protocol):
-    """The connection of a stream."""
+    """The connection that a stream belongs to."""
 
     @property
-    def outflow(self) -> FrameWriter:
-        """Sends what its streams say."""
+    def writer(self) -> FrameWriter:
+        """The connection's frame writer."""
 
     @property
-    def room(self) -> ReceiveBudget:
-        """For large messages of which only a part has come."""
+    def budget(self) -> ReceiveBudget:
+        """The port's memory budget for large, partially received messages."""
 
     def on_end(self, stream: Http2Stream, /) -> None:
-        """All has been said on ``stream``."""
+        """Close a stream whose response has been sent completely."""
 
-    def reset(self, stream: Http2Stream, reason: ErrorCode, /) -> None:
-        """Break ``stream`` off."""
+    def reset(self, stream: Http2Stream, code: ErrorCode, /) -> None:
+        """Abort ``stream`` with RST_STREAM."""
 
 
 class Http2Stream(OutStream):
-    """A stream that a client has opened.
+    """A client-initiated stream.
 
-    :ivar has_ended: the request is complete.
+    :ivar has_ended: whether the request is complete.
     """
 
-    __slots__ = ("_credit_bytes", "_is_guest", "_owner", "_wanted_bytes", "has_ended", "receiver")
+    __slots__ = ("_credit_bytes", "_owner", "_uses_budget", "_wanted_bytes", "handler", "has_ended")
 
-    receiver: RequestHandler
+    handler: RequestHandler
 
     def __init__(self, owner: StreamOwner, stream_id: int, window_bytes: int) -> None:
         super().__init__(stream_id, window_bytes)
         self._owner = owner
-        self._is_guest = False  # a large message has room, or waits for it
+        self._uses_budget = False  # a large message holds or awaits receive budget
         self._wanted_bytes = 0
-        self._credit_bytes = CREDIT_BYTES  # the client may send so much more
+        self._credit_bytes = CREDIT_BYTES  # the stream's receive window
         self.has_ended = False
 
-    # --- the answer ---
+    # --- the response ---
 
     @property
     def is_full(self) -> bool:
-        """The client leaves too much unread."""
+        """Whether the client has too much unread data to be sent more."""
         return self.unsent_bytes >= FULL_BYTES
 
-    def answer(self, head: bytes, data: bytes, last: bytes) -> None:
-        """Send a whole answer: the block of its head, its data, and the frame that ends the stream."""
-        self._owner.outflow.answer(self, head, data, last)
+    def respond(self, headers: bytes, data: bytes, last: bytes) -> None:
+        """Send a complete response: its field block, its data, and the frame ``last`` that ends the stream."""
+        self._owner.writer.respond(self, headers, data, last)
 
-    def begin(self, head: bytes) -> None:
-        """Send the block of an answer's head."""
-        self._owner.outflow.write(frame(HEADERS, END_HEADERS, self.stream_id, head))
+    def begin(self, headers: bytes) -> None:
+        """Send the response's field block in a HEADERS frame."""
+        self._owner.writer.write(frame(HEADERS, END_HEADERS, self.stream_id, headers))
 
     def send(self, data: bytes, last: bytes = b"") -> None:
-        """Send data, and the frame that ends the stream if all is said."""
-        self._owner.outflow.send(self, data, last)
+        """Send response data, followed by the frame ``last`` that ends the stream, if given."""
+        self._owner.writer.send(self, data, last)
 
     def on_sent(self) -> None:
-        """The outflow's word that nothing waits any more."""
+        """Close the stream if the response is complete. Otherwise tell the handler that it may send more."""
         if self.last:
             self._owner.on_end(self)
         else:
-            self.receiver.ready()
+            self.handler.ready()
 
     def begin_call(self, call: Callable[[], None]) -> None:
-        """Answer a request now, or when the client has read more of what it has asked before."""
-        self._owner.outflow.begin(call)
+        """Start ``call`` now, or queue it until the client has read more of its earlier responses."""
+        self._owner.writer.begin(call)
 
     # --- the request ---
 
-    def want(self, size_bytes: int) -> None:
-        """Let the client go on: ``size_bytes`` are missing of a message that has begun, or 0 if none has."""
-        if self._is_guest or self.has_ended:
+    def expect(self, size_bytes: int) -> None:
+        """Open the receive window for more request data, reserving receive budget first if the message is large.
+
+        :param size_bytes: the bytes missing from a partially received message, or 0 if there is none.
+        """
+        if self._uses_budget or self.has_ended:
             return
         if size_bytes > CREDIT_BYTES:
-            self._is_guest = True
+            self._uses_budget = True
             self._wanted_bytes = size_bytes
-            if self._owner.room.enter(self, size_bytes):
+            if self._owner.budget.enter(self, size_bytes):
                 self.on_budget_available()
         elif self._credit_bytes < max(size_bytes, CREDIT_BYTES // 2):
             self._grant(CREDIT_BYTES)
 
-    def came(self, size_bytes: int) -> None:
-        """The client has sent so much.
+    def consume_window(self, size_bytes: int) -> None:
+        """Charge received DATA bytes to the stream's receive window.
 
-        :raises H2StreamError: more than it may.
+        :raises H2StreamError: if the client has exceeded the window.
         """
         self._credit_bytes -= size_bytes
         if self._credit_bytes < _CREDIT_BYTES_MIN:
             raise H2StreamError(ErrorCode.FLOW_CONTROL_ERROR)
-        if self._is_guest:
-            self._owner.room.heard(self)
+        if self._uses_budget:
+            self._owner.budget.heard(self)
 
     def on_budget_available(self) -> None:
-        """The room's word that the rest of a large message may come."""
+        """Open the receive window for the rest of a large message, now that budget is reserved for it."""
         self._grant(self._wanted_bytes)
 
     def on_stalled(self) -> None:
-        """The room's word that others wait for the place of a message that does not come."""
+        """Reset the stream, because its large message has stalled while others are waiting for budget."""
         self._owner.reset(self, ErrorCode.ENHANCE_YOUR_CALM)
 
-    def leave_room(self) -> None:
-        """No large message is coming any more."""
-        if self._is_guest:
-            self._is_guest = False
-            self._owner.room.leave(self)
+    def release_budget(self) -> None:
+        """Release the receive budget that this stream holds or is waiting for."""
+        if self._uses_budget:
+            self._uses_budget = False
+            self._owner.budget.leave(self)
 
     def _grant(self, size_bytes: int) -> None:
-        """Let the client send so much from here on."""
+        """Enlarge the receive window to ``size_bytes``, if it is smaller."""
         more_bytes = size_bytes - self._credit_bytes
         if more_bytes > 0:
             self._credit_bytes = size_bytes
-            self._owner.outflow.write(window_update(self.stream_id, more_bytes))
+            self._owner.writer.write(window_update(self.stream_id, more_bytes))

@@ -1,4 +1,4 @@
-"""What leaves on a connection of HTTP/2: gathered in each turn, and never more than the client has windows for."""
+"""The output side of an HTTP/2 connection: write coalescing per reactor turn, and send flow control."""
 
 from __future__ import annotations
 
@@ -21,19 +21,19 @@ from txvbcast.api.http2.frames import (
 from txvbcast.runtime.clock import EndOfTurnQueue
 from txvbcast.runtime.sockets import send
 
-#: Frames of one turn are written together up to about so many bytes.
+#: The frames of one reactor turn are combined into writes of up to about this size.
 GATHERED_BYTES_MAX: Final = 1 << 16
 
-#: While so much waits for a client that does not read, no further call of its connection is begun.
+#: While a connection has more unsent response data than this, its new calls are queued.
 UNREAD_BYTES_MAX: Final = 32 << 20
 
 
 class OutStream:
-    """What waits to leave on one stream.
+    """The send state of one stream.
 
-    :ivar window_bytes: the client takes so much more.
-    :ivar unsent_bytes: in all of ``unsent``.
-    :ivar last: the frame behind all that, which ends the stream; empty: there may be more to say.
+    :ivar window_bytes: the stream's send window.
+    :ivar unsent_bytes: the total size of the data in ``unsent``.
+    :ivar last: the frame that ends the stream after the unsent data, or empty if the response is not complete yet.
     """
 
     __slots__ = ("last", "stream_id", "unsent", "unsent_bytes", "window_bytes")
@@ -46,15 +46,15 @@ class OutStream:
         self.last = b""
 
     def on_sent(self) -> None:
-        """All that waited has left, and ``last`` too if there is one."""
+        """Handle the draining of the send buffer. By then ``last`` has also been written, if it is set."""
 
 
 class FrameWriter:
-    """All streams of a connection.
+    """The writer for all streams of one connection.
 
-    :ivar is_full: the client does not read: nothing leaves but what is not counted by windows.
-    :ivar window_bytes: the client takes so much more, on all streams together.
-    :ivar unsent_bytes: what waits, on all streams together.
+    :ivar is_full: whether the transport is paused. If so, only frames that are exempt from flow control are sent.
+    :ivar window_bytes: the connection's send window.
+    :ivar unsent_bytes: the total unsent data of all streams.
     """
 
     def __init__(self, transport: Any, turn: EndOfTurnQueue) -> None:
@@ -62,8 +62,8 @@ class FrameWriter:
         self._turn = turn
         self._gathered: list[bytes] = []
         self._gathered_bytes = 0
-        self._ready: dict[OutStream, None] = {}  # something waits there, and their own windows are open
-        self._held: deque[Callable[[], None]] = deque()
+        self._ready: dict[OutStream, None] = {}  # streams with unsent data and an open send window
+        self._queued_calls: deque[Callable[[], None]] = deque()
         self.is_full = False
         self.window_bytes = WINDOW_BYTES
         self.unsent_bytes = 0
@@ -71,36 +71,36 @@ class FrameWriter:
     # --- frames ---
 
     def write(self, data: bytes) -> None:
-        """Send whole frames, which no window counts, before the turn is over."""
+        """Queue serialized frames for the end of the reactor turn, without applying flow control."""
         if not self._gathered:
             self._turn.at_end_first(self.flush)
         self._gathered.append(data)
         self._gathered_bytes += len(data)
         if self._gathered_bytes > GATHERED_BYTES_MAX:
-            self.flush()  # whether the client reads is known only then
+            self.flush()  # only a write reveals whether the transport is full
 
     def flush(self) -> None:
-        """Hand to the socket what has gathered in this turn."""
+        """Write the queued frames to the socket."""
         gathered, self._gathered, self._gathered_bytes = self._gathered, [], 0
         if gathered:
             send(self._transport, b"".join(gathered))
 
     # --- streams ---
 
-    def answer(self, stream: OutStream, head: bytes, data: bytes, last: bytes) -> None:
-        """Send a whole answer: the block of its head, its data, and the frame that ends it."""
+    def respond(self, stream: OutStream, headers: bytes, data: bytes, last: bytes) -> None:
+        """Send a complete response: its field block, its data, and the frame ``last`` that ends the stream."""
         stream_id = stream.stream_id
-        if self._takes_at_once(stream, len(data)):
+        if self._try_reserve(stream, len(data)):
             stream.last = last
-            self.write(frame(HEADERS, END_HEADERS, stream_id, head) + frame(DATA, 0, stream_id, data) + last)
+            self.write(frame(HEADERS, END_HEADERS, stream_id, headers) + frame(DATA, 0, stream_id, data) + last)
             stream.on_sent()
             return
-        self.write(frame(HEADERS, END_HEADERS, stream_id, head))
+        self.write(frame(HEADERS, END_HEADERS, stream_id, headers))
         self.send(stream, data, last)
 
     def send(self, stream: OutStream, data: bytes, last: bytes = b"") -> None:
-        """Send data, and the frame that ends the stream, as soon as the client takes them."""
-        if data and not last and self._takes_at_once(stream, len(data)):
+        """Send data as flow control allows, followed by the frame ``last`` that ends the stream, if given."""
+        if data and not last and self._try_reserve(stream, len(data)):
             self.write(frame(DATA, 0, stream.stream_id, data))
             return
         stream.last = last
@@ -114,8 +114,8 @@ class FrameWriter:
             self._ready[stream] = None
             self._push()
 
-    def _takes_at_once(self, stream: OutStream, size: int) -> bool:
-        """Whether so much may leave as one frame now; if so, the windows have counted it."""
+    def _try_reserve(self, stream: OutStream, size: int) -> bool:
+        """Return whether ``size`` bytes can be sent now in one frame, and if so, charge them to both send windows."""
         if self.is_full or stream.unsent or size > min(self.window_bytes, stream.window_bytes, FRAME_BYTES_MAX):
             return False
         self.window_bytes -= size
@@ -123,15 +123,15 @@ class FrameWriter:
         return True
 
     def drop(self, stream: OutStream) -> None:
-        """Nobody listens on this stream any more."""
+        """Discard the unsent data of a stream that was reset or lost."""
         self._ready.pop(stream, None)
         self.unsent_bytes -= stream.unsent_bytes
         stream.unsent.clear()
         stream.unsent_bytes = 0
-        self._begin_held()
+        self._start_queued_calls()
 
     def _push(self) -> None:
-        """Send what waits: a frame of each stream in turn, as far as windows and client allow."""
+        """Send pending data round-robin, one frame per stream, as far as the windows and the transport allow."""
         while self._ready and self.window_bytes > 0 and not self.is_full:
             stream = next(iter(self._ready))
             del self._ready[stream]
@@ -142,63 +142,63 @@ class FrameWriter:
                 self._ready[stream] = None
 
     def _push_frame(self, stream: OutStream) -> None:
-        piece = stream.unsent.popleft()
-        size = min(len(piece), self.window_bytes, stream.window_bytes, FRAME_BYTES_MAX)
-        if size < len(piece):
-            stream.unsent.appendleft(piece[size:])
+        chunk = stream.unsent.popleft()
+        size = min(len(chunk), self.window_bytes, stream.window_bytes, FRAME_BYTES_MAX)
+        if size < len(chunk):
+            stream.unsent.appendleft(chunk[size:])
         stream.unsent_bytes -= size
         stream.window_bytes -= size
         self.unsent_bytes -= size
         self.window_bytes -= size
-        self.write(frame(DATA, 0, stream.stream_id, piece[:size]))
+        self.write(frame(DATA, 0, stream.stream_id, chunk[:size]))
 
     def _on_sent(self, stream: OutStream) -> None:
         if stream.last:
             self.write(stream.last)
         stream.on_sent()
 
-    # --- what the client says of itself ---
+    # --- flow control ---
 
     def on_window(self, more_bytes: int) -> None:
-        """The client takes more, on all streams together.
+        """Enlarge the connection's send window.
 
-        :raises H2ConnectionError: that is more than there is.
+        :raises H2ConnectionError: if the window overflows.
         """
         self.window_bytes += more_bytes
         if self.window_bytes > WINDOW_BYTES_MAX:
-            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "the window of the connection has grown too large")
-        self._go_on()
+            raise H2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "connection flow-control window overflowed")
+        self._resume()
 
     def on_stream_window(self, stream: OutStream, more_bytes: int) -> None:
-        """The client takes more (or, by its settings, less) on one stream.
+        """Adjust a stream's send window. The change can be negative if it comes from SETTINGS.
 
-        :raises H2StreamError: that is more than there is.
+        :raises H2StreamError: if the window overflows.
         """
         stream.window_bytes += more_bytes
         if stream.window_bytes > WINDOW_BYTES_MAX:
             raise H2StreamError(ErrorCode.FLOW_CONTROL_ERROR)
         if stream.unsent and stream.window_bytes > 0:
             self._ready[stream] = None
-            self._go_on()
+            self._resume()
 
-    def on_budget_available(self) -> None:
-        """The client reads again."""
+    def on_writable(self) -> None:
+        """Resume sending, because the transport has drained."""
         self.is_full = False
-        self._go_on()
+        self._resume()
 
     # --- calls ---
 
     def begin(self, call: Callable[[], None]) -> None:
-        """Begin a call of this client: now, or when it has read more of the answers that it has."""
+        """Start ``call`` now, or queue it until the client has read more of its earlier responses."""
         if self.unsent_bytes > UNREAD_BYTES_MAX:
-            self._held.append(call)
+            self._queued_calls.append(call)
         else:
             call()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         self._push()
-        self._begin_held()
+        self._start_queued_calls()
 
-    def _begin_held(self) -> None:
-        while self._held and self.unsent_bytes <= UNREAD_BYTES_MAX:
-            self._held.popleft()()
+    def _start_queued_calls(self) -> None:
+        while self._queued_calls and self.unsent_bytes <= UNREAD_BYTES_MAX:
+            self._queued_calls.popleft()()

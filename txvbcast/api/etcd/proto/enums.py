@@ -7,14 +7,14 @@ from typing import Final
 
 
 class EventType(IntEnum):
-    """What an event tells."""
+    """The kind of a watch event."""
 
     PUT = 0
     DELETE = 1
 
 
 class SortOrder(IntEnum):
-    """Of a range."""
+    """The sort order of a range response."""
 
     NONE = 0
     ASCEND = 1
@@ -22,7 +22,7 @@ class SortOrder(IntEnum):
 
 
 class SortTarget(IntEnum):
-    """By what a range is sorted."""
+    """The field by which a range response is sorted."""
 
     KEY = 0
     VERSION = 1
@@ -32,7 +32,7 @@ class SortTarget(IntEnum):
 
 
 class CompareResult(IntEnum):
-    """What a comparison expects of a key, beside what it names."""
+    """The comparison operator in a transaction's compare."""
 
     EQUAL = 0
     GREATER = 1
@@ -41,7 +41,7 @@ class CompareResult(IntEnum):
 
 
 class CompareTarget(IntEnum):
-    """What is compared of a key."""
+    """The field of a key that a transaction's compare examines."""
 
     VERSION = 0
     CREATE = 1
@@ -51,14 +51,14 @@ class CompareTarget(IntEnum):
 
 
 class FilterType(IntEnum):
-    """Events that a watch leaves out."""
+    """A kind of event that a watch filters out."""
 
     NOPUT = 0
     NODELETE = 1
 
 
 class AlarmType(IntEnum):
-    """What is wrong with a member."""
+    """The kind of alarm that a member has raised."""
 
     NONE = 0
     NOSPACE = 1
@@ -66,7 +66,7 @@ class AlarmType(IntEnum):
 
 
 class AlarmAction(IntEnum):
-    """What to do about alarms."""
+    """The action of an Alarm request."""
 
     GET = 0
     ACTIVATE = 1
@@ -74,7 +74,7 @@ class AlarmAction(IntEnum):
 
 
 class DowngradeAction(IntEnum):
-    """What to do about an earlier version."""
+    """The action of a Downgrade request."""
 
     VALIDATE = 0
     ENABLE = 1
@@ -82,7 +82,7 @@ class DowngradeAction(IntEnum):
 
 
 class PermissionType(IntEnum):
-    """What a role may do with keys."""
+    """The access that a role has to a key range."""
 
     READ = 0
     WRITE = 1
@@ -90,7 +90,7 @@ class PermissionType(IntEnum):
 
 
 class ServingStatus(IntEnum):
-    """Whether a service can be used."""
+    """The result of a gRPC health check."""
 
     UNKNOWN = 0
     SERVING = 1
@@ -98,7 +98,7 @@ class ServingStatus(IntEnum):
     SERVICE_UNKNOWN = 3
 
 
-#: Their full names in the protocol.
+#: The enums, by their fully qualified protobuf names.
 ENUMS: Final[dict[str, type[IntEnum]]] = {
     "mvccpb.Event.EventType": EventType,
     "authpb.Permission.Type": PermissionType,

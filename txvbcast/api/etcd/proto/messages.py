@@ -1,7 +1,7 @@
-"""The messages of etcd's API as classes of ``protobuf``: ``from txvbcast.api.etcd.proto.messages import RangeRequest``.
+"""The protobuf message classes of etcd's API: ``from txvbcast.api.etcd.proto.messages import RangeRequest``.
 
-They are made from :mod:`txvbcast.api.etcd.proto.schema` when this module is imported, in a pool of their own:
-a program that has etcd's own classes loaded does not collide with them.
+The classes are generated from :mod:`txvbcast.api.etcd.proto.schema` at import time. They use a private descriptor pool,
+so they do not conflict with etcd's own generated classes in the same process.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _SCALARS: Final = {
 
 
 def _parsed(table: str) -> dict[str, list[str]]:
-    """The fields of each message."""
+    """Parse a schema table into the field definitions of each message, by message name."""
     lines = (line.partition(":") for line in table.splitlines() if line)
     return {name: [field.strip() for field in fields.split(",") if field.strip()] for name, _, fields in lines}
 
@@ -50,13 +50,13 @@ def _add_field(message: DescriptorProto, line: str) -> None:
     else:
         field.type, field.type_name = FieldDescriptorProto.TYPE_ENUM, f".{_ENUM_NAMES[kind]}"
     if group:
-        if not message.oneof_decl:  # no message has two groups
+        if not message.oneof_decl:  # no message has more than one oneof
             message.oneof_decl.add(name=group)
         field.oneof_index = 0
 
 
 def files() -> list[FileDescriptorProto]:
-    """One for each package; each may use the types of those before it."""
+    """Build one file descriptor per package. Each depends on all the preceding ones."""
     files: list[FileDescriptorProto] = []
     scopes: dict[str, FileDescriptorProto | DescriptorProto] = {}
     for package, messages in _PACKAGES.items():
@@ -86,7 +86,7 @@ _CLASSES: Final = _classes()
 
 
 def __getattr__(name: str) -> Any:
-    """Python's: the class of the message ``name``."""
+    """Return the message class called ``name``."""
     try:
         return _CLASSES[name]
     except KeyError:

@@ -1,14 +1,15 @@
-"""The messages of etcd's API, as facts of its protocol: one line for each, package by package.
+"""The schema of etcd's protobuf messages, with one line per message, grouped by package.
 
-A line has the name of the message, and for each field its name, its number and its type.  ``*`` before a type: there
-may be many.  Of the fields with the same word before a point (``request.``), a message has one at most.
+Each line gives the message name, followed by the name, number and type of each field. A ``*`` before the type marks a
+repeated field. Fields with the same dotted prefix, such as ``request.``, form a oneof.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-#: By package.  A type is a scalar, a message of any package, or a class of :mod:`txvbcast.api.etcd.proto.enums`.
+#: The schema, by package. A type is a scalar, a message of any package, or an enum in
+#: :mod:`txvbcast.api.etcd.proto.enums`.
 MESSAGES: Final = {
     "mvccpb": """
 KeyValue: key 1 bytes, create_revision 2 int64, mod_revision 3 int64, version 4 int64, value 5 bytes, lease 6 int64

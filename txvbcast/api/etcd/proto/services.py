@@ -1,6 +1,6 @@
-"""The calls of etcd's API, as facts of its protocol.
+"""The gRPC method definitions of etcd's API.
 
-A service joins them with what answers them: ``unary("/etcdserverpb.KV/Range", self.range)``.
+A service binds a handler to a definition: ``unary("/etcdserverpb.KV/Range", self.range)``.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from txvbcast.security.requirements import (
     WRITE_SOME,
 )
 
-#: What a caller has to be allowed, as the lines below have it.
-_NEEDS: Final = {
+#: The required permissions, by the names used in the tables below.
+_REQUIREMENTS: Final = {
     "nothing": NOTHING,
     "any": ANY,
     "own": OWN,
@@ -43,8 +43,8 @@ _NEEDS: Final = {
     "admin": ADMIN,
 }
 
-#: By service, a line for each call: name, need, request, answer, and where JSON is answered.  ``*``: a stream of
-#: messages.
+#: One line per method, by service: name, required permission, request type, response type and JSON gateway path. A
+#: ``*`` marks a stream of messages.
 _SERVICES: Final = {
     "etcdserverpb.KV": """
 Range read RangeRequest RangeResponse /v3/kv/range
@@ -118,9 +118,9 @@ Watch nothing HealthCheckRequest *HealthCheckResponse
 
 
 def _parsed() -> Iterator[tuple[bool, Method]]:
-    """Each call, and whether it is a stream."""
+    """Yield ``(is_streaming, method)`` for each line of the tables."""
     for service, table in _SERVICES.items():
-        for name, need, request, response, *json_path in map(str.split, table.strip().splitlines()):
+        for name, requirement, request, response, *json_path in map(str.split, table.strip().splitlines()):
             yield (
                 "*" in request + response,
                 Method(
@@ -128,25 +128,25 @@ def _parsed() -> Iterator[tuple[bool, Method]]:
                     request=getattr(messages, request.lstrip("*")),
                     response=getattr(messages, response.lstrip("*")),
                     json_path="".join(json_path),
-                    need=_NEEDS[need],
+                    requirement=_REQUIREMENTS[requirement],
                 ),
             )
 
 
 _CALLS: Final = tuple(_parsed())
 
-#: The calls with one request and one answer, by path; nobody answers them yet.
+#: The unary methods, by path, without handlers.
 UNARY: Final = {method.path: method for is_stream, method in _CALLS if not is_stream}
 
-#: The calls of which requests, answers or both may be many.
+#: The streaming methods, by path, without handlers.
 STREAMING: Final = {method.path: method for is_stream, method in _CALLS if is_stream}
 
 
 def unary(path: str, call: UnaryHandler) -> Method:
-    """The call of :data:`UNARY` at ``path``, answered by ``call``."""
+    """Return the unary method at ``path``, with ``call`` as its handler."""
     return attrs.evolve(UNARY[path], call=call)
 
 
 def streaming(path: str, open: StreamHandler) -> Method:
-    """The call of :data:`STREAMING` at ``path``, opened by ``open``."""
+    """Return the streaming method at ``path``, with ``open`` as its handler."""
     return attrs.evolve(STREAMING[path], open=open)
