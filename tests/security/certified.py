@@ -1,4 +1,4 @@
-"""Nodes and users with certificates in files, as ``vbcast init`` writes them; valid now."""
+"""Currently valid node and user certificates in files, laid out as ``vbcast init`` writes them."""
 
 from __future__ import annotations
 
@@ -16,42 +16,42 @@ from txvbcast.security.identity import NodeIdentity
 
 NOW = datetime.datetime.now(datetime.UTC)
 
-#: What the tests' users have.
+#: The test user's token and password.
 TOKEN = "t0ken-of-bob"
 PASSWORD = "sesame: open"
 
 
 def directory(path: Path, cluster_id: str, nodes: int = 1) -> CertDirectory:
-    """An authority, nodes from 1 on, and the user admin."""
+    """Create a certificate directory with a CA, nodes numbered from 1, and the admin user."""
     path.mkdir(parents=True, exist_ok=True)
-    there = CertDirectory(path)
-    there.found("rack", cluster_id, NOW)
+    certs = CertDirectory(path)
+    certs.found("rack", cluster_id, NOW)
     for node_id in range(1, nodes + 1):
-        there.add_node(NodeIdentity(cluster_id, node_id), NOW, ["localhost", "127.0.0.1", f"node{node_id}.example"])
-    there.add_user("admin", NOW)
-    return there
+        certs.add_node(NodeIdentity(cluster_id, node_id), NOW, ["localhost", "127.0.0.1", f"node{node_id}.example"])
+    certs.add_user("admin", NOW)
+    return certs
 
 
-def shown(there: CertDirectory, name: str = "node1") -> Credentials:
-    """What a node or user shows."""
-    return load(there.files(name), NOW)
+def shown(certs: CertDirectory, name: str = "node1") -> Credentials:
+    """Load the credentials of a node or user."""
+    return load(certs.files(name), NOW)
 
 
-def certified(config: Config, there: CertDirectory, insecure: bool = False) -> Config:
-    """A node with its certificate."""
-    files = there.files(f"node{config.node_id}")
+def certified(config: Config, certs: CertDirectory, insecure: bool = False) -> Config:
+    """Return ``config`` with a ``security`` section that uses the node's certificate."""
+    files = certs.files(f"node{config.node_id}")
     return attrs.evolve(config, security=SecurityConfig(files.ca, files.certificate, files.key), insecure=insecure)
 
 
-def program(there: CertDirectory, name: str | None = "admin", token: str = "") -> ClientCredentials:
-    """What a program shows that is called so; None: no certificate."""
+def program(certs: CertDirectory, name: str | None = "admin", token: str = "") -> ClientCredentials:
+    """Return client credentials for the user ``name``, or without a certificate if ``name`` is None."""
     if name is None:
-        return ClientCredentials(there.ca, token=token)
-    return ClientCredentials(cert=there.files(name).certificate, token=token)
+        return ClientCredentials(certs.ca, token=token)
+    return ClientCredentials(cert=certs.files(name).certificate, token=token)
 
 
 class Users(Open):
-    """Bob has a token and a password, and nobody else has."""
+    """A stub user database in which only bob has a token and a password."""
 
     def by_token(self, token: str) -> AuthContext:
         if token != TOKEN:

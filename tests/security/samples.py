@@ -1,4 +1,4 @@
-"""A cluster's authority, and certificates of it, as the tests need them."""
+"""Sample CAs, keys and certificates for tests."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ OTHER_KEY: Final = new_key()
 
 
 def node(node_id: int = 3, cluster_id: str = CLUSTER, authority: CertificateAuthority = AUTHORITY) -> x509.Certificate:
-    """A certificate for :data:`KEY`."""
+    """Issue a node certificate for :data:`KEY`."""
     return authority.certify_node(
         NodeIdentity(cluster_id, node_id), KEY.public_key(), NOW, ["alpha.example.org", "192.0.2.1"]
     )
 
 
 def user(name: str = "eve", cluster_id: str = CLUSTER, authority: CertificateAuthority = AUTHORITY) -> x509.Certificate:
-    """A certificate for :data:`KEY`."""
+    """Issue a user certificate for :data:`KEY`."""
     return authority.certify_user(UserIdentity(cluster_id, name), KEY.public_key(), NOW)

@@ -1,4 +1,4 @@
-"""The certificates that a cluster's authority issues."""
+"""Tests of a cluster's CA and the certificates that it issues."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from txvbcast.security.identity import NodeIdentity
 def verify(
     certificate: x509.Certificate, *authorities: CertificateAuthority, chain: Sequence[x509.Certificate] = ()
 ) -> None:
-    """What OpenSSL says by the letter of RFC 5280."""
+    """Verify a certificate with OpenSSL in strict RFC 5280 mode."""
     store = crypto.X509Store()
     store.set_time(NOW)
     store.set_flags(crypto.X509StoreFlags.X509_STRICT | crypto.X509StoreFlags.CHECK_SS_SIGNATURE)
@@ -35,40 +35,40 @@ def common_name(certificate: x509.Certificate) -> str | bytes:
 
 
 class AuthorityTests(unittest.TestCase):
-    """It is named after the cluster and issues end certificates only."""
+    """The CA's own certificate."""
 
-    def test_name_and_time(self) -> None:
+    def test_ca_is_named_after_the_cluster_and_valid_for_20_years(self) -> None:
         certificate = AUTHORITY.certificate
         self.assertEqual(common_name(certificate), "rack")
         self.assertEqual(certificate.not_valid_before_utc, NOW - BACKDATED)
         self.assertEqual(certificate.not_valid_after_utc, NOW + 20 * 365 * DAY)
 
-    def test_a_name_that_is_too_long_for_x509(self) -> None:
+    def test_long_cluster_name_is_truncated_to_the_x509_limit(self) -> None:
         self.assertEqual(common_name(new_authority("é" * 33, CLUSTER, NOW).certificate), "é" * 32)
 
-    def test_makes_no_further_authorities(self) -> None:
+    def test_issued_certificate_cannot_act_as_a_ca(self) -> None:
         usurper = CertificateAuthority(node(3), KEY)
         issued = usurper.certify_node(NodeIdentity(CLUSTER, 4), KEY.public_key(), NOW)
         self.assertRaises(crypto.X509StoreContextError, verify, issued, AUTHORITY, chain=[node(3)])
         constraints = AUTHORITY.certificate.extensions.get_extension_for_class(x509.BasicConstraints)
         self.assertEqual((constraints.critical, constraints.value.path_length), (True, 0))
 
-    def test_its_key_is_in_no_text(self) -> None:
+    def test_repr_omits_the_private_key(self) -> None:
         self.assertNotIn("key=", repr(AUTHORITY))
 
 
 class CertificateTests(unittest.TestCase):
-    """For nodes and users."""
+    """Node and user certificates."""
 
-    def test_openssl_accepts_them(self) -> None:
+    def test_certificates_pass_strict_openssl_verification(self) -> None:
         verify(node(), AUTHORITY)
         verify(user(), AUTHORITY)
 
-    def test_of_two_authorities_with_one_name(self) -> None:
+    def test_two_cas_with_the_same_name_are_told_apart(self) -> None:
         verify(node(authority=OTHER_AUTHORITY), AUTHORITY, OTHER_AUTHORITY)
         self.assertRaises(crypto.X509StoreContextError, verify, node(authority=OTHER_AUTHORITY), AUTHORITY)
 
-    def test_node(self) -> None:
+    def test_node_certificate_has_its_uri_hosts_and_both_usages(self) -> None:
         names = node().extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         self.assertEqual(names.get_values_for_type(x509.UniformResourceIdentifier), [f"txvbcast://{CLUSTER}/node/3"])
         self.assertEqual(names.get_values_for_type(x509.DNSName), ["alpha.example.org", "localhost"])
@@ -77,26 +77,25 @@ class CertificateTests(unittest.TestCase):
         self.assertEqual(self.uses(node()), {ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH})
         self.assertEqual(node().not_valid_after_utc, NOW + 730 * DAY)
 
-    def test_user(self) -> None:
+    def test_user_certificate_is_for_client_authentication_only(self) -> None:
         self.assertEqual(common_name(user("eve")), "eve")
         self.assertEqual(self.uses(user()), {ExtendedKeyUsageOID.CLIENT_AUTH})
         self.assertEqual(user().not_valid_after_utc, NOW + 365 * DAY)
 
-    def test_hosts(self) -> None:
-        """Each once, as a certificate can hold it; and what was read can be issued again."""
+    def test_hosts_are_normalized_deduplicated_and_can_be_reissued(self) -> None:
         hosts = ["fe80::1%eth0", "alpha.", "::1", "localhost"]
         certificate = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), NOW, hosts)
         self.assertEqual(hosts_of(certificate), ("alpha", "localhost", "fe80::1", "::1", "127.0.0.1"))
         again = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), NOW, hosts_of(certificate))
         self.assertEqual(set(hosts_of(again)), set(hosts_of(certificate)))
 
-    def test_ends_with_its_authority(self) -> None:
+    def test_certificate_does_not_outlive_its_ca(self) -> None:
         short = new_authority("rack", CLUSTER, NOW, 30 * DAY)
         self.assertEqual(node(authority=short).not_valid_after_utc, NOW + 30 * DAY)
 
-    def test_times_are_in_utc(self) -> None:
-        there = NOW.astimezone(datetime.timezone(datetime.timedelta(hours=9)))
-        certificate = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), there)
+    def test_validity_does_not_depend_on_the_time_zone(self) -> None:
+        local_now = NOW.astimezone(datetime.timezone(datetime.timedelta(hours=9)))
+        certificate = AUTHORITY.certify_node(NodeIdentity(CLUSTER, 3), KEY.public_key(), local_now)
         self.assertEqual(certificate.not_valid_before_utc, NOW - BACKDATED)
 
     def test_serial_numbers_differ(self) -> None:

@@ -1,4 +1,4 @@
-"""TLS on real connections."""
+"""Tests of the TLS contexts over real connections."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ NOWHERE = CredentialFiles(*[Path("nowhere")] * 3)
 def shown(
     principal: Principal,
     authority: CertificateAuthority = RACK,
-    believed: tuple[CertificateAuthority, ...] = (RACK,),
+    trusted_cas: tuple[CertificateAuthority, ...] = (RACK,),
     now: Any = NOW,
 ) -> Credentials:
-    """Credentials as if they had been read, and never checked."""
+    """Build credentials in memory, without the checks that loading them from files would run."""
     certify: Any = authority.certify_node if isinstance(principal, NodeIdentity) else authority.certify_user
     certificate = certify(principal, KEY.public_key(), now)
-    return Credentials(NOWHERE, principal, (certificate,), KEY, tuple(each.certificate for each in believed))
+    return Credentials(NOWHERE, principal, (certificate,), KEY, tuple(each.certificate for each in trusted_cas))
 
 
 ONE, TWO, EVE = (
@@ -50,27 +50,27 @@ ONE, TWO, EVE = (
 
 @implementer(IHandshakeListener)
 class End(Protocol):
-    """One end of a connection; it says hello when the handshake is done."""
+    """One end of a connection, which sends a greeting when the handshake completes."""
 
     greeting = b"hello"
 
     def __init__(self) -> None:
-        self.heard: Deferred[End] = Deferred()
+        self.greeted: Deferred[End] = Deferred()
         self.lost: Deferred[str] = Deferred()
 
     def handshakeCompleted(self) -> None:
         self.transport.write(self.greeting)
 
     def dataReceived(self, data: bytes) -> None:
-        if not self.heard.called:
-            self.heard.callback(self)
+        if not self.greeted.called:
+            self.greeted.callback(self)
 
     def connectionLost(self, reason: Any) -> None:
         self.lost.callback(explain(reason.value))
 
 
-class Tests(unittest.TestCase):
-    """A port, and who dials it."""
+class TlsCase(unittest.TestCase):
+    """Base class that listens on a TLS port and connects to it."""
 
     def listen(self, tls: Any) -> int:
         self.accepted: Deferred[Any] = Deferred()
@@ -86,148 +86,145 @@ class Tests(unittest.TestCase):
         return port.getHost().port
 
     def connect(self, server: Any, client: Any) -> tuple[End, Deferred[End]]:
-        """The client's end and, later, the server's."""
+        """Connect, and return the client's end and a Deferred for the server's end."""
         end = End()
         reactor.connectSSL("127.0.0.1", self.listen(server), ClientFactory.forProtocol(lambda: end), client)
         return end, self.accepted
 
-    async def met(self, server: Any, client: Any) -> tuple[End, End]:
-        """Both ends, after each has heard the other: the client's, and the server's."""
+    async def established(self, server: Any, client: Any) -> tuple[End, End]:
+        """Connect, and return the client's and the server's end once each has received the other's greeting."""
         one, accepted = self.connect(server, client)
         other = await accepted
-        await gatherResults([one.heard, other.heard])
+        await gatherResults([one.greeted, other.greeted])
         self.addCleanup(lambda: gatherResults([one.lost, other.lost]))
         self.addCleanup(one.transport.loseConnection)
         return one, other
 
     async def refused(self, server: Any, client: Any) -> tuple[str, str]:
-        """What the client's and the server's end say."""
+        """Make a connection that must fail, and return the client's and the server's explanation."""
         one, accepted = self.connect(server, client)
         other = await accepted
         return await one.lost, await other.lost
 
 
-class NodeTests(Tests):
-    """Between nodes."""
+class NodeTests(TlsCase):
+    """TLS between nodes."""
 
-    async def test_each_knows_the_other(self) -> None:
-        one, two = await self.met(NodeTLS(TWO), NodeTLS(ONE))
+    async def test_both_nodes_learn_each_others_identity_over_tls13(self) -> None:
+        one, two = await self.established(NodeTLS(TWO), NodeTLS(ONE))
         self.assertEqual((peer_of(one.transport), peer_of(two.transport)), (TWO.principal, ONE.principal))
         self.assertEqual(one.transport.getHandle().get_protocol_version_name(), "TLSv1.3")
 
-    async def test_keying_material(self) -> None:
-        """The same at both ends, and another one for each connection."""
-        one, two = await self.met(NodeTLS(TWO), NodeTLS(ONE))
+    async def test_keying_material_is_shared_and_unique_per_connection(self) -> None:
+        one, two = await self.established(NodeTLS(TWO), NodeTLS(ONE))
         material = keying_material(one.transport)
         self.assertEqual((len(material), material), (32, keying_material(two.transport)))
-        again, _ = await self.met(NodeTLS(TWO), NodeTLS(ONE))
+        again, _ = await self.established(NodeTLS(TWO), NodeTLS(ONE))
         self.assertNotEqual(material, keying_material(again.transport))
 
-    async def test_new_files(self) -> None:
-        """They hold from the next connection on; the present ones go on."""
+    async def test_new_credentials_apply_only_to_new_connections(self) -> None:
         server = NodeTLS(TWO)
-        old, _ = await self.met(server, NodeTLS(ONE))
+        old, _ = await self.established(server, NodeTLS(ONE))
         server.use(shown(NodeIdentity(CLUSTER, 4)))
-        new, _ = await self.met(server, NodeTLS(ONE))
+        new, _ = await self.established(server, NodeTLS(ONE))
         self.assertEqual((peer_of(old.transport), peer_of(new.transport)), (TWO.principal, NodeIdentity(CLUSTER, 4)))
 
-    async def test_old_and_new_authority(self) -> None:
-        """While both are believed, each node may change over when it likes."""
+    async def test_certificates_of_either_ca_work_during_a_rotation(self) -> None:
         both = (RACK, OTHER)
         for authority in both:
-            await self.met(NodeTLS(shown(TWO.principal, authority, both)), NodeTLS(shown(ONE.principal, RACK, both)))
+            await self.established(
+                NodeTLS(shown(TWO.principal, authority, both)), NodeTLS(shown(ONE.principal, RACK, both))
+            )
 
-    async def test_another_authority(self) -> None:
+    async def test_certificate_from_an_untrusted_ca_is_rejected(self) -> None:
         stranger = shown(ONE.principal, OTHER)
         theirs, ours = await self.refused(NodeTLS(TWO), NodeTLS(stranger))
-        self.assertEqual(theirs, "the other end does not believe this end's authority: compare the ca files of both")
-        wanted = (
-            "the other end's certificate is not of an authority that this end believes: compare the ca files of both"
-        )
-        self.assertEqual(ours, f"{wanted} ends")
+        self.assertEqual(theirs, "the other end does not trust this end's CA; compare the CA files on both ends")
+        expected = "the other end's certificate was not issued by a trusted CA; compare the CA files on both ends"
+        self.assertEqual(ours, expected)
         ours, theirs = await self.refused(NodeTLS(stranger), NodeTLS(TWO))
-        self.assertEqual(ours, f"{wanted} ends")
+        self.assertEqual(ours, expected)
 
-    async def test_expired(self) -> None:
+    async def test_expired_certificate_is_rejected(self) -> None:
         old = shown(ONE.principal, now=NOW - 731 * DAY)
         theirs, ours = await self.refused(NodeTLS(TWO), NodeTLS(old))
-        self.assertEqual(theirs, "the other end found this end's certificate expired: renew it")
-        self.assertEqual(ours, "the other end's certificate has expired: renew it")
+        self.assertEqual(theirs, "the other end rejected this end's certificate as expired; renew it")
+        self.assertEqual(ours, "the other end's certificate has expired; renew it")
 
-    async def test_not_yet_valid(self) -> None:
+    async def test_certificate_that_is_not_yet_valid_is_rejected(self) -> None:
         early = shown(ONE.principal, now=NOW + 3 * DAY)
         theirs, ours = await self.refused(NodeTLS(TWO), NodeTLS(early))
-        self.assertIn("does not accept this end's certificate: compare their clocks", theirs)
-        self.assertEqual(ours, "the other end's certificate is not valid yet: compare the clocks of both ends")
+        self.assertIn("rejected this end's certificate; compare the clocks", theirs)
+        self.assertEqual(ours, "the other end's certificate is not valid yet; compare the clocks on both ends")
 
-    async def test_another_cluster(self) -> None:
-        """Both may be of one company's authority."""
+    async def test_node_of_another_cluster_is_rejected(self) -> None:
+        """Two clusters may share one company CA."""
         stranger = shown(NodeIdentity("feed", 1))
         ours, theirs = await self.refused(NodeTLS(stranger), NodeTLS(TWO))
-        self.assertEqual(ours, f"the other end is node 1 of cluster feed, and this is cluster {CLUSTER}")
-        self.assertEqual(theirs, "the other end refused this end's certificate, for a reason that stands in its log")
+        self.assertEqual(ours, f"the other end is node 1 of cluster feed, but this is cluster {CLUSTER}")
+        self.assertEqual(theirs, "the other end rejected this end's certificate; see its log for the reason")
         theirs, ours = await self.refused(NodeTLS(TWO), ClientTLS([RACK.certificate], credentials=stranger))
-        self.assertEqual(ours, f"the other end is node 1 of cluster feed, and this is cluster {CLUSTER}")
-        self.assertEqual(theirs, "the other end refused this end's certificate, for a reason that stands in its log")
+        self.assertEqual(ours, f"the other end is node 1 of cluster feed, but this is cluster {CLUSTER}")
+        self.assertEqual(theirs, "the other end rejected this end's certificate; see its log for the reason")
 
-    async def test_a_user_is_no_node(self) -> None:
+    async def test_user_certificate_is_rejected_on_a_node_link(self) -> None:
         _, ours = await self.refused(NodeTLS(TWO), NodeTLS(EVE))
-        self.assertEqual(ours, f"the other end is user eve of cluster {CLUSTER}, and not a node")
+        self.assertEqual(ours, f"the other end is user eve of cluster {CLUSTER}, not a node")
         ours, _ = await self.refused(NodeTLS(EVE), NodeTLS(TWO))
-        self.assertIn("the other end's certificate is not for this use", ours)
+        self.assertIn("the other end's certificate has the wrong extended key usage", ours)
 
-    async def test_no_certificate(self) -> None:
+    async def test_peer_without_a_certificate_is_rejected(self) -> None:
         theirs, ours = await self.refused(NodeTLS(TWO), ClientTLS(TWO.authorities))
-        self.assertEqual(theirs, "the other end wants a certificate, and this end has none")
-        self.assertEqual(ours, "the other end showed no certificate")
+        self.assertEqual(theirs, "the other end requires a certificate, but this end has none")
+        self.assertEqual(ours, "the other end presented no certificate")
 
 
-class PortTests(Tests):
-    """Programs at a node's port."""
+class PortTests(TlsCase):
+    """TLS between a client and a node's client-facing port."""
 
-    async def test_with_a_certificate(self) -> None:
-        program, port = await self.met(PortTLS(ONE), ClientTLS(EVE.authorities, CLUSTER, EVE))
-        self.assertEqual((peer_of(program.transport), peer_of(port.transport)), (ONE.principal, EVE.principal))
+    async def test_client_certificate_identifies_the_user(self) -> None:
+        client, port = await self.established(PortTLS(ONE), ClientTLS(EVE.authorities, CLUSTER, EVE))
+        self.assertEqual((peer_of(client.transport), peer_of(port.transport)), (ONE.principal, EVE.principal))
 
-    async def test_without(self) -> None:
-        _, port = await self.met(PortTLS(ONE), ClientTLS(ONE.authorities))
+    async def test_client_without_a_certificate_is_accepted_anonymously(self) -> None:
+        _, port = await self.established(PortTLS(ONE), ClientTLS(ONE.authorities))
         self.assertIsNone(peer_of(port.transport))
 
-    async def test_refused(self) -> None:
+    async def test_client_of_another_ca_or_cluster_is_rejected(self) -> None:
         _, ours = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, None, shown(EVE.principal, OTHER)))
-        self.assertIn("is not of an authority that this end believes", ours)
+        self.assertIn("was not issued by a trusted CA", ours)
         _, ours = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, None, shown(UserIdentity("feed", "eve"))))
         self.assertIn("the other end is user eve of cluster feed", ours)
 
-    async def test_a_program_looks_at_the_node(self) -> None:
+    async def test_client_rejects_a_node_of_another_ca_or_cluster(self) -> None:
         ours, _ = await self.refused(PortTLS(ONE), ClientTLS([OTHER.certificate]))
-        self.assertIn("is not of an authority that this end believes", ours)
+        self.assertIn("was not issued by a trusted CA", ours)
         ours, _ = await self.refused(PortTLS(ONE), ClientTLS(ONE.authorities, "feed"))
-        self.assertEqual(ours, f"the other end is node 1 of cluster {CLUSTER}, and this is cluster feed")
+        self.assertEqual(ours, f"the other end is node 1 of cluster {CLUSTER}, but this is cluster feed")
 
-    async def test_alpn(self) -> None:
-        for spoken, chosen in {
+    async def test_alpn_selects_the_servers_preferred_protocol(self) -> None:
+        for offered, chosen in {
             (b"http/1.1", b"h2"): b"h2",
             (b"http/1.1",): b"http/1.1",
             (b"smtp",): None,
             (): None,
         }.items():
-            program, port = await self.met(PortTLS(ONE, HTTP_PROTOCOLS), ClientTLS(ONE.authorities, protocols=spoken))
-            self.assertEqual(
-                (program.transport.negotiatedProtocol, port.transport.negotiatedProtocol), (chosen, chosen)
+            client, port = await self.established(
+                PortTLS(ONE, HTTP_PROTOCOLS), ClientTLS(ONE.authorities, protocols=offered)
             )
+            self.assertEqual((client.transport.negotiatedProtocol, port.transport.negotiatedProtocol), (chosen, chosen))
 
-    async def test_plain_http(self) -> None:
+    async def test_plaintext_http_is_rejected_with_an_explanation(self) -> None:
         end = End()
         end.connectionMade = lambda: end.transport.write(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         reactor.connectTCP("127.0.0.1", self.listen(PortTLS(ONE)), ClientFactory.forProtocol(lambda: end))
         other = await self.accepted
-        self.assertIn("the other end speaks HTTP without TLS", await other.lost)
+        self.assertIn("the other end sent plaintext HTTP to a TLS-only port", await other.lost)
         await end.lost
 
 
-class OtherProgramsTests(Tests):
-    """Python's own TLS, as programs for HTTP use it: it checks the host name, by the strictest rules."""
+class ThirdPartyClientTests(TlsCase):
+    """Standard TLS clients, such as HTTP libraries, which check the host name with strict X.509 rules."""
 
     def setUp(self) -> None:
         self.context = ssl.create_default_context(cadata=RACK.certificate.public_bytes(Encoding.PEM).decode())
@@ -236,7 +233,7 @@ class OtherProgramsTests(Tests):
     def talk(
         self, port: int, session: ssl.SSLSession | None = None
     ) -> tuple[str | None, ssl.SSLSession | None, bool | None]:
-        """Hear one hello: the version, the session, and whether it was an earlier one; blocks."""
+        """Connect and block for the greeting. Return the TLS version, the session, and whether it was resumed."""
         with (
             socket.create_connection(("127.0.0.1", port)) as plain,
             self.context.wrap_socket(plain, server_hostname="localhost", session=session) as connection,
@@ -244,20 +241,18 @@ class OtherProgramsTests(Tests):
             self.assertEqual(connection.recv(5), b"hello")
             return connection.version(), connection.session, connection.session_reused
 
-    async def test_tls13(self) -> None:
+    async def test_tls13_is_negotiated_by_default(self) -> None:
         version, _, _ = await deferToThread(self.talk, self.listen(PortTLS(ONE)))
         self.assertEqual(version, "TLSv1.3")
 
-    async def test_tls12(self) -> None:
-        """Only where it is allowed."""
+    async def test_tls12_is_accepted_only_when_enabled(self) -> None:
         self.context.maximum_version = ssl.TLSVersion.TLSv1_2
         version, _, _ = await deferToThread(self.talk, self.listen(PortTLS(ONE, tls12=True)))
         self.assertEqual(version, "TLSv1.2")
         refused = deferToThread(self.talk, self.listen(PortTLS(ONE)))
         self.assertIn("PROTOCOL_VERSION", str(await self.assertFailure(refused, ssl.SSLError)))
 
-    async def test_no_session_is_resumed(self) -> None:
-        """Who tries is let in as if he had not."""
+    async def test_session_resumption_falls_back_to_a_full_handshake(self) -> None:
         for newest in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
             self.context.maximum_version = newest
             port = self.listen(PortTLS(ONE, tls12=True))
@@ -265,8 +260,8 @@ class OtherProgramsTests(Tests):
             _, _, is_resumed = await deferToThread(self.talk, port, session)
             self.assertFalse(is_resumed)
 
-    async def test_grpc(self) -> None:
-        """It wants HTTP/2 to be agreed on, and the first frame of it."""
+    async def test_grpcio_channel_becomes_ready(self) -> None:
+        """grpcio needs ALPN to select HTTP/2, and then a SETTINGS frame."""
         port = self.listen(PortTLS(ONE, HTTP_PROTOCOLS))
         trusted = grpc.ssl_channel_credentials(RACK.certificate.public_bytes(Encoding.PEM))
         channel = grpc.secure_channel(f"127.0.0.1:{port}", trusted)

@@ -1,4 +1,4 @@
-"""Certificates that expire while a node runs."""
+"""Tests of monitoring certificate expiry on a running node."""
 
 from __future__ import annotations
 
@@ -16,40 +16,40 @@ from txvbcast.security import expiry
 from txvbcast.security.expiry import POLL_INTERVAL_S, ExpiryMonitor
 
 
-class ValidityTests(unittest.TestCase):
-    """A certificate for 730 days, and an authority that lasts for longer."""
+class ExpiryMonitorTests(unittest.TestCase):
+    """The node's certificate is valid for 730 days, and its CA for longer."""
 
     def setUp(self) -> None:
         self.clock: Any = Clock()
-        self.validity = ExpiryMonitor(ONE, self.clock)
+        self.monitor = ExpiryMonitor(ONE, self.clock)
         self.end = ONE.chain[0].not_valid_after_utc
 
     def at(self, now: datetime.datetime) -> Any:
         return mock.patch.object(expiry, "now", lambda: now)
 
     def warnings(self) -> list[str]:
-        """What is logged in a day."""
+        """Advance the clock by a day, and return the logged messages."""
         with capturedLogs() as events:
             self.clock.advance(POLL_INTERVAL_S)
         return [formatEvent(event) for event in events]
 
-    def test_warned_of_each_day(self) -> None:
-        self.validity.start()
+    def test_warning_is_logged_daily_from_30_days_before_expiry(self) -> None:
+        self.monitor.start()
         with self.at(self.end - 31 * DAY):
             self.assertEqual(self.warnings(), [])
         for _ in range(2):
             with self.at(self.end - 30 * DAY):
-                (said,) = self.warnings()
-            self.assertRegex(said, r"^nowhere: the certificate of CN=node1 expires on .* UTC: renew it$")
-        self.validity.stop()
+                (warning,) = self.warnings()
+            self.assertRegex(warning, r"^nowhere: the certificate of CN=node1 expires on .* UTC; renew it$")
+        self.monitor.stop()
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_stop_before_the_start(self) -> None:
-        self.validity.stop()
+    def test_stop_before_start_does_nothing(self) -> None:
+        self.monitor.stop()
 
-    def test_document(self) -> None:
+    def test_json_reports_the_expiry_time_and_remaining_validity(self) -> None:
         with self.at(self.end - DAY):
-            self.assertEqual(self.validity.to_json(), {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000})
+            self.assertEqual(self.monitor.to_json(), {"valid_until": self.end.isoformat(), "valid_ms": 86_400_000})
         with self.at(self.end + DAY):
-            self.assertEqual(self.validity.to_json()["valid_ms"], -86_400_000)
+            self.assertEqual(self.monitor.to_json()["valid_ms"], -86_400_000)
         self.assertGreater(self.end, NOW)

@@ -1,4 +1,4 @@
-"""Keys and certificates in files."""
+"""Tests of reading and writing PEM files."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ from txvbcast.security.files import FILE_BYTES_MAX, read_certificates, read_key,
 BOTH = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + node().public_bytes(Encoding.PEM)
 
 
-class FilesTests(unittest.TestCase):
-    """One directory."""
+class FilesCase(unittest.TestCase):
+    """Base class with a temporary directory."""
 
     def setUp(self) -> None:
         self.directory = Path(self.mktemp())
@@ -39,25 +39,25 @@ class FilesTests(unittest.TestCase):
         return sorted(path.name for path in self.directory.iterdir())
 
 
-class WriteTests(FilesTests):
-    """Whole or not at all."""
+class WriteTests(FilesCase):
+    """Files are written atomically."""
 
-    def test_key(self) -> None:
+    def test_key_round_trips_and_leaves_no_temporary_file(self) -> None:
         write_key(self.path, KEY)
         self.assertEqual(read_key(self.path).private_numbers(), KEY.private_numbers())
         self.assertEqual(self.names(), ["some.pem"])
 
-    def test_certificates(self) -> None:
+    def test_certificates_round_trip_in_order(self) -> None:
         several = (node(), AUTHORITY.certificate)
         write_certificates(self.path, several)
         self.assertEqual(read_certificates(self.path), several)
 
-    def test_a_key_is_for_this_user_from_the_first_byte(self) -> None:
+    def test_key_file_has_mode_600_from_its_creation(self) -> None:
         modes = []
 
         def watched(descriptor: int) -> None:
-            (draft,) = self.directory.iterdir()
-            modes.append(stat.S_IMODE(draft.stat().st_mode))
+            (temporary,) = self.directory.iterdir()
+            modes.append(stat.S_IMODE(temporary.stat().st_mode))
             return fsync(descriptor)
 
         fsync = os.fsync
@@ -66,7 +66,7 @@ class WriteTests(FilesTests):
         write_key(self.path, KEY)
         self.assertEqual([*modes, stat.S_IMODE(self.path.stat().st_mode)], [0o600, 0o600])
 
-    def test_what_was_there_stays_if_writing_fails(self) -> None:
+    def test_failed_write_leaves_the_existing_file_unchanged(self) -> None:
         def full(descriptor: int) -> None:
             raise OSError(28, "No space left on device")
 
@@ -77,69 +77,68 @@ class WriteTests(FilesTests):
         self.assertEqual(read_key(self.path).private_numbers(), KEY.private_numbers())
         self.assertEqual(self.names(), ["some.pem"])
 
-    def test_no_such_directory(self) -> None:
+    def test_writing_into_a_missing_directory_fails(self) -> None:
         error = self.assertRaises(ConfigError, write_key, self.directory / "no" / "key.pem", KEY)
         self.assertIn("cannot be written: No such file or directory", str(error))
 
 
-class ReadTests(FilesTests):
-    """Each refusal names the file."""
+class ReadTests(FilesCase):
+    """Every read error is a single line that names the file."""
 
-    def refusal(self, read: object, content: bytes | None = None, mode: int = 0o600) -> str:
+    def read_error(self, read: object, content: bytes | None = None, mode: int = 0o600) -> str:
         if content is not None:
             self.path.write_bytes(content)
             self.path.chmod(mode)
-        told = str(self.assertRaises(ConfigError, read, self.path))
-        self.assertTrue(told.startswith(f"{self.path}: "), told)
-        self.assertNotIn("\n", told)
-        return told
+        message = str(self.assertRaises(ConfigError, read, self.path))
+        self.assertTrue(message.startswith(f"{self.path}: "), message)
+        self.assertNotIn("\n", message)
+        return message
 
-    def test_missing(self) -> None:
-        self.assertIn("is not there: correct the path, or put the private key there", self.refusal(read_key))
-        self.assertIn("is not there: correct the path, or put the certificate", self.refusal(read_certificates))
+    def test_missing_file_is_reported(self) -> None:
+        self.assertIn("no such file; correct the path, or put the private key there", self.read_error(read_key))
+        self.assertIn("no such file; correct the path, or put the certificate", self.read_error(read_certificates))
 
-    def test_a_directory(self) -> None:
+    def test_directory_instead_of_a_file_is_reported(self) -> None:
         self.path.mkdir()
-        self.assertIn("cannot be read: Is a directory", self.refusal(read_key))
+        self.assertIn("cannot read the private key: Is a directory", self.read_error(read_key))
 
-    def test_a_key_that_others_may_read(self) -> None:
+    def test_key_accessible_to_others_is_rejected(self) -> None:
         write_key(self.path, KEY)
         for mode in (0o640, 0o604, 0o660, 0o601):
             self.path.chmod(mode)
             self.assertIn(
-                f"others than its user may use this private key: type chmod 600 {self.path}", self.refusal(read_key)
+                f"the private key is accessible to other users; run chmod 600 {self.path}", self.read_error(read_key)
             )
         self.path.chmod(0o400)
         read_key(self.path)
 
-    def test_not_pem(self) -> None:
+    def test_content_that_is_not_pem_is_rejected(self) -> None:
         for content in (b"", b"hello", node().public_bytes(Encoding.DER)):
-            self.assertIn("has no private key in PEM form", self.refusal(read_key, content))
-            self.assertIn("has no certificate in PEM form", self.refusal(read_certificates, content))
+            self.assertIn("contains no readable PEM private key", self.read_error(read_key, content))
+            self.assertIn("contains no PEM certificate", self.read_error(read_certificates, content))
 
-    def test_the_other_file(self) -> None:
+    def test_swapped_key_and_certificate_files_are_rejected(self) -> None:
         key = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        self.assertIn("name the file of the certificate", self.refusal(read_certificates, key))
-        self.assertIn("name the file of the key", self.refusal(read_key, node().public_bytes(Encoding.PEM)))
+        self.assertIn("specify the certificate file", self.read_error(read_certificates, key))
+        self.assertIn("specify the key file", self.read_error(read_key, node().public_bytes(Encoding.PEM)))
 
-    def test_encrypted(self) -> None:
+    def test_encrypted_key_is_rejected(self) -> None:
         content = KEY.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(b"secret"))
-        self.assertIn("the key is encrypted", self.refusal(read_key, content))
+        self.assertIn("the key is encrypted", self.read_error(read_key, content))
 
-    def test_kinds_of_keys(self) -> None:
+    def test_x25519_key_is_rejected_and_rsa_key_is_accepted(self) -> None:
         other = x25519.X25519PrivateKey.generate()
         content = other.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        self.assertIn("TLS cannot use a key of this kind", self.refusal(read_key, content))
+        self.assertIn("TLS does not support this key type", self.read_error(read_key, content))
         write_key(self.path, rsa.generate_private_key(65537, 2048))
         read_key(self.path)
 
-    def test_too_long(self) -> None:
-        self.assertIn("is longer than", self.refusal(read_certificates, b"x" * (FILE_BYTES_MAX + 1)))
+    def test_oversized_file_is_rejected(self) -> None:
+        self.assertIn("is larger than", self.read_error(read_certificates, b"x" * (FILE_BYTES_MAX + 1)))
 
     @given(st.data())
     @examples()
-    def test_damaged(self, data: st.DataObject) -> None:
-        """It is read, or refused in one line."""
+    def test_corrupt_file_is_read_or_rejected_in_one_line(self, data: st.DataObject) -> None:
         start, end = sorted(data.draw(st.tuples(*[st.integers(0, len(BOTH))] * 2)))
         content = BOTH[:start] + data.draw(st.binary(max_size=20)) + BOTH[end:]
         for read in (read_key, read_certificates):

@@ -1,19 +1,17 @@
-"""What an operator is told of once."""
+"""Tests of log message rate limiting."""
 
 from __future__ import annotations
 
 from twisted.trial import unittest
 
-from txvbcast.security.log_once import AGAIN_S, THINGS_MAX, LogOnce
+from txvbcast.security.log_once import KEYS_MAX, RESET_INTERVAL_S, LogOnce
 
 
-class OnceTests(unittest.SynchronousTestCase):
-    """Each thing, for a while, and not too many."""
-
-    def test_each_once(self) -> None:
+class LogOnceTests(unittest.SynchronousTestCase):
+    def test_limited_number_of_keys_are_each_logged_once_per_interval(self) -> None:
         now_s = [5.0]
         is_new = LogOnce(lambda: now_s[0])
         self.assertEqual([is_new("a"), is_new("a"), is_new("b")], [True, False, True])
-        self.assertEqual(sum(map(is_new, range(2 * THINGS_MAX))), THINGS_MAX - 2)
-        now_s[0] += AGAIN_S
+        self.assertEqual(sum(map(is_new, range(2 * KEYS_MAX))), KEYS_MAX - 2)
+        now_s[0] += RESET_INTERVAL_S
         self.assertEqual([is_new("a"), is_new("a")], [True, False])

@@ -1,4 +1,4 @@
-"""Who may what: spans of keys and roles against plain sets, tokens, passwords and logins."""
+"""Tests of key range sets, roles, tokens, passwords and login sessions."""
 
 from __future__ import annotations
 
@@ -21,96 +21,92 @@ from txvbcast.security.users import Token, User, Users
 from txvbcast.wire.key_range import EVERYTHING, KeyRange, with_prefix
 from txvbcast.wire.users import Allowed, Permission
 
-#: All keys that there are in a small world, and the places between them.
+#: A small key space, and range bounds on and between its keys.
 WORLD = [bytes([a, *rest]) for a in b"abc" for rest in ([], [0], [1], [255])]
 BOUNDS = st.sampled_from([b"\0", *WORLD, b"c\xff\0", b"d"])
-SPANS = st.builds(KeyRange, BOUNDS, st.none() | BOUNDS)
+KEY_RANGES = st.builds(KeyRange, BOUNDS, st.none() | BOUNDS)
 EVE = AuthContext(Trust.NAMED, "eve")
 
 
-def at_once(work: Callable[..., Any], *args: Any) -> Deferred[Any]:
-    """Instead of a thread."""
+def run_inline(work: Callable[..., Any], *args: Any) -> Deferred[Any]:
+    """Run ``work`` synchronously instead of in a thread."""
     return succeed(work(*args))
 
 
-def keys_in(span: KeyRange) -> set[bytes]:
-    return {key for key in WORLD if span.has(key)}
+def keys_in(key_range: KeyRange) -> set[bytes]:
+    return {key for key in WORLD if key_range.has(key)}
 
 
-class KeysTests(unittest.SynchronousTestCase):
-    """Spans that are joined."""
+class KeyRangeSetTests(unittest.SynchronousTestCase):
+    """Unions of key ranges."""
 
     @examples(300)
-    @given(spans=st.lists(SPANS, max_size=5), asked=SPANS)
-    def test_against_sets(self, spans: list[KeyRange], asked: KeyRange) -> None:
-        """What is there has every key that was asked for; and if all are there, nothing is missing between them."""
-        keys, there = KeyRangeSet(spans), set().union(*map(keys_in, spans))
-        if keys.have(asked):
-            self.assertLessEqual(keys_in(asked), there)
+    @given(key_ranges=st.lists(KEY_RANGES, max_size=5), queried=KEY_RANGES)
+    def test_coverage_matches_a_set_based_model(self, key_ranges: list[KeyRange], queried: KeyRange) -> None:
+        keys, present = KeyRangeSet(key_ranges), set().union(*map(keys_in, key_ranges))
+        if keys.covers(queried):
+            self.assertLessEqual(keys_in(queried), present)
         for key in WORLD:
-            self.assertEqual(keys.have(KeyRange(key, key + b"\0")), key in there)
+            self.assertEqual(keys.covers(KeyRange(key, key + b"\0")), key in present)
 
-    def test_joined(self) -> None:
-        """Spans that touch have together what none has alone."""
+    def test_adjacent_ranges_are_merged(self) -> None:
         keys = KeyRangeSet([KeyRange(b"b", b"c"), KeyRange(b"a", b"b"), KeyRange(b"c", None)])
-        self.assertTrue(keys.have(KeyRange(b"a", None)))
-        self.assertFalse(keys.have(KeyRange(b"`", b"b")))
-        self.assertFalse(KeyRangeSet([KeyRange(b"a", b"b"), KeyRange(b"b\0", None)]).have(KeyRange(b"a", None)))
+        self.assertTrue(keys.covers(KeyRange(b"a", None)))
+        self.assertFalse(keys.covers(KeyRange(b"`", b"b")))
+        self.assertFalse(KeyRangeSet([KeyRange(b"a", b"b"), KeyRange(b"b\0", None)]).covers(KeyRange(b"a", None)))
 
-    def test_everything(self) -> None:
+    def test_range_of_all_keys_covers_every_range(self) -> None:
         keys = KeyRangeSet([EVERYTHING])
-        for span in (EVERYTHING, KeyRange(b"", None), with_prefix(b""), KeyRange(b"\0", b"\1")):
-            self.assertTrue(keys.have(span))
-        self.assertFalse(KeyRangeSet([KeyRange(b"\1", None)]).have(EVERYTHING))
+        for key_range in (EVERYTHING, KeyRange(b"", None), with_prefix(b""), KeyRange(b"\0", b"\1")):
+            self.assertTrue(keys.covers(key_range))
+        self.assertFalse(KeyRangeSet([KeyRange(b"\1", None)]).covers(EVERYTHING))
 
 
 class UsersCase(unittest.TestCase):
-    """Some users."""
+    """Base class with a user database and a fake clock."""
 
     def setUp(self) -> None:
         self.now_s = 1000.0
-        self.users = Users(Passwords(at_once, lambda: self.now_s), lambda: self.now_s)
+        self.users = Users(Passwords(run_inline, lambda: self.now_s), lambda: self.now_s)
 
-    def have(self, name: str, *roles: str, **more: Any) -> AuthContext:
-        """A user with these roles."""
+    def put_user(self, name: str, *roles: str, **more: Any) -> AuthContext:
+        """Add or replace a user with these roles, and return the user's identity."""
         self.users.put(name, User(roles, **more))
         self.users.settle()
         return AuthContext(Trust.NAMED, name)
 
-    def refusal(self, call: Callable[..., Any], *args: Any) -> str:
+    def denial(self, call: Callable[..., Any], *args: Any) -> str:
         return str(self.assertRaises(Forbidden, call, *args))
 
 
-class RightsTests(UsersCase):
-    """What roles allow."""
+class PermissionTests(UsersCase):
+    """The permissions that roles grant."""
 
-    def test_built_in(self) -> None:
-        """Each has what is below it, and operating is beside the keys."""
+    def test_built_in_roles_grant_exactly_their_actions(self) -> None:
         for role, may in (
             ("read", {Action.READ}),
             ("write", {Action.READ, Action.WRITE}),
             ("operate", {Action.OPERATE}),
             ("admin", set(Action)),
         ):
-            auth = self.have("somebody", role)
-            self.assertEqual({right for right in Action if self.users.may(auth, right)}, may)
+            auth = self.put_user("somebody", role)
+            self.assertEqual({action for action in Action if self.users.may(auth, action)}, may)
             self.users.check_known(auth)
 
-    def test_trusted(self) -> None:
+    def test_open_and_local_callers_have_every_permission(self) -> None:
         for auth in (OPEN, LOCAL, AuthContext(Trust.LOCAL)):
-            for right in Action:
-                self.users.check(auth, right)
+            for action in Action:
+                self.users.check(auth, action)
             self.users.check_known(auth)
 
-    def test_first_user(self) -> None:
+    def test_admin_exists_in_a_new_cluster(self) -> None:
         self.users.check(AuthContext(Trust.NAMED, "admin"), Action.ADMIN)
 
-    def test_spans(self) -> None:
-        """Of several roles together; who may only write does not read."""
+    def test_roles_combine_and_write_only_does_not_grant_read(self) -> None:
         self.users.roles["a"] = (Permission(Allowed.WRITE, b"a/", b"a0"), Permission(Allowed.READ, b"r", b"r\0"))
         self.users.roles["w"] = (Permission(Allowed.WRITE_ONLY, b"w", b"x"),)
-        eve = self.have("eve", "a", "w")
-        for right, span, may in (
+        eve = self.put_user("eve", "a", "w")
+        for action, key_range, may in (
             (Action.WRITE, with_prefix(b"a/b"), True),
             (Action.READ, with_prefix(b"a/"), True),
             (Action.WRITE, with_prefix(b"a"), False),
@@ -120,121 +116,117 @@ class RightsTests(UsersCase):
             (Action.READ, with_prefix(b"w"), False),
             (Action.OPERATE, EVERYTHING, False),
         ):
-            self.assertEqual(self.users.may(eve, right, span), may, (right, span))
+            self.assertEqual(self.users.may(eve, action, key_range), may, (action, key_range))
         self.users.check_some(eve, Action.WRITE)
         self.users.check_known(eve)
 
-    def test_refusals(self) -> None:
-        """They say who may not do what, and what would change that."""
-        eve = self.have("eve")
-        for arguments, said in (
+    def test_denial_names_the_user_action_and_remedy(self) -> None:
+        eve = self.put_user("eve")
+        for arguments, expected in (
             (
                 (Action.WRITE, KeyRange(b"app/x", b"app/x\0")),
-                "user eve may not write 'app/x': 'vbcast user grant eve ROLE' ",
+                "user eve may not write 'app/x': grant a role with 'vbcast user grant eve ROLE'; ",
             ),
             ((Action.READ, with_prefix(b"app/")), "user eve may not read keys that start with 'app/': "),
             ((Action.READ,), "user eve may not read all keys: "),
-            ((Action.READ, KeyRange(b"a", b"\xff")), r"user eve may not read keys from 'a' on to before '\\xff': "),
-            ((Action.OPERATE,), "(absences, the master, backups): 'vbcast user grant eve operate' allows it"),
-            ((Action.ADMIN,), "change members, users and roles: 'vbcast user grant eve admin' allows it"),
+            (
+                (Action.READ, KeyRange(b"a", b"\xff")),
+                r"user eve may not read keys from 'a' up to but excluding '\\xff': ",
+            ),
+            ((Action.OPERATE,), "(absences, the master, backups): grant a role with 'vbcast user grant eve operate'"),
+            ((Action.ADMIN,), "change members, users and roles: grant a role with 'vbcast user grant eve admin'"),
         ):
-            self.assertIn(said, self.refusal(self.users.check, eve, *arguments))
-        self.assertIn("may not see anything", self.refusal(self.users.check_known, eve))
-        self.assertIn("may not write any key", self.refusal(self.users.check_some, eve, Action.WRITE))
-        self.assertIn("it is not known who asks", self.refusal(self.users.check, NOBODY, Action.READ))
+            self.assertIn(expected, self.denial(self.users.check, eve, *arguments))
+        self.assertIn("may not access this cluster", self.denial(self.users.check_known, eve))
+        self.assertIn("may not write any key", self.denial(self.users.check_some, eve, Action.WRITE))
+        self.assertIn("authentication required", self.denial(self.users.check, NOBODY, Action.READ))
         stranger = AuthContext(Trust.NAMED, "a b")
-        self.assertIn("'vbcast user add 'a b' --role ROLE'", self.refusal(self.users.check_known, stranger))
+        self.assertIn("'vbcast user add 'a b' --role ROLE'", self.denial(self.users.check_known, stranger))
 
-    def test_held(self) -> None:
-        """What somebody holds ends with his right, once, and not with that of others."""
-        eve, bob, lost = self.have("eve", "read", "write"), self.have("bob", "read"), []
+    def test_held_permission_is_lost_once_and_only_by_its_own_user(self) -> None:
+        eve, bob, lost = self.put_user("eve", "read", "write"), self.put_user("bob", "read"), []
         for auth in (eve, bob, OPEN):
             self.users.hold(auth, Action.READ, with_prefix(b"a"), lambda error, who=auth: lost.append((who, error)))
-        let_go = self.users.hold(eve, None, EVERYTHING, lost.append)
-        let_go()
-        let_go()
-        self.have("eve", "write")
+        release = self.users.hold(eve, None, EVERYTHING, lost.append)
+        release()
+        release()
+        self.put_user("eve", "write")
         self.assertEqual(lost, [])
-        self.have("eve")
+        self.put_user("eve")
         [(who, error)] = lost
         self.assertEqual((who, "user eve may not read" in str(error)), (eve, True))
-        self.have("eve", "read")
-        self.have("eve")
+        self.put_user("eve", "read")
+        self.put_user("eve")
         self.assertEqual(len(lost), 1)
-        self.refusal(self.users.hold, eve, None, EVERYTHING, lost.append)
+        self.denial(self.users.hold, eve, None, EVERYTHING, lost.append)
 
 
-class WhoTests(UsersCase):
-    """Who somebody is."""
+class AuthenticationTests(UsersCase):
+    """Authentication by token, password and session."""
 
-    def test_token(self) -> None:
-        """It is its user's, until it is removed."""
+    def test_token_authenticates_its_user_until_it_is_removed(self) -> None:
         token = Token(sha256(b"secret").digest(), "for tests")
-        eve = self.have("eve", tokens=(token,))
+        eve = self.put_user("eve", tokens=(token,))
         self.assertEqual(self.users.by_token("secret"), eve)
         for other in ("", "secre", "secret ", "é", "\ud800", "A" * 10_000):
             self.assertRaises(Unauthenticated, self.users.by_token, other)
-        self.have("eve")
+        self.put_user("eve")
         self.assertRaises(Unauthenticated, self.users.by_token, "secret")
 
-    async def test_password(self) -> None:
-        """Only the right one is right, and not that of a user who is gone."""
-        kept = passwords.hash_of("cafe\u0301")
-        self.assertNotIn(b"caf", kept)
-        self.assertNotEqual(kept, passwords.hash_of("cafe\u0301"))
-        eve = self.have("eve", password=kept)
+    async def test_only_the_correct_password_of_an_existing_user_authenticates(self) -> None:
+        stored = passwords.hash_of("cafe\u0301")
+        self.assertNotIn(b"caf", stored)
+        self.assertNotEqual(stored, passwords.hash_of("cafe\u0301"))
+        eve = self.put_user("eve", password=stored)
         self.assertEqual(await self.users.by_password("eve", "caf\u00e9"), eve)
-        self.have("bob")
+        self.put_user("bob")
         for name, password in (("eve", "cafe"), ("eve", ""), ("bob", ""), ("nobody", "caf\u00e9"), ("eve", "\ud800")):
             await self.assertFailure(Deferred.fromCoroutine(self.users.by_password(name, password)), Unauthenticated)
         self.users.put("eve", None)
         await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("eve", "caf\u00e9")), Unauthenticated)
 
-    async def test_known_password(self) -> None:
-        """One that was right lately costs no second hash; the same for another user does."""
-        self.have("eve", password=passwords.hash_of("secret"))
-        self.have("bob", password=passwords.hash_of("other"))
+    async def test_verified_password_is_cached_per_user_until_it_expires_or_changes(self) -> None:
+        self.put_user("eve", password=passwords.hash_of("secret"))
+        self.put_user("bob", password=passwords.hash_of("other"))
         hashed = []
-        self.users.passwords._in_thread = lambda work, *args: hashed.append(args[0]) or at_once(work, *args)
+        self.users.passwords._in_thread = lambda work, *args: hashed.append(args[0]) or run_inline(work, *args)
         for _ in range(3):
             await self.users.by_password("eve", "secret")
         await self.assertFailure(Deferred.fromCoroutine(self.users.by_password("bob", "secret")), Unauthenticated)
         self.assertEqual(len(hashed), 2)
-        self.now_s += passwords.KNOWN_S
+        self.now_s += passwords.CACHE_TTL_S
         await self.users.by_password("eve", "secret")
         self.assertEqual(len(hashed), 3)
-        self.have("eve", "read", password=self.users.users["eve"].password)
+        self.put_user("eve", "read", password=self.users.users["eve"].password)
         await self.users.by_password("eve", "secret")
         self.assertEqual(len(hashed), 3)
-        self.have("eve")
-        self.assertEqual(self.users.passwords._known, {})
+        self.put_user("eve")
+        self.assertEqual(self.users.passwords._cache, {})
 
-    def test_many_passwords(self) -> None:
-        """A few are hashed at once, some wait, and others are refused."""
+    def test_password_hashing_is_limited_queued_and_then_rejected(self) -> None:
         waiting: list[Deferred[Any]] = []
-        kept = Passwords(lambda work, *args: waiting.append(Deferred()) or waiting[-1])
-        begun = [Deferred.fromCoroutine(kept.hash("x")) for _ in range(passwords.AT_ONCE + passwords.WAITING_MAX)]
+        hasher = Passwords(lambda work, *args: waiting.append(Deferred()) or waiting[-1])
+        begun = [Deferred.fromCoroutine(hasher.hash("x")) for _ in range(passwords.AT_ONCE + passwords.WAITING_MAX)]
         self.assertEqual(len(waiting), passwords.AT_ONCE)
-        self.failureResultOf(Deferred.fromCoroutine(kept.hash("x")), Overloaded)
+        self.failureResultOf(Deferred.fromCoroutine(hasher.hash("x")), Overloaded)
         waiting[0].callback(b"hash")
         self.assertEqual((self.successResultOf(begun[0]), len(waiting)), (b"hash", passwords.AT_ONCE + 1))
 
-    def test_session(self) -> None:
-        """It lasts an hour, and no longer than the password."""
-        kept = passwords.hash_of("secret")
-        eve = self.have("eve", password=kept)
+    def test_session_ends_after_an_hour_or_a_password_change(self) -> None:
+        stored = passwords.hash_of("secret")
+        eve = self.put_user("eve", password=stored)
         token = self.users.begin_session("eve")
-        other = Users(Passwords(at_once), lambda: self.now_s)
+        other = Users(Passwords(run_inline), lambda: self.now_s)
         self.assertRaises(Unauthenticated, other.by_token, token)
-        other.put("eve", User(password=kept))
+        other.put("eve", User(password=stored))
         self.assertEqual((other.by_token(token), self.users.by_token(token)), (eve, eve))
-        for place in (0, 20, 60):
-            letter = "A" if token[place] != "A" else "B"
-            self.assertRaises(Unauthenticated, self.users.by_token, token[:place] + letter + token[place + 1 :])
+        for index in (0, 20, 60):
+            letter = "A" if token[index] != "A" else "B"
+            self.assertRaises(Unauthenticated, self.users.by_token, token[:index] + letter + token[index + 1 :])
         self.assertRaises(Unauthenticated, self.users.by_token, token[:-4])
         self.now_s += sessions.SESSION_S
         self.assertRaises(Unauthenticated, self.users.by_token, token)
         self.now_s -= 1
         self.users.by_token(token)
-        self.have("eve", password=passwords.hash_of("secret"))
+        self.put_user("eve", password=passwords.hash_of("secret"))
         self.assertRaises(Unauthenticated, self.users.by_token, token)

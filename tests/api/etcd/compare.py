@@ -1,6 +1,6 @@
-"""``python -m tests.api.etcd.compare A B --seed N --requests N --way json|grpc``: compare two servers.
+"""``python -m tests.api.etcd.compare A B --seed N --requests N --way json|grpc``: compare two etcd API servers.
 
-What they hold is deleted.  The exit status is 0 if they answer alike, 1 if not.
+All data on both servers is deleted. The exit status is 0 if their responses match, and 1 otherwise.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from tests.api.etcd.report import report
 from tests.api.etcd.requests import Request
 from tests.api.etcd.side import MISSING, Connection, Side
 
-#: So many requests follow from one seed.
+#: The number of requests generated per seed.
 LENGTH: Final = 100
-#: So many leaders may change before that is a difference itself.
+#: How often a sequence is run before a difference is reported despite leader changes.
 RUNS_MAX: Final = 5
-WAYS: Final[Mapping[str, Callable[[str], Connection]]] = {"json": JsonConnection, "grpc": GrpcConnection}
+PROTOCOLS: Final[Mapping[str, Callable[[str], Connection]]] = {"json": JsonConnection, "grpc": GrpcConnection}
 
 
 @contextlib.contextmanager
 def side_by_side(addresses: tuple[str, str], way: str) -> Iterator[Comparison]:
-    """The servers at these addresses, as long as the block lasts."""
-    sides = [Side(WAYS[way](address)) for address in addresses]
+    """Connect to both servers, and yield a comparison of them."""
+    sides = [Side(PROTOCOLS[way](address)) for address in addresses]
     try:
         yield Comparison(*sides)
     finally:
@@ -38,33 +38,33 @@ def side_by_side(addresses: tuple[str, str], way: str) -> Iterator[Comparison]:
 
 
 def terms(addresses: tuple[str, str]) -> list[str]:
-    """The terms of the servers' leaders; empty for one that does not answer."""
+    """Return each server's Raft term, or an empty string for a server that does not respond."""
     found = []
     for address in addresses:
         with contextlib.closing(JsonConnection(address)) as connection:
             connection.send("kv/range", {"key": "AA==", "serializable": True})
-            answer = connection.receive()
-            found.append("" if answer.is_error else str(answer.document["header"]["raft_term"]))
+            response = connection.receive()
+            found.append("" if response.is_error else str(response.document["header"]["raft_term"]))
     return found
 
 
 def run(comparison: Comparison, addresses: tuple[str, str], requests: Sequence[Request]) -> Difference | None:
-    """Send a sequence to both; what differs.
+    """Send a sequence to both servers, and return the first difference.
 
-    A server that gets another leader meanwhile begins the time of all leases anew, so it is asked again; and so is the
-    first one, by which the other is measured, when it leaves a watch without an answer.
+    The sequence is repeated if a leader changed during it, because that restarts all lease timers. It is also repeated
+    if the first server, which is the reference, left a watch request unanswered.
     """
     difference = None
     for _ in range(RUNS_MAX):
         before = terms(addresses)
         difference = comparison.run(requests)
-        if difference is None or (terms(addresses) == before and difference.answers[0] != MISSING):
+        if difference is None or (terms(addresses) == before and difference.responses[0] != MISSING):
             break
     return difference
 
 
 def compare(addresses: tuple[str, str], seeds: range, way: str) -> str:
-    """Send the sequence of each seed to both; what is said of the first difference, empty if there is none."""
+    """Run each seed's sequence on both servers. Return a report of the first difference, or an empty string."""
     with side_by_side(addresses, way) as comparison:
         for seed in seeds:
             requests = sequence(seed, LENGTH, way)
@@ -77,10 +77,10 @@ def compare(addresses: tuple[str, str], seeds: range, way: str) -> str:
 def main() -> int:
     """Run the command."""
     parser = argparse.ArgumentParser(prog="python -m tests.api.etcd.compare", description="Compare two servers.")
-    parser.add_argument("addresses", nargs=2, metavar="HOST:PORT", help="what they hold is deleted")
-    parser.add_argument("--seed", type=int, default=1, help="where the sequences begin (default 1)")
-    parser.add_argument("--requests", type=int, default=10_000, help="about how many are sent (default 10,000)")
-    parser.add_argument("--way", choices=WAYS, default="json", help="how they are sent (default json)")
+    parser.add_argument("addresses", nargs=2, metavar="HOST:PORT", help="the two servers; all their data is deleted")
+    parser.add_argument("--seed", type=int, default=1, help="first random seed (default: 1)")
+    parser.add_argument("--requests", type=int, default=10_000, help="approximate number of requests (default: 10,000)")
+    parser.add_argument("--way", choices=PROTOCOLS, default="json", help="protocol to use (default: json)")
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + -(-options.requests // LENGTH))
     difference = compare(tuple(options.addresses), seeds, options.way)

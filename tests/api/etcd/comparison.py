@@ -1,4 +1,4 @@
-"""Sends a sequence of requests to two servers, and finds where their answers differ."""
+"""Send a request sequence to two servers, and find the first response that differs."""
 
 from __future__ import annotations
 
@@ -14,40 +14,40 @@ from tests.api.etcd.side import Side
 
 @attrs.frozen
 class Difference:
-    """Two answers to one request that should be the same."""
+    """A request to which the two servers responded differently."""
 
     request: Request
-    answers: tuple[Any, Any]
+    responses: tuple[Any, Any]
 
 
 class Comparison:
-    """Two servers, side by side."""
+    """A differential test of two servers."""
 
     def __init__(self, one: Side, other: Side) -> None:
         self._sides = (one, other)
 
     def run(self, requests: Sequence[Request]) -> Difference | None:
-        """Send these to both servers, which begin with nothing; the first difference."""
+        """Reset both servers, send the requests to both, and return the first difference."""
         for side in self._sides:
             side.begin()
         for request in requests:
-            if _ends_watches(request) and (difference := self._settle(requests)):
+            if _ends_watches(request) and (difference := self._compare_watches(requests)):
                 return difference
             for side in self._sides:
                 side.send(request)
             one, other = (side.receive(request) for side in self._sides)
             if one != other:
                 return Difference(request, (one, other))
-        return self._settle(requests)
+        return self._compare_watches(requests)
 
-    def _settle(self, requests: Sequence[Request]) -> Difference | None:
-        """Wait for the events of all watches, and compare what was said of each."""
+    def _compare_watches(self, requests: Sequence[Request]) -> Difference | None:
+        """Wait for the events of all watches, and compare the two servers' watch logs."""
         keys = sorted(set().union(*(side.watched_keys() for side in self._sides)))
         if keys:
             for side in self._sides:
                 side.change(keys)
             for side in self._sides:
-                side.settle()
+                side.wait_for_events()
         one, other = ({number: stream.log() for number, stream in side.streams.items()} for side in self._sides)
         for request in requests:
             if isinstance(request, OpenWatch) and one.get(request.number) != other.get(request.number):
@@ -56,7 +56,7 @@ class Comparison:
 
 
 def _ends_watches(request: Request) -> bool:
-    """Whether events that a watch has not sent yet could be lost by this request."""
+    """Return whether this request could discard events that a watch has not sent yet."""
     match request:
         case Call(path="kv/compaction"):
             return True
@@ -66,9 +66,9 @@ def _ends_watches(request: Request) -> bool:
 
 
 def shrink(requests: Sequence[Request], fails: Callable[[Sequence[Request]], bool], seconds: float) -> list[Request]:
-    """A short part of a failing sequence that fails, too: portions are left out, the largest first.
+    """Shrink a failing sequence by removing blocks of requests, largest first, as long as it still fails.
 
-    :param seconds: after this time it ends with what it has.
+    :param seconds: the time limit, after which the shortest sequence so far is returned.
     """
     until_s = time.monotonic() + seconds
     left = list(requests)
@@ -87,6 +87,6 @@ def shrink(requests: Sequence[Request], fails: Callable[[Sequence[Request]], boo
 
 
 def _with_streams(requests: Sequence[Request]) -> list[Request]:
-    """Those that are not sent on a stream that none of them opens."""
+    """Drop the watch requests whose stream is not opened by any of the remaining requests."""
     opened = [request.stream for request in requests if isinstance(request, OpenWatch)]
     return [request for request in requests if not isinstance(request, SendWatch) or request.stream in opened]

@@ -1,4 +1,4 @@
-"""Sequences of requests that follow from a seed."""
+"""Generate deterministic request sequences from a seed."""
 
 from __future__ import annotations
 
@@ -9,18 +9,17 @@ from typing import Final
 from tests.api.etcd.operations import UNKNOWN_LEASE, Body, Operations
 from tests.api.etcd.requests import Call, LeaderOf, LeaseOf, OpenWatch, Request, SendWatch, Verbatim
 
-#: Ids for watches that are not left to the server.
+#: Client-chosen watch IDs.
 _WATCH_IDS: Final = (0, 1, 3, 1 << 40)
-#: Lifetimes of leases, so far apart that their order does not hang on how fast the servers are.
+#: Lease TTLs, far enough apart that the expiry order does not depend on the servers' speed.
 _TTLS_S: Final = (1_000, 2_000, 50_000, 9_000_000_000)
-#: Leases whose ids are not left to the server, and their lifetimes.  An election keeps its lease alive at any time, so
-#: that no other may live as long.
+#: Client-chosen lease IDs, and their TTLs. An election may renew its lease at any time, so each TTL must be unique.
 _CHOSEN_TTLS_S: Final = {1: 3_000, 7: 4_000, 1 << 62: 5_000, -5: 6_000}
-#: Those that become the shortest there is.
+#: TTLs that the server raises to its minimum.
 _BRIEF_TTLS_S: Final = (0, 1, 2, -5)
 _TOO_LONG_TTLS_S: Final = (9_000_000_001, (1 << 63) - 1)
 
-#: Calls that change nothing.
+#: Calls that have no side effects.
 _CALLS: Final[Sequence[tuple[str, Body]]] = (
     ("auth/authenticate", {"name": "somebody", "password": "secret"}),
     ("auth/user/get", {"name": "somebody"}),
@@ -33,7 +32,7 @@ _CALLS: Final[Sequence[tuple[str, Body]]] = (
     ("lock/unlock", {"key": b"nothing"}),
 )
 
-#: Texts that read keys, however they say it; and those that are refused, with words of some library.
+#: Unusual but valid range request bodies, and invalid ones whose error text depends on the JSON library.
 _READS: Final = (
     "",
     "null",
@@ -42,7 +41,7 @@ _READS: Final = (
     '{"key": "AA==", "rangeEnd": "AA==", "sortOrder": 2, "sortTarget": "MOD", "limit": 3}',
     '{"key": "AA==", "range_end": "AA==", "keysOnly": true, "limit": "2"}',
 )
-_NO_READS: Final = (
+_INVALID_READS: Final = (
     "{",
     "[]",
     '{"key": 5}',
@@ -50,10 +49,10 @@ _NO_READS: Final = (
     '{"key": "YQ==", "limit": "many"}',
     '{"key": "YQ==", "sort_order": "SIDEWAYS"}',
 )
-#: Method, path and text, and whether the answer's words are etcd's own.
-_TEXTS: Final = (
+#: The HTTP method, path and body, and whether the response text is etcd's own and must match.
+_RAW_REQUESTS: Final = (
     *(("POST", "kv/range", text, True) for text in _READS),
-    *(("POST", "kv/range", text, False) for text in _NO_READS),
+    *(("POST", "kv/range", text, False) for text in _INVALID_READS),
     ("POST", "kv/put", '{"key": "YQ==", "value": null, "prevKv": true}', True),
     ("POST", "watch", '{"create_request": 5}', False),
     ("POST", "lease/keepalive", "null and more", True),
@@ -64,9 +63,9 @@ _TEXTS: Final = (
 
 
 def sequence(seed: int, length: int, way: str) -> list[Request]:
-    """About as many requests.
+    """Generate about ``length`` requests.
 
-    :param way: "json" or "grpc"; each can say things that the other cannot.
+    :param way: "json" or "grpc". Each protocol can express some requests that the other cannot.
     """
     generator = Generator(seed, way)
     while len(generator.requests) < length:
@@ -75,9 +74,9 @@ def sequence(seed: int, length: int, way: str) -> list[Request]:
 
 
 class Generator:
-    """Makes one sequence.
+    """The generator of one request sequence.
 
-    :ivar requests: those that are made.
+    :ivar requests: the requests generated so far.
     """
 
     def __init__(self, seed: int, way: str) -> None:
@@ -95,7 +94,7 @@ class Generator:
             self._elect: 20,
             self._fixed: 10,
             self._grant: 50,
-            self._grant_in_vain: 10,
+            self._grant_unused: 10,
             self._revoke: 15,
             self._keep_alive: 15,
             self._time_to_live: 30,
@@ -105,7 +104,7 @@ class Generator:
         }
 
     def add(self) -> None:
-        """Make one more, or some that belong together."""
+        """Append one random request, or a group of related ones."""
         self._draw.weighted(self._weights)()
 
     def _call(self, path: str, body: Body) -> int:
@@ -131,7 +130,7 @@ class Generator:
         self._call("kv/put", self._draw.too_large())
 
     def _compact(self) -> None:
-        """Compact, and wait until it is done: before that, what is compacted may still be seen by a watch."""
+        """Compact with ``physical`` set, because a watch may see compacted events until the compaction has finished."""
         self._call("kv/compaction", {"revision": self._draw.revision(), "physical": True})
 
     # --- leases ---
@@ -146,8 +145,8 @@ class Generator:
         if lease not in self._draw.leases:
             self._draw.leases.append(lease)
 
-    def _grant_in_vain(self) -> None:
-        """A lease that is refused, or revoked before it runs out."""
+    def _grant_unused(self) -> None:
+        """Request a lease that is either rejected or revoked before it expires."""
         ttl_s = self._draw.one_of(_BRIEF_TTLS_S + _TOO_LONG_TTLS_S)
         lease = LeaseOf(self._call("lease/grant", {"TTL": ttl_s}))
         self._call("lease/revoke", {"ID": lease})
@@ -170,7 +169,7 @@ class Generator:
     # --- locks and elections ---
 
     def _elect(self) -> None:
-        """Get a lock or become leader, by a name that only this lease uses: nobody waits."""
+        """Acquire a lock or win an election, under a name that only this lease uses, so that the call never blocks."""
         lease = self._draw.one_of([lease for lease in self._draw.leases if lease in _CHOSEN_TTLS_S] or [UNKNOWN_LEASE])
         name = b"of %d" % lease
         if self._draw.chance(0.3):
@@ -213,7 +212,7 @@ class Generator:
         stream = self._draw.one_of(self._streams)
         self.requests.append(SendWatch(len(self.requests), stream, bodies[self._draw.weighted(kinds)]))
 
-    # --- texts ---
+    # --- raw requests ---
 
     def _verbatim(self) -> None:
-        self.requests.append(Verbatim(len(self.requests), *self._draw.one_of(_TEXTS)))
+        self.requests.append(Verbatim(len(self.requests), *self._draw.one_of(_RAW_REQUESTS)))

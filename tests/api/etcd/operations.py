@@ -1,4 +1,4 @@
-"""Bodies of requests to the store, drawn so that they meet: few keys, few values, revisions close by."""
+"""Random KV request bodies that are likely to interact: few keys, few values and nearby revisions."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any, Final, TypeVar
 
 from tests.api.etcd.requests import Ago, LeaseOf
 
-#: With those of the elections no more than 12: etcd mixes up equals when it sorts more.
+#: At most 12 keys including the elections' keys, because etcd's sort is unstable for longer lists.
 KEYS: Final = (b"a", b"a\0", b"a/" + b"1" * 3000, b"ab", b"b", b"\0", b"\xff", b"caf\xc3\xa9")
 VALUES: Final = (b"", b"1", b"2", b"10", b"\0\xff", b"long " * 60)
-#: More than a client takes of one stream of HTTP/2 before it has read some.
+#: Larger than the initial flow-control window of an HTTP/2 stream.
 LARGE_VALUE: Final = b"0123456789" * 7_000
 UNKNOWN_LEASE: Final = 99
-#: The most operations of a transaction, and the most compares.
+#: The maximum number of operations, and of compares, in a transaction.
 _OPERATIONS_MAX: Final = 128
-#: Values larger than a request may be: for the log of the cluster, and for the gRPC of its server.
+#: Value sizes that exceed the log's payload limit and the gRPC message limit, respectively.
 _TOO_LARGE: Final = (2_200_000, 2_700_000)
 _SORTS: Final = ("NONE", "ASCEND", "DESCEND")
 _TARGETS: Final = ("KEY", "VERSION", "CREATE", "MOD", "VALUE")
@@ -27,12 +27,12 @@ T = TypeVar("T")
 
 
 class Operations:
-    """Draws puts, reads, deletions and transactions.
+    """A generator of random put, range, delete and transaction requests.
 
-    A transaction either deletes all keys from one on, or puts some without their value or lease: etcd 3.4 ends with a
-    panic if it finds a key gone of which it keeps the value.
+    A transaction never combines an open-ended range deletion with ``ignore_value`` or ``ignore_lease``, because etcd
+    3.4 panics if such a put finds its key deleted.
 
-    :ivar leases: those that were granted.
+    :ivar leases: the leases granted so far.
     """
 
     def __init__(self, rng: random.Random) -> None:
@@ -43,33 +43,33 @@ class Operations:
     # --- drawing ---
 
     def chance(self, probability: float) -> bool:
-        """Whether something happens that does so as often."""
+        """Return True with the given probability."""
         return self._rng.random() < probability
 
     def one_of(self, values: Sequence[T]) -> T:
-        """One of these, each as often."""
+        """Choose one of the values uniformly at random."""
         return self._rng.choice(values)
 
     def weighted(self, weights: Mapping[T, float]) -> T:
-        """One of these, as often as its weight says."""
+        """Choose one of the keys at random, according to its weight."""
         return self._rng.choices(list(weights), list(weights.values()))[0]
 
     def some(self, probability: float, options: Mapping[str, Any]) -> Body:
-        """Some of these options, each as often."""
+        """Return a random subset of ``options`` that includes each with the given probability."""
         return {name: value for name, value in options.items() if self.chance(probability)}
 
     def revision(self) -> Ago | int:
-        """Most often one that can be read."""
+        """Choose a revision, usually a readable one."""
         ago = self._rng.randrange(12)
         weights: dict[Ago | int, float] = {Ago(ago): 90, Ago(1000): 4, Ago(-1 - ago): 5, -1: 1}
         return self.weighted(weights)
 
     def lease(self) -> int | LeaseOf:
-        """Most often one that was granted."""
+        """Choose a lease, usually one that has been granted."""
         return self.one_of(self.leases) if self.leases and self.chance(0.93) else UNKNOWN_LEASE
 
     def keys(self) -> Body:
-        """One key, or a range of any form."""
+        """Choose a single key, or a key range of any form."""
         key = self.one_of(KEYS)
         forms = {"one": 45, "prefix": 20, "all": 15, "on": 8, "to": 10, "none": 1}
         match self.weighted(forms):
@@ -89,7 +89,7 @@ class Operations:
     # --- operations ---
 
     def put(self, key: bytes | None = None) -> Body:
-        """A put, of this key in a transaction, or of any."""
+        """Generate a put of ``key`` within a transaction, or of a random key if ``key`` is None."""
         body: Body = {"key": self.one_of(KEYS) if key is None else key, "value": self._value()}
         ignoring = {} if key is not None and self._deletes_on else {"ignore_value": 6, "ignore_lease": 6, "odd": 3}
         match self.weighted({"plain": 60, "lease": 25, **ignoring}):
@@ -107,11 +107,11 @@ class Operations:
         return LARGE_VALUE if self.chance(0.03) else self.one_of(VALUES)
 
     def too_large(self) -> Body:
-        """A put that is refused for its size."""
+        """Generate a put that exceeds a size limit."""
         return {"key": self.one_of(KEYS), "value": b"x" * self.one_of(_TOO_LARGE)}
 
     def range(self) -> Body:
-        """A read."""
+        """Generate a range request."""
         body = self.keys() | self.some(0.25, {"revision": self.revision(), "limit": self._rng.randrange(-1, 5)})
         body |= self.some(0.2, {"sort_order": self.one_of(_SORTS), "sort_target": self.one_of(_TARGETS)})
         body |= self.some(0.12, {"serializable": True, "keys_only": True, "count_only": True})
@@ -119,17 +119,17 @@ class Operations:
         return body | self.some(0.06, {name: self.revision() for name in bounds})
 
     def delete_range(self) -> Body:
-        """A deletion, seldom of much."""
+        """Generate a delete request, usually for a single key."""
         body = self.keys() if self.chance(0.2) else {"key": self.one_of(KEYS)}
         return body | self.some(0.4, {"prev_kv": True})
 
     # --- transactions ---
 
     def txn(self, depth: int = 0, free: list[bytes] | None = None) -> Body:
-        """A transaction.
+        """Generate a transaction.
 
-        :param depth: how many it is inside of.
-        :param free: keys that those do not change; any other may be changed once.
+        :param depth: the number of enclosing transactions.
+        :param free: the keys that the enclosing transactions do not write. A key may be written only once.
         """
         if depth == 0 and self.chance(0.02):
             return self._long_txn()
@@ -138,7 +138,7 @@ class Operations:
             self._deletes_on = self.chance(0.3)
         body: Body = {"compare": [self._compare() for _ in range(self.weighted({0: 3, 1: 5, 2: 2}))]}
         for branch in ("success", "failure"):
-            left = free.copy()  # only one of the two is done
+            left = free.copy()  # only one of the two branches runs
             body[branch] = [self._operation(depth, left) for _ in range(self._rng.randrange(4))]
         return body
 
@@ -153,7 +153,7 @@ class Operations:
         }
         target = self.one_of(list(operands))
         operand = self.some(0.97, operands[target])
-        has_order = not operand.get("lease")  # ids that a server chose have none to others
+        has_order = not operand.get("lease")  # server-chosen lease IDs have no comparable order
         result = self.one_of(_RESULTS if has_order else ("EQUAL", "NOT_EQUAL"))
         return {**keys, "target": target, "result": result, **operand}
 
@@ -175,7 +175,7 @@ class Operations:
                 return {}
 
     def _long_txn(self) -> Body:
-        """One with as many parts as may be, or one more."""
+        """Generate a transaction with the maximum number of operations or compares, or one more."""
         count = _OPERATIONS_MAX + self.one_of((0, 1))
         compare = {"key": b"a", "target": "VERSION", "result": "NOT_EQUAL", "version": 1000}
         operation = {"request_range": {"key": self.one_of(KEYS)}}
@@ -190,6 +190,6 @@ class Operations:
 
 
 def _after_prefix(prefix: bytes) -> bytes:
-    """The end of the range of keys that begin with it."""
+    """Return the end of the range of keys that start with ``prefix``."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"

@@ -1,4 +1,4 @@
-"""Requests over gRPC, as etcd's own clients send them."""
+"""Send requests over gRPC, as etcd's own clients do."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 import grpc
 from google.protobuf.json_format import MessageToDict, ParseDict
 
-from tests.api.etcd.over_json import TIMEOUT_S, Answer
+from tests.api.etcd.over_json import TIMEOUT_S, Response
 from tests.api.etcd.requests import Document
 from txvbcast.api.etcd.proto.services import STREAMING, UNARY
 
@@ -20,7 +20,7 @@ _OPTIONS: Final = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_p
 
 
 class GrpcConnection:
-    """One client of a server.
+    """A gRPC connection to one server.
 
     :param address: HOST:PORT.
     """
@@ -36,51 +36,50 @@ class GrpcConnection:
         return getattr(self._channel, kind)(method.path, request_serializer=serialize, response_deserializer=parse)
 
     def send(self, path: str, body: Document) -> None:
-        """Begin a call; :meth:`receive` ends it."""
+        """Start a call. :meth:`receive` returns its response."""
         if path == "lease/keepalive":
-            answers = self._keep_alive(iter([_message(_KEEP_ALIVE, body)]), timeout=TIMEOUT_S)
-            self._result = lambda: next(answers)
+            responses = self._keep_alive(iter([_message(_KEEP_ALIVE, body)]), timeout=TIMEOUT_S)
+            self._result = lambda: next(responses)
         else:
             self._result = self._unary[path].future(_message(_UNARY[path], body), timeout=TIMEOUT_S).result
 
-    def receive(self) -> Answer:
-        """The answer to what was sent last."""
+    def receive(self) -> Response:
+        """Wait for the response to the last request."""
         try:
-            return Answer("OK", "", _document(self._result()))
+            return Response("OK", "", _document(self._result()))
         except grpc.RpcError as error:
-            return Answer(error.code().name, "", {"message": error.details()})
+            return Response(error.code().name, "", {"message": error.details()})
 
     def watch(self, bodies: Sequence[Document]) -> GrpcStream:
-        """Open a stream of watches."""
+        """Open a watch stream."""
         return GrpcStream(self._watch, bodies)
 
     def close(self) -> None:
-        """End it."""
         self._channel.close()
 
 
 class GrpcStream:
-    """A stream of watches: iterating waits for the next answer, and ends with the stream."""
+    """A gRPC watch stream. Iterating over it blocks for each response, until the stream ends."""
 
     def __init__(self, call: Any, bodies: Sequence[Document]) -> None:
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         for body in bodies:
             self.send(body)
-        self._answers = call(iter(self._requests.get, None))
+        self._responses = call(iter(self._requests.get, None))
 
     def send(self, body: Document) -> None:
-        """One more request."""
+        """Send another request on the stream."""
         self._requests.put(_message(_WATCH, body))
 
     def __iter__(self) -> Iterator[Document]:
         try:
-            yield from map(_document, self._answers)
+            yield from map(_document, self._responses)
         except grpc.RpcError as error:
             yield {"error": error.code().name, "message": error.details()}
 
     def close(self) -> None:
-        """End the stream, also for who waits for the next answer."""
-        self._answers.cancel()
+        """Cancel the stream, which also unblocks its reader."""
+        self._responses.cancel()
         self._requests.put(None)
 
 
@@ -89,6 +88,6 @@ def _message(method: Any, body: Document) -> Any:
 
 
 def _document(message: Any) -> Document:
-    """The JSON that etcd's gateway would make of it."""
+    """Convert a message to the JSON object that etcd's gateway would return."""
     document: Document = MessageToDict(message, preserving_proto_field_name=True)
     return document

@@ -1,4 +1,4 @@
-"""Requests as JSON over HTTP/1.1, as etcd's gateway takes them."""
+"""Send requests as JSON over HTTP/1.1, in the format of etcd's gateway."""
 
 from __future__ import annotations
 
@@ -13,16 +13,17 @@ import attrs
 
 from tests.api.etcd.requests import Document
 
-#: No answer may take longer.
+#: The timeout for each response.
 TIMEOUT_S = 30.0
 
 
 @attrs.frozen
-class Answer:
-    """What came back.
+class Response:
+    """A server's response.
 
-    :ivar status: of HTTP, or the name of gRPC's code.
-    :ivar document: the answer, or what is said of the error; as text if it is no JSON.
+    :ivar status: the HTTP status, or the name of the gRPC status code.
+    :ivar kind: the content type, or empty for gRPC.
+    :ivar document: the decoded response or error, or the raw text if it is not JSON.
     """
 
     status: int | str
@@ -31,12 +32,12 @@ class Answer:
 
     @property
     def is_error(self) -> bool:
-        """Whether the request was refused."""
+        """Whether the request failed."""
         return self.status not in (200, "OK")
 
 
 class JsonConnection:
-    """One client of a server.
+    """An HTTP/1.1 connection to one server.
 
     :param address: HOST:PORT.
     """
@@ -47,19 +48,19 @@ class JsonConnection:
         self._failure: OSError | None = None
 
     def send(self, path: str, body: Document) -> None:
-        """Begin a call; :meth:`receive` ends it."""
+        """Start a call. :meth:`receive` returns its response."""
         self.send_verbatim("POST", path, json.dumps(body))
 
     def send_verbatim(self, method: str, path: str, text: str) -> None:
-        """The same with any text."""
+        """Start a call with an arbitrary HTTP method and raw body."""
         self._failure = None
         try:
             self._connection.request(method, f"/v3/{path}", text.encode())
         except OSError as error:
             self._failure = error
 
-    def receive(self) -> Answer:
-        """The answer to what was sent last."""
+    def receive(self) -> Response:
+        """Wait for the response to the last request."""
         try:
             if self._failure is not None:
                 raise self._failure
@@ -67,24 +68,23 @@ class JsonConnection:
             text = response.read().decode()
         except (OSError, http.client.HTTPException) as error:
             self._connection.close()
-            return Answer("no answer", "", f"{type(error).__name__} from {self._address}")
+            return Response("no response", "", f"{type(error).__name__} from {self._address}")
         try:
             document = json.loads(text)
         except ValueError:
             document = text
-        return Answer(response.status, response.headers.get("Content-Type", ""), document)
+        return Response(response.status, response.headers.get("Content-Type", ""), document)
 
     def watch(self, bodies: Sequence[Document]) -> JsonStream:
-        """Open a stream of watches."""
+        """Open a watch stream."""
         return JsonStream(self._address, bodies)
 
     def close(self) -> None:
-        """End it."""
         self._connection.close()
 
 
 class JsonStream:
-    """The answers to one body with requests for watches: iterating waits for the next, and ends with the stream."""
+    """A watch stream over HTTP/1.1. Iterating over it blocks for each response, until the stream ends."""
 
     def __init__(self, address: str, bodies: Sequence[Document]) -> None:
         self._connection = http.client.HTTPConnection(address)
@@ -92,9 +92,9 @@ class JsonStream:
         self._socket = self._connection.sock
 
     def send(self, body: Document) -> None:
-        """Refuse one more request.
+        """Reject further requests, because the server needs the whole body before it responds.
 
-        :raises NotImplementedError: always: the server wants the whole body before it answers.
+        :raises NotImplementedError: always.
         """
         raise NotImplementedError("over HTTP/1.1 all requests of a stream are sent at once")
 
@@ -105,6 +105,6 @@ class JsonStream:
                 yield document.get("result", document)
 
     def close(self) -> None:
-        """End the stream, also for who waits for the next answer."""
-        with contextlib.suppress(OSError):  # the server has ended it
+        """Close the stream, which also unblocks its reader."""
+        with contextlib.suppress(OSError):  # the server has already closed it
             self._socket.shutdown(socket.SHUT_RDWR)

@@ -1,4 +1,4 @@
-"""What people are told of a difference."""
+"""Format a difference between two servers as a readable report."""
 
 from __future__ import annotations
 
@@ -12,37 +12,37 @@ import attrs
 
 from tests.api.etcd.comparison import Comparison, Difference, shrink
 from tests.api.etcd.requests import AwaitExpiry, Call, OpenWatch, Request, SendWatch, Verbatim
-from tests.api.etcd.side import Lost
+from tests.api.etcd.side import SetupFailed
 
-#: How long a sequence is made shorter.
+#: The time limit for shrinking a sequence.
 SHRINK_S: Final = 30.0
-#: Longer values are cut.
+#: Longer values are truncated.
 _SHOWN_BYTES: Final = 80
-#: How much is shown around lines that differ.
+#: The number of context lines in a diff.
 _CONTEXT_LINES: Final = 12
 _BYTES: Final = ("key", "value", "range_end")
 
 
 def report(comparison: Comparison, requests: Sequence[Request], difference: Difference) -> str:
-    """The request, both answers, and the shortest sequence that is found to end like that."""
+    """Describe the request, the diff of the two responses, and the shortest sequence found that reproduces it."""
     note = ""
     try:
         shortest = shrink(requests, lambda part: comparison.run(part) is not None, SHRINK_S)
         if repeated := comparison.run(shortest):
             difference = repeated
         else:
-            note = " (not each time)"
-    except (Lost, OSError) as error:
+            note = " (not reproducible)"
+    except (SetupFailed, OSError) as error:
         shortest = [request for request in requests if request.number <= difference.request.number]
-        note = f", and a server does not go on: {error}"
-    one, other = (json.dumps(_readable(answer), indent=1).splitlines() for answer in difference.answers)
+        note = f", and a server stopped responding: {error}"
+    one, other = (json.dumps(_readable(response), indent=1).splitlines() for response in difference.responses)
     lines = difflib.unified_diff(one, other, "one", "other", n=_CONTEXT_LINES, lineterm="")
     sent = [f"  {describe(request)}" for request in shortest]
-    return "\n".join([f"the answers to {describe(difference.request)} differ{note}:", *lines, "after", *sent])
+    return "\n".join([f"the responses to {describe(difference.request)} differ{note}:", *lines, "after", *sent])
 
 
 def describe(request: Request) -> str:
-    """A request in a line."""
+    """Describe a request in one line."""
     match request:
         case Call():
             what = f"{request.path} {_short(request.body)}"
@@ -69,7 +69,7 @@ def _short(value: Any) -> Any:
 
 
 def _readable(value: Any) -> Any:
-    """An answer with its keys and values as text."""
+    """Return a response with its base64 keys and values decoded for display."""
     if attrs.has(type(value)):
         value = attrs.asdict(value)
     match value:

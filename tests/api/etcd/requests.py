@@ -1,7 +1,7 @@
-"""What is sent to both servers.
+"""The requests that are sent to both servers.
 
-The body of a request is its JSON document, with bytes as bytes.  A revision or a lease that only a server knows is a
-placeholder there, which each server's :class:`~tests.api.etcd.translation.Translator` fills in.
+A request's body is its JSON object, with bytes not yet base64-encoded. Revisions and lease IDs that differ between
+servers are placeholders, which each server's :class:`~tests.api.etcd.translation.Translator` fills in.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ Document: TypeAlias = Mapping[str, Any]
 
 @attrs.frozen
 class Ago:
-    """A revision: so many before the newest that the server has told, negative for one in the future.
+    """A placeholder for the revision this many before the server's newest. A negative count is in the future.
 
-    What would lie before the sequence is the last revision that is compacted when it begins.
+    A revision from before the sequence is clamped to the last one that was compacted when the sequence started.
     """
 
     revisions: int
@@ -26,24 +26,24 @@ class Ago:
 
 @attrs.frozen
 class LeaseOf:
-    """The id that the server chose for the lease of this request."""
+    """A placeholder for the lease ID that the server chose in response to request ``number``."""
 
     number: int
 
 
 @attrs.frozen
 class LeaderOf:
-    """What the server called the leader in its answer to this request."""
+    """A placeholder for the leader key that the server returned in response to request ``number``."""
 
     number: int
 
 
 @attrs.frozen
 class Call:
-    """A request with one answer.
+    """A unary request.
 
-    :ivar number: its place in the sequence as it was generated.
-    :ivar path: under ``/v3/``.
+    :ivar number: the request's position in the sequence as originally generated.
+    :ivar path: the gateway path, relative to ``/v3/``.
     """
 
     number: int
@@ -53,20 +53,20 @@ class Call:
 
 @attrs.frozen
 class OpenWatch:
-    """A new stream of watches, and the first requests on it."""
+    """A step that opens a watch stream and sends the first requests on it."""
 
     number: int
     bodies: Sequence[Document]
 
     @property
     def stream(self) -> int:
-        """The number by which later requests name it."""
+        """The number by which later requests refer to this stream."""
         return self.number
 
 
 @attrs.frozen
 class SendWatch:
-    """One more request on the stream that another has opened."""
+    """A further request on a watch stream that is already open."""
 
     number: int
     stream: int
@@ -75,21 +75,21 @@ class SendWatch:
 
 @attrs.frozen
 class Verbatim:
-    """Text over HTTP that no client's library would send.
+    """A raw HTTP request that no client library would send.
 
-    :ivar has_words: the words of the answer must agree, too; else it tells how some library words it.
+    :ivar compares_text: whether the response text must match too. Otherwise it comes from a library and may differ.
     """
 
     number: int
     method: str
     path: str
     text: str
-    has_words: bool
+    compares_text: bool
 
 
 @attrs.frozen
 class AwaitExpiry:
-    """No request: wait until this key is gone with its lease."""
+    """A step that sends no request, but waits until a key has been deleted by its lease's expiry."""
 
     number: int
     key: bytes

@@ -1,4 +1,4 @@
-"""The servers that are compared: etcd itself, and a cluster of ours."""
+"""Start the servers to compare: real etcd, and a txvbcast cluster."""
 
 from __future__ import annotations
 
@@ -19,18 +19,16 @@ from txvbcast.bench import baselines
 from txvbcast.cli.local_cluster import LocalCluster, LocalNode
 from txvbcast.config import LimitsConfig
 
-#: A member of etcd may take so long to give up its leader.
+#: How long an etcd member may take to notice that its leader is gone.
 LEADERLESS_S_MAX = 60.0
 
 
 @contextlib.contextmanager
 def etcd(lost: int = 0) -> Iterator[str]:
-    """A member of etcd, on a store of its own, as long as the block lasts; its address.
+    """Run etcd with an empty store and txvbcast's request size limit, and yield its address.
 
-    It takes requests as large as ours do.
-
-    :param lost: so many other members were killed.
-    :raises SkipTest: it is not installed, and this is no machine where nothing may be missing.
+    :param lost: the number of additional members to start and then kill.
+    :raises SkipTest: if etcd is not installed. On the reference machine, that is an error instead.
     """
     programs = baselines.found(["etcd"])
     if not programs:
@@ -47,7 +45,7 @@ def etcd(lost: int = 0) -> Iterator[str]:
 
 
 def _wait_without_leader(address: str) -> None:
-    """Until a member of etcd has noticed that its leader is gone: before that it says other things."""
+    """Wait until an etcd member has noticed the loss of its leader, because its errors differ until then."""
     until_s = time.monotonic() + LEADERLESS_S_MAX
     with contextlib.closing(JsonConnection(address)) as connection:
         while time.monotonic() < until_s:
@@ -55,14 +53,14 @@ def _wait_without_leader(address: str) -> None:
             if connection.receive().document.get("leader", "0") == "0":
                 return
             time.sleep(0.05)
-    raise TimeoutError(f"etcd at {address} still has a leader, though the others are dead")
+    raise TimeoutError(f"etcd at {address} still has a leader, although the other members were killed")
 
 
 @contextlib.contextmanager
 def txvbcast(directory: Path, lost: int = 0) -> Iterator[list[str]]:
-    """A cluster of three nodes in ``directory``, as long as the block lasts; where each speaks as etcd does.
+    """Run a three-node cluster in ``directory``, and yield the etcd API addresses of the running nodes.
 
-    :param lost: so many of them were killed.
+    :param lost: the number of nodes to kill.
     """
     cluster = LocalCluster(directory)
     try:
@@ -72,24 +70,24 @@ def txvbcast(directory: Path, lost: int = 0) -> Iterator[list[str]]:
         for node in list(cluster.nodes.values())[3 - lost :]:
             node.kill()
         if lost:
-            cluster.wait("who is left knows of no master", lambda: all(map(_has_no_master, left)))
+            cluster.wait("the remaining nodes have no master", lambda: all(map(_has_no_master, left)))
         yield [etcd_address(node) for node in left]
     finally:
         cluster.stop()
 
 
 def _wait_until_leases_run(cluster: LocalCluster) -> None:
-    """Until the master has looked at leases once: those from before get more time, and are listed behind later ones."""
+    """Wait for the master's first lease check. Earlier leases get extra time, which would change their list order."""
     lease = {"ID": "1"}
     with contextlib.closing(JsonConnection(etcd_address(cluster[1]))) as connection:
 
-        def ask(path: str, **body: object) -> Document:
+        def call(path: str, **body: object) -> Document:
             connection.send(path, {**lease, **body})
             return connection.receive().document
 
-        ask("lease/grant", TTL=1000)
-        cluster.wait("the time of a lease runs", lambda: 0 < int(ask("lease/timetolive").get("TTL", 0)) < 1000)
-        ask("lease/revoke")
+        call("lease/grant", TTL=1000)
+        cluster.wait("a lease's TTL counts down", lambda: 0 < int(call("lease/timetolive").get("TTL", 0)) < 1000)
+        call("lease/revoke")
 
 
 def _has_no_master(node: LocalNode) -> bool:
@@ -98,5 +96,5 @@ def _has_no_master(node: LocalNode) -> bool:
 
 
 def etcd_address(node: LocalNode) -> str:
-    """Where a node speaks as etcd does."""
+    """Return the address of a node's etcd API."""
     return str(yaml.safe_load(node.config.read_text())["listen"]["etcd"])

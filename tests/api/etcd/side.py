@@ -1,4 +1,4 @@
-"""One of the two servers that are compared."""
+"""One of the two servers in a comparison."""
 
 from __future__ import annotations
 
@@ -8,46 +8,46 @@ from typing import Final, Protocol
 
 import attrs
 
-from tests.api.etcd.over_json import Answer
+from tests.api.etcd.over_json import Response
 from tests.api.etcd.requests import AwaitExpiry, Call, Document, OpenWatch, Request, SendWatch, Verbatim
 from tests.api.etcd.translation import Translator
 from tests.api.etcd.watching import Stream, WatchStream
 
 _EVERYTHING = {"key": "AA==", "range_end": "AA=="}
-#: How often it is looked whether a lease has run out, and for how long at most.
-_LOOK_S = 0.05
+#: The polling interval and the timeout when waiting for a lease to expire.
+_POLL_INTERVAL_S = 0.05
 _EXPIRY_MAX_S = 30.0
-#: What is said of a stream that lacks one.
-MISSING: Final = "an answer is missing"
+#: The result for a watch request that got no response.
+MISSING: Final = "a response is missing"
 
 
-class Lost(Exception):
-    """A server cannot be brought to where a sequence begins."""
+class SetupFailed(Exception):
+    """A request that prepares a server for a sequence has failed."""
 
 
 class Connection(Protocol):
-    """A way to send requests: JSON or gRPC."""
+    """A connection that sends requests as JSON or over gRPC."""
 
     def send(self, path: str, body: Document) -> None:
-        """Begin a call; :meth:`receive` ends it."""
+        """Start a call. :meth:`receive` returns its response."""
 
     def send_verbatim(self, method: str, path: str, text: str) -> None:
-        """The same with any text."""
+        """Start a call with an arbitrary HTTP method and raw body."""
 
-    def receive(self) -> Answer:
-        """The answer to what was sent last."""
+    def receive(self) -> Response:
+        """Wait for the response to the last request."""
 
     def watch(self, bodies: Sequence[Document]) -> Stream:
-        """Open a stream of watches."""
+        """Open a watch stream."""
 
     def close(self) -> None:
-        """End it."""
+        """Close the connection."""
 
 
 class Side:
-    """A server, and what it has answered in the present sequence.
+    """A server under comparison, and its state in the current sequence.
 
-    :ivar streams: of watches, by the number of the request that opened them.
+    :ivar streams: the watch streams, by the number of the request that opened each.
     """
 
     def __init__(self, connection: Connection) -> None:
@@ -56,13 +56,13 @@ class Side:
         self._translator = Translator(0)
 
     def begin(self) -> None:
-        """Leave no key, no lease and no history from before."""
+        """Reset the server: remove all keys, leases and key history."""
         self.end()
-        for lease in self.ask("lease/leases", {}).get("leases", ()):
-            self.ask("lease/revoke", lease)
-        self.ask("kv/put", {"key": "AA=="})
-        revision = self.ask("kv/deleterange", _EVERYTHING)["header"]["revision"]
-        self.ask("kv/compaction", {"revision": revision, "physical": True})
+        for lease in self.call("lease/leases", {}).get("leases", ()):
+            self.call("lease/revoke", lease)
+        self.call("kv/put", {"key": "AA=="})
+        revision = self.call("kv/deleterange", _EVERYTHING)["header"]["revision"]
+        self.call("kv/compaction", {"revision": revision, "physical": True})
         self._translator = Translator(int(revision))
 
     def end(self) -> None:
@@ -76,20 +76,20 @@ class Side:
         self.end()
         self._connection.close()
 
-    def ask(self, path: str, body: Document) -> Document:
-        """The answer to a request that is none of the sequence.
+    def call(self, path: str, body: Document) -> Document:
+        """Send a request that is not part of the sequence, and return its response.
 
-        :raises Lost: it is refused.
+        :raises SetupFailed: if the request fails.
         """
         self._connection.send(path, body)
-        answer = self._connection.receive()
-        if answer.is_error:
-            raise Lost(f"{path} {body} is refused between two sequences: {answer}")
-        document: Document = answer.document
+        response = self._connection.receive()
+        if response.is_error:
+            raise SetupFailed(f"{path} {body} failed between two sequences: {response}")
+        document: Document = response.document
         return document
 
     def send(self, request: Request) -> None:
-        """Begin what :meth:`receive` ends."""
+        """Send a request. :meth:`receive` returns its response."""
         match request:
             case Call():
                 self._connection.send(request.path, self._translator.to_server(request.body))
@@ -116,60 +116,60 @@ class Side:
             return bodies
         return [body for body in bodies if "progress_request" not in body]
 
-    def receive(self, request: Request) -> Answer | str | None:
-        """The answer, free of what is the server's own; a stream has a log, of which this says only what it lacks."""
+    def receive(self, request: Request) -> Response | str | None:
+        """Return the normalized response. For a watch request, return only :data:`MISSING` or None; see its log."""
         match request:
             case OpenWatch() | SendWatch():
                 stream = self.streams[request.stream]
-                stream.answered(self._bodies)
-                return None if stream.is_whole else MISSING
+                stream.await_responses(self._bodies)
+                return None if stream.is_complete else MISSING
             case AwaitExpiry():
                 self._await_expiry(self._translator.to_server(request.key))
                 return None
-        answer = self._connection.receive()
-        if isinstance(request, Verbatim) and not request.has_words:
-            return _without_words(answer)
-        if _chooses_lease(request) and not answer.is_error:
-            self._translator.lease_granted(request.number, answer.document)
-        if isinstance(request, Call) and request.path == "kv/compaction" and not answer.is_error:
+        response = self._connection.receive()
+        if isinstance(request, Verbatim) and not request.compares_text:
+            return _without_text(response)
+        if _chooses_lease(request) and not response.is_error:
+            self._translator.lease_granted(request.number, response.document)
+        if isinstance(request, Call) and request.path == "kv/compaction" and not response.is_error:
             self._translator.compacted = int(self._translator.to_server(request.body["revision"]))
-        if "leader" in answer.document:
-            self._translator.elected(request.number, answer.document)
-        return attrs.evolve(answer, document=self._translator.from_server(answer.document))
+        if "leader" in response.document:
+            self._translator.elected(request.number, response.document)
+        return attrs.evolve(response, document=self._translator.from_server(response.document))
 
     def _await_expiry(self, key: str) -> None:
         until_s = time.monotonic() + _EXPIRY_MAX_S
-        while "kvs" in self.ask("kv/range", {"key": key}) and time.monotonic() < until_s:
-            time.sleep(_LOOK_S)
+        while "kvs" in self.call("kv/range", {"key": key}) and time.monotonic() < until_s:
+            time.sleep(_POLL_INTERVAL_S)
 
     # --- watches ---
 
     def watched_keys(self) -> set[str]:
-        """One key of each open watch, in base64."""
+        """Return one key from the range of each open watch, in base64."""
         return {watch.key for stream in self.streams.values() for watch in stream.watches if watch.is_open}
 
     def change(self, keys: Sequence[str]) -> None:
-        """Put these keys and delete them, so that their watches have a last event; :meth:`settle` waits for it."""
+        """Put and delete these keys, so that each watch has a final event for :meth:`wait_for_events` to await."""
         puts = [{"request_put": {"key": key}} for key in keys]
         deletions = [{"request_delete_range": {"key": key}} for key in keys]
-        answers = [self.ask("kv/txn", {"success": operations}) for operations in (puts, deletions)]
-        self._changed_at = [int(answer["header"]["revision"]) for answer in answers]
+        responses = [self.call("kv/txn", {"success": operations}) for operations in (puts, deletions)]
+        self._changed_at = [int(response["header"]["revision"]) for response in responses]
         self._translator.newest = self._changed_at[-1]
 
-    def settle(self) -> None:
-        """Wait until every event has come."""
+    def wait_for_events(self) -> None:
+        """Wait until all watch events have arrived."""
         for stream in self.streams.values():
-            stream.settle(*self._changed_at)
+            stream.wait_for_events(*self._changed_at)
 
 
 def _chooses_lease(request: Request) -> bool:
-    """Whether it asks the server for the id of a new lease."""
+    """Return whether the request lets the server choose the ID of a new lease."""
     return isinstance(request, Call) and request.path == "lease/grant" and "ID" not in request.body
 
 
-def _without_words(answer: Answer) -> Answer:
-    """The same, but for how the error is worded."""
-    document = answer.document
+def _without_text(response: Response) -> Response:
+    """Return the response with its error text masked."""
+    document = response.document
     if isinstance(document, dict):
-        document = {name: "some words" if isinstance(value, str) else value for name, value in document.items()}
-    return attrs.evolve(answer, document=document)
+        document = {name: "some text" if isinstance(value, str) else value for name, value in document.items()}
+    return attrs.evolve(response, document=document)

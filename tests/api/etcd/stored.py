@@ -1,4 +1,4 @@
-"""A port whose services are the real ones, on a store in memory."""
+"""An in-memory etcd API port with the real services and an in-memory key-value store."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from txvbcast.wire.messages import MEMBERS_LEVEL
 
 
 class StoredSide(Side):
-    """The server's side.
+    """The server side of the port, backed by a fake node.
 
-    :ivar driver: performs every transaction at once; its ``replica.master`` is who is master.
+    :ivar driver: a fake node that applies every transaction immediately. Its ``replica.master`` sets the master.
     """
 
     def __init__(self) -> None:
@@ -27,23 +27,22 @@ class StoredSide(Side):
         super().__init__()
 
     def methods(self) -> Any:
-        """What is served."""
         driver = self.driver
         node = Backend(driver=driver, kv=driver.kv, leases=driver.leases, cluster_id=5, node_id=1, addresses=dict)
         return methods(node, self.clock)
 
 
 class StoredClient(Client):
-    """A client of it."""
+    """A gRPC client for :class:`StoredSide`."""
 
     def ask(self, path: str, *fields: tuple[str, str], **request: Any) -> Any:
-        """The answer to a call, or code and words of what is wrong."""
+        """Make a unary call. Return the response, or the status code and message if the call fails."""
         stream = self.call(path, UNARY[path].request(**request), *fields)
-        [answer] = self.messages(stream, UNARY[path].response) or [self.status(stream)]
-        return answer
+        [response] = self.messages(stream, UNARY[path].response) or [self.status(stream)]
+        return response
 
     def heard(self, path: str, stream: int) -> list[Any]:
-        """What has come on a stream of answers, since the last look."""
+        """Return the responses that have arrived on a stream since the last call."""
         self.pump()
         found = self.messages(stream, STREAMING[path].response)
         self.events[stream] = []

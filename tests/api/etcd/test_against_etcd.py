@@ -1,4 +1,4 @@
-"""txvbcast beside etcd itself: whatever programs send to both, they are answered alike."""
+"""Differential tests: txvbcast and real etcd must respond identically to the same requests."""
 
 from __future__ import annotations
 
@@ -9,17 +9,17 @@ from typing import Final
 
 from twisted.trial import unittest
 
-from tests.api.etcd.compare import LENGTH, WAYS, compare, side_by_side
+from tests.api.etcd.compare import LENGTH, PROTOCOLS, compare, side_by_side
 from tests.api.etcd.requests import Ago, AwaitExpiry, Call, LeaseOf, OpenWatch, Request
 from tests.api.etcd.servers import etcd, txvbcast
 from tests.sim.test_swarm import say, seeds_of_commit
 from tests.tiers import THOROUGH, extended
 
-#: How many requests are sent in each way.
+#: The number of requests sent per protocol.
 REQUESTS: Final = 50_000 if THOROUGH else 5_000
 
 _ALL: Final = {"key": b"\0", "range_end": b"\0"}
-#: A lease runs out while it has four keys; a fifth has left it.
+#: A lease expires with four keys attached, after a fifth key was detached from it.
 EXPIRY: Final = (
     Call(0, "lease/grant", {"TTL": 1}),
     OpenWatch(1, [{"create_request": _ALL | {"prev_kv": True}}]),
@@ -33,7 +33,7 @@ EXPIRY: Final = (
     Call(13, "lease/keepalive", {"ID": LeaseOf(0)}),
     Call(14, "lease/leases", {}),
 )
-#: One transaction changes a key more than once: events tell what it held before all that.
+#: One transaction changes a key twice. Its events must carry the value from before the transaction.
 CHANGED_TWICE: Final = (
     Call(0, "kv/put", {"key": b"a", "value": b"1"}),
     OpenWatch(1, [{"create_request": _ALL | {"prev_kv": True}}]),
@@ -44,10 +44,10 @@ CHANGED_TWICE: Final = (
     Call(4, "kv/txn", {"success": [{"request_delete_range": _ALL}, {"request_put": {"key": b"a", "prev_kv": True}}]}),
     OpenWatch(5, [{"create_request": _ALL | {"prev_kv": True, "start_revision": Ago(3)}}]),
 )
-#: Neither the key nor the lease is there.
+#: A put for which both the key and the lease are missing.
 NEITHER: Final = {"key": b"a", "ignore_value": True, "lease": 99}
-NOTHING_THERE: Final = (Call(0, "kv/put", NEITHER), Call(1, "kv/txn", {"success": [{"request_put": NEITHER}]}))
-#: Together more than an answer may have in other places; one watch takes it in fragments.
+MISSING_KEY_AND_LEASE: Final = (Call(0, "kv/put", NEITHER), Call(1, "kv/txn", {"success": [{"request_put": NEITHER}]}))
+#: A range that exceeds the usual 4 MB gRPC response limit. One watch receives it in fragments.
 LARGE: Final = (
     *(Call(k, "kv/put", {"key": b"%d" % k, "value": b"x" * 1_000_000}) for k in range(5)),
     Call(5, "kv/range", _ALL),
@@ -55,7 +55,7 @@ LARGE: Final = (
         6, [{"create_request": _ALL | {"start_revision": Ago(4), "fragment": is_cut}} for is_cut in (True, False)]
     ),
 )
-#: More keys than are read in one go; no two values are the same, so that there is one way to sort them.
+#: More keys than are read in one step. All values differ, so the sort order is unambiguous.
 KEYS: Final = 20 * 128
 MANY: Final = (
     *(
@@ -90,10 +90,10 @@ MANY: Final = (
 
 
 @extended
-class BesideEtcdTests(unittest.SynchronousTestCase):
-    """One etcd, and one cluster of ours."""
+class AgainstEtcdTests(unittest.SynchronousTestCase):
+    """A comparison of one etcd server with one txvbcast cluster."""
 
-    timeout = 3600  # trial's own is two minutes; how fast this machine is decides nothing
+    timeout = 3600  # trial's default of two minutes would make the result depend on machine speed
 
     def setUp(self) -> None:
         undo = contextlib.ExitStack()
@@ -101,40 +101,39 @@ class BesideEtcdTests(unittest.SynchronousTestCase):
         self.etcd = undo.enter_context(etcd())
         self.ours = undo.enter_context(txvbcast(Path(self.mktemp()).absolute()))
 
-    def test_json(self) -> None:
+    def test_random_json_requests_get_the_same_responses(self) -> None:
         self.compare("json")
 
-    def test_grpc(self) -> None:
+    def test_random_grpc_requests_get_the_same_responses(self) -> None:
         self.compare("grpc")
 
     def compare(self, way: str) -> None:
-        """Send some of the sequences to each node; their seeds follow from the commit."""
+        """Spread the sequences over all nodes. The seeds are derived from the git commit."""
         first = seeds_of_commit()[0]
         seeds = range(first, first + REQUESTS // LENGTH)
-        say(f"seeds {seeds[0]} to {seeds[-1]}, by the commit")
+        say(f"seeds {seeds[0]} to {seeds[-1]}, derived from the commit")
         for k, address in enumerate(self.ours):
             if difference := compare((self.etcd, address), seeds[k :: len(self.ours)], way):
                 self.fail(difference)
 
-    def test_expiry(self) -> None:
-        """Its keys go with a lease, all at once and in their order."""
-        self.tell(EXPIRY)
+    def test_lease_expiry_deletes_its_keys_at_once_and_in_order(self) -> None:
+        self.assert_same(EXPIRY)
 
-    def test_key_that_is_changed_twice(self) -> None:
-        self.tell(CHANGED_TWICE)
+    def test_key_changed_twice_in_a_transaction_gives_the_same_events(self) -> None:
+        self.assert_same(CHANGED_TWICE)
 
-    def test_nothing_there(self) -> None:
-        """A put misses the lease first, a transaction the key."""
-        self.tell(NOTHING_THERE)
+    def test_put_with_missing_key_and_lease_gives_the_same_errors(self) -> None:
+        """A plain put reports the missing lease first, but a transaction reports the missing key."""
+        self.assert_same(MISSING_KEY_AND_LEASE)
 
-    def test_large(self) -> None:
-        self.tell(LARGE)
+    def test_large_range_and_fragmented_watch_match(self) -> None:
+        self.assert_same(LARGE)
 
-    def test_many_keys(self) -> None:
-        self.tell(MANY)
+    def test_ranges_over_many_keys_match(self) -> None:
+        self.assert_same(MANY)
 
-    def tell(self, requests: Sequence[Request]) -> None:
-        """Send them in each way."""
-        for way in WAYS:
+    def assert_same(self, requests: Sequence[Request]) -> None:
+        """Send the requests to both servers over each protocol, and assert that the responses match."""
+        for way in PROTOCOLS:
             with side_by_side((self.etcd, self.ours[-1]), way) as comparison:
                 self.assertIsNone(comparison.run(requests))

@@ -1,4 +1,4 @@
-"""Users, roles and rights as etcd has them: beside etcd itself, and call by call."""
+"""Tests of the Auth service and of permission checks, both against real etcd and method by method."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def b64(key: str) -> str:
 
 
 class Ours:
-    """The services of a node, without a port."""
+    """A node's etcd services, called directly without a port."""
 
     def __init__(self, case: SynchronousTestCase) -> None:
         self.case = case
@@ -52,7 +52,7 @@ class Ours:
         )
         self.driver.kv.on_level(MEMBERS_LEVEL, 1)
         users = self.driver.users
-        changes = UserAdmin(self.driver, users)
+        admin = UserAdmin(self.driver, users)
         node = Backend(
             driver=self.driver,
             kv=self.driver.kv,
@@ -61,71 +61,71 @@ class Ours:
             node_id=1,
             addresses=dict,
             access=users,
-            users=changes,
+            users=admin,
         )
         self.clock = Clock()
         self.methods = {method.path: method for method in methods(node, self.clock)}
         self.by_json = {method.json_path: method for method in self.methods.values()}
 
     def call(self, method: Method, request: Any, auth: AuthContext) -> Any:
-        """The answer, or code and words of what is wrong."""
+        """Call a method. Return the response, or the status code and message if the call fails."""
         try:
-            answer = method.call(request, CallInfo({}, "", auth))
-            if not isinstance(answer, (method.response, ChunkedResponse)):
-                coming = answer if isinstance(answer, Deferred) else Deferred.fromCoroutine(answer)
-                coming.addErrback(lambda failure: failure.value)
+            response = method.call(request, CallInfo({}, "", auth))
+            if not isinstance(response, (method.response, ChunkedResponse)):
+                pending = response if isinstance(response, Deferred) else Deferred.fromCoroutine(response)
+                pending.addErrback(lambda failure: failure.value)
                 self.clock.pump([0.0] * 20)
-                answer = self.case.successResultOf(coming)
+                response = self.case.successResultOf(pending)
         except CallError as error:
-            answer = error
-        if isinstance(answer, CallError):
-            return int(answer.code), answer.message
-        if isinstance(answer, ChunkedResponse):
-            first, *rest = answer.parts
-            for part in rest:
-                first.MergeFrom(part)
+            response = error
+        if isinstance(response, CallError):
+            return int(response.code), response.message
+        if isinstance(response, ChunkedResponse):
+            first, *rest = response.chunks
+            for chunk in rest:
+                first.MergeFrom(chunk)
             return first
-        return answer
+        return response
 
-    def ask(self, path: str, body: Mapping[str, Any], auth: AuthContext) -> Any:
-        """The same over JSON."""
+    def call_json(self, path: str, body: Mapping[str, Any], auth: AuthContext) -> Any:
+        """Like :meth:`call`, but with a JSON path, request and response."""
         method = self.by_json[f"/v3/{path}"]
-        answer = self.call(method, next(json_codec.decode_all(method.request, json.dumps(body).encode())), auth)
-        return answer if isinstance(answer, tuple) else json.loads(json_codec.encode(answer))
+        response = self.call(method, next(json_codec.decode_all(method.request, json.dumps(body).encode())), auth)
+        return response if isinstance(response, tuple) else json.loads(json_codec.encode(response))
 
 
 class Theirs:
-    """An etcd."""
+    """A client of a real etcd server."""
 
     def __init__(self, address: str) -> None:
         self.address = address
         self.tokens: dict[str, str] = {}
 
-    def ask(self, path: str, body: Mapping[str, Any], auth: AuthContext) -> Any:
-        """As :meth:`Ours.ask`; whoever has a name logs in first."""
+    def call_json(self, path: str, body: Mapping[str, Any], auth: AuthContext) -> Any:
+        """Like :meth:`Ours.call_json`. A named user logs in first."""
         request = urllib.request.Request(f"http://{self.address}/v3/{path}", json.dumps(body).encode())
         if auth.user:
             if auth.user not in self.tokens:
                 login = {"name": auth.user, "password": auth.user}
-                self.tokens[auth.user] = self.ask("auth/authenticate", login, NOBODY)["token"]
+                self.tokens[auth.user] = self.call_json("auth/authenticate", login, NOBODY)["token"]
             request.add_header("Authorization", self.tokens[auth.user])
         try:
-            with urllib.request.urlopen(request, timeout=30) as answer:
-                return json.loads(answer.read())
+            with urllib.request.urlopen(request, timeout=30) as response:
+                return json.loads(response.read())
         except urllib.error.HTTPError as error:
             document = json.loads(error.read())
             return document["code"], document["message"]
 
 
-def common(answer: Any) -> Any:
-    """An answer without what each server has of its own."""
-    if isinstance(answer, dict):
-        return {name: common(value) for name, value in answer.items() if name not in ("header", "token", "TTL")}
-    return [common(each) for each in answer] if isinstance(answer, list) else answer
+def common(response: Any) -> Any:
+    """Return a response without the fields that are specific to each server."""
+    if isinstance(response, dict):
+        return {name: common(value) for name, value in response.items() if name not in ("header", "token", "TTL")}
+    return [common(each) for each in response] if isinstance(response, list) else response
 
 
 APP = {"key": b64("app/"), "range_end": b64("app0")}
-#: Before anybody has to say who he is.
+#: Requests that are sent before authentication is enabled.
 BEFORE: list[tuple[str, dict[str, Any]]] = [
     ("auth/authenticate", {"name": "root", "password": "root"}),
     ("auth/disable", {}),
@@ -160,7 +160,7 @@ BEFORE: list[tuple[str, dict[str, Any]]] = [
     ("lease/grant", {"TTL": 100, "ID": LEASE}),
     ("kv/put", {"key": b64("locked"), "lease": LEASE}),
 ]
-#: Then: as nobody, as eve, and as root.
+#: Requests that are sent with authentication enabled: anonymously, as eve and as root.
 AFTER: list[tuple[str, dict[str, Any]]] = [
     ("auth/authenticate", {"name": "root", "password": "x"}),
     ("auth/authenticate", {"name": "nope", "password": "x"}),
@@ -193,14 +193,14 @@ AFTER: list[tuple[str, dict[str, Any]]] = [
     ("auth/role/get", {"role": "app"}),
     ("auth/role/get", {"role": "root"}),
 ]
-#: As nobody, and as eve.
+#: Requests that are sent anonymously and as eve.
 LOCKS: list[tuple[str, dict[str, Any]]] = [
     ("lock/lock", {"name": b64("locked")}),
     ("lock/unlock", {"key": b64("locked")}),
     ("election/leader", {"name": b64("locked")}),
     ("election/campaign", {"name": b64("locked")}),
 ]
-#: At last.
+#: Requests that are sent last, as root.
 AS_ROOT: list[tuple[str, dict[str, Any]]] = [
     ("auth/user/delete", {"name": "root"}),
     ("auth/user/revoke", {"name": "root", "role": "root"}),
@@ -214,20 +214,20 @@ AS_ROOT: list[tuple[str, dict[str, Any]]] = [
 
 
 @extended
-class BesideEtcdTests(SynchronousTestCase):
-    """The same requests to both."""
+class AgainstEtcdTests(SynchronousTestCase):
+    """A comparison of the Auth service with real etcd's."""
 
-    def test_alike(self) -> None:
+    def test_auth_requests_get_the_same_responses(self) -> None:
         ours = Ours(self)
         with etcd() as address:
             theirs = Theirs(address)
-            theirs.ask("auth/role/add", {"name": "root"}, OPEN)
+            theirs.call_json("auth/role/add", {"name": "root"}, OPEN)
             for side in (ours, theirs):
-                side.ask("auth/user/add", {"name": "root", "password": "root"}, OPEN)
-                side.ask("auth/user/grant", {"user": "root", "role": "root"}, OPEN)
-            ours.ask("auth/user/delete", {"name": "admin"}, OPEN)
+                side.call_json("auth/user/add", {"name": "root", "password": "root"}, OPEN)
+                side.call_json("auth/user/grant", {"user": "root", "role": "root"}, OPEN)
+            ours.call_json("auth/user/delete", {"name": "admin"}, OPEN)
             self.compare(ours, theirs, BEFORE, OPEN)
-            theirs.ask("auth/enable", {}, OPEN)
+            theirs.call_json("auth/enable", {}, OPEN)
             for auth in (NOBODY, EVE, ROOT):
                 self.compare(ours, theirs, AFTER if auth is ROOT else AFTER + LOCKS, auth)
             self.compare(ours, theirs, AS_ROOT, ROOT)
@@ -237,24 +237,23 @@ class BesideEtcdTests(SynchronousTestCase):
     ) -> None:
         differences = []
         for path, body in requests:
-            one, other = (common(side.ask(path, body, auth)) for side in (ours, theirs))
+            one, other = (common(side.call_json(path, body, auth)) for side in (ours, theirs))
             if one != other:
                 differences.append(f"{auth}: {path} {body}\n  ours: {one}\n  etcd: {other}")
         self.assertEqual(differences, [], "\n".join(differences))
 
 
-class RightsTests(SynchronousTestCase):
-    """Every call, with somebody who has no role."""
+class PermissionTests(SynchronousTestCase):
+    """Permission checks for a user who starts without roles."""
 
     def setUp(self) -> None:
         self.ours = Ours(self)
-        self.ours.ask("auth/user/add", {"name": "eve"}, OPEN)
+        self.ours.call_json("auth/user/add", {"name": "eve"}, OPEN)
         self.ours.driver.submit("kv", encode_command(GrantLease(LEASE, 60)))
         self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"", LEASE)))
 
-    def test_every_call(self) -> None:
-        """It is denied, but for those that need nothing."""
-        free = {path for path, method in UNARY.items() if method.need is NOTHING}
+    def test_every_unary_method_is_denied_unless_it_requires_nothing(self) -> None:
+        free = {path for path, method in UNARY.items() if method.requirement is NOTHING}
         self.assertEqual(
             free, {"/etcdserverpb.Auth/AuthStatus", "/etcdserverpb.Auth/Authenticate", "/grpc.health.v1.Health/Check"}
         )
@@ -262,33 +261,32 @@ class RightsTests(SynchronousTestCase):
             method = self.ours.methods[path]
             fields = method.request.DESCRIPTOR.fields_by_name
             request = method.request(**({"key": b"k"} if "key" in fields else {}))
-            for auth, said in ((EVE, DENIED), (NOBODY, UNNAMED)):
-                code = 2 if path.startswith("/v3") else said[0]
-                self.assertEqual(self.ours.call(method, request, auth), (code, said[1]), path)
+            for auth, result in ((EVE, DENIED), (NOBODY, UNNAMED)):
+                code = 2 if path.startswith("/v3") else result[0]
+                self.assertEqual(self.ours.call(method, request, auth), (code, result[1]), path)
 
-    def test_transaction_in_a_transaction(self) -> None:
-        """It is looked into, too, which etcd 3.4 does not do."""
-        self.ours.ask("auth/role/add", {"name": "j"}, OPEN)
-        self.ours.ask("auth/role/grant", {"name": "j", "perm": {"key": b64("j"), "permType": "READWRITE"}}, OPEN)
-        self.ours.ask("auth/user/grant", {"user": "eve", "role": "j"}, OPEN)
+    def test_nested_transaction_is_checked(self) -> None:
+        """etcd 3.4 does not check nested transactions."""
+        self.ours.call_json("auth/role/add", {"name": "j"}, OPEN)
+        self.ours.call_json("auth/role/grant", {"name": "j", "perm": {"key": b64("j"), "permType": "READWRITE"}}, OPEN)
+        self.ours.call_json("auth/user/grant", {"user": "eve", "role": "j"}, OPEN)
         for key, is_denied in (("j", False), ("k", True)):
             inner = {"request_txn": {"failure": [{"request_range": {"key": b64(key)}}]}}
-            self.assertEqual(self.ours.ask("kv/txn", {"success": [inner]}, EVE) == DENIED, is_denied)
+            self.assertEqual(self.ours.call_json("kv/txn", {"success": [inner]}, EVE) == DENIED, is_denied)
 
     def stream(self, path: str, message: Any, auth: AuthContext) -> list[Any]:
-        """What comes of a message on a stream: answers, and how it ends."""
-        said: list[Any] = []
-        stream = SimpleNamespace(caller=CallInfo({}, "", auth), is_full=False, send=said.append, end=said.append)
+        """Open a stream and send one message. Return the responses, and the error that ends the stream."""
+        result: list[Any] = []
+        stream = SimpleNamespace(caller=CallInfo({}, "", auth), is_full=False, send=result.append, end=result.append)
         try:
             receiver = self.ours.methods[path].open(stream)
             self.addCleanup(receiver.lost)
             receiver.received(message)
         except CallError as error:
-            said.append(error)
-        return said
+            result.append(error)
+        return result
 
-    def test_streams(self) -> None:
-        """Each has its message here."""
+    def test_every_streaming_method_is_denied(self) -> None:
         keep = LeaseKeepAliveRequest(ID=LEASE)
         messages = {
             "/etcdserverpb.Watch/Watch": WatchRequest(create_request={"key": b"k"}),
@@ -298,36 +296,35 @@ class RightsTests(SynchronousTestCase):
         }
         self.assertEqual(set(messages), self.ours.methods.keys() & STREAMING.keys())
         for path, message in messages.items():
-            [said] = self.stream(path, message, EVE)
+            [result] = self.stream(path, message, EVE)
             if path.endswith("/Watch"):
-                words = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
-                self.assertEqual((said.watch_id, said.canceled, said.cancel_reason), (-1, True, words))
+                reason = "rpc error: code = PermissionDenied desc = etcdserver: permission denied"
+                self.assertEqual((result.watch_id, result.canceled, result.cancel_reason), (-1, True, reason))
             else:
-                self.assertEqual((int(said.code), said.message), DENIED, path)
-        self.ours.ask("auth/role/add", {"name": "j"}, OPEN)
-        self.ours.ask("auth/role/grant", {"name": "j", "perm": {"key": b64("j"), "permType": "READWRITE"}}, OPEN)
-        self.ours.ask("auth/user/grant", {"user": "eve", "role": "j"}, OPEN)
-        [said] = self.stream("/etcdserverpb.Lease/LeaseKeepAlive", keep, EVE)
-        self.assertEqual(said.message, DENIED[1])
+                self.assertEqual((int(result.code), result.message), DENIED, path)
+        self.ours.call_json("auth/role/add", {"name": "j"}, OPEN)
+        self.ours.call_json("auth/role/grant", {"name": "j", "perm": {"key": b64("j"), "permType": "READWRITE"}}, OPEN)
+        self.ours.call_json("auth/user/grant", {"user": "eve", "role": "j"}, OPEN)
+        [result] = self.stream("/etcdserverpb.Lease/LeaseKeepAlive", keep, EVE)
+        self.assertEqual(result.message, DENIED[1])
 
-    def test_streams_end(self) -> None:
-        """A watch ends with the right to read its keys, and so does whoever observes an election."""
-        self.ours.ask("auth/user/grant", {"user": "eve", "role": "read"}, OPEN)
-        said = self.stream("/etcdserverpb.Watch/Watch", WatchRequest(create_request={"key": b"k"}), EVE)
+    def test_watch_and_observe_end_when_read_permission_is_revoked(self) -> None:
+        self.ours.call_json("auth/user/grant", {"user": "eve", "role": "read"}, OPEN)
+        result = self.stream("/etcdserverpb.Watch/Watch", WatchRequest(create_request={"key": b"k"}), EVE)
         observed = self.stream("/v3electionpb.Election/Observe", LeaderRequest(name=b"k"), EVE)
-        self.ours.ask("auth/user/grant", {"user": "eve", "role": "write"}, OPEN)
-        self.ours.ask("auth/user/revoke", {"name": "eve", "role": "read"}, OPEN)
+        self.ours.call_json("auth/user/grant", {"user": "eve", "role": "write"}, OPEN)
+        self.ours.call_json("auth/user/revoke", {"name": "eve", "role": "read"}, OPEN)
         self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"")))
-        self.ours.ask("auth/user/revoke", {"name": "eve", "role": "write"}, OPEN)
+        self.ours.call_json("auth/user/revoke", {"name": "eve", "role": "write"}, OPEN)
         self.ours.driver.submit("kv", encode_command(PutOp(b"k", b"")))
-        self.assertEqual([(each.canceled, len(each.events)) for each in said], [(False, 0), (False, 1), (True, 0)])
+        self.assertEqual([(each.canceled, len(each.events)) for each in result], [(False, 0), (False, 1), (True, 0)])
         self.assertEqual([each.message for each in observed], [DENIED[1]])
 
-    def test_security_decides(self) -> None:
-        """Whether users are asked who they are is in the configuration."""
-        self.assertIn("'security:' in the configuration", self.ours.ask("auth/enable", {}, OPEN)[1])
+    def test_only_the_configuration_enables_or_disables_authentication(self) -> None:
+        self.assertIn("'security:' in the configuration", self.ours.call_json("auth/enable", {}, OPEN)[1])
         self.assertIn(
-            "'security:' in the configuration", self.ours.ask("auth/disable", {}, AuthContext(Trust.NAMED, "admin"))[1]
+            "'security:' in the configuration",
+            self.ours.call_json("auth/disable", {}, AuthContext(Trust.NAMED, "admin"))[1],
         )
-        self.assertNotIn("enabled", self.ours.ask("auth/status", {}, OPEN))
-        self.assertTrue(self.ours.ask("auth/status", {}, NOBODY)["enabled"])
+        self.assertNotIn("enabled", self.ours.call_json("auth/status", {}, OPEN))
+        self.assertTrue(self.ours.call_json("auth/status", {}, NOBODY)["enabled"])

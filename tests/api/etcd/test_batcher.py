@@ -1,4 +1,4 @@
-"""Commands of one turn go to the node together."""
+"""Tests of batching the commands of one reactor turn."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from txvbcast.errors import Overloaded
 from txvbcast.wire.messages import Label
 
 
-class CommandsTests(unittest.SynchronousTestCase):
-    """This test is the node."""
+class CommandBatcherTests(unittest.SynchronousTestCase):
+    """The test case itself acts as the batcher's driver."""
 
     config = ProtocolConfig(1, (), limits=LimitsConfig(pending=4, payload=10, flight_bytes=10))
 
     def setUp(self) -> None:
-        self.later, self.handed_in, self.sinks = [], [], []
+        self.later, self.submitted, self.sinks = [], [], []
         self.commands = CommandBatcher(self, "kv", 7.0, self.later.append)
 
     def submit_validated(self, payloads, labels, mode, timeout_s, sink) -> int:
         self.assertEqual(labels, (Label(len(payloads), "kv"),))
-        self.handed_in.append(payloads)
+        self.submitted.append(payloads)
         self.sinks.append(sink)
         return len(self.sinks)
 
@@ -30,12 +30,12 @@ class CommandsTests(unittest.SynchronousTestCase):
         while self.later:
             self.later.pop(0)()
 
-    def test_each_has_its_answer(self) -> None:
-        """In whatever pieces they come, and though one of the clients has given up."""
+    def test_each_command_gets_its_own_outcome(self) -> None:
+        """Outcomes can arrive in any grouping, and after a client has cancelled."""
         first, second, third = map(self.commands.submit, (b"a", b"b", b"c"))
-        self.assertEqual(self.handed_in, [])
+        self.assertEqual(self.submitted, [])
         self.end_turn()
-        self.assertEqual(self.handed_in, [(b"a", b"b", b"c")])
+        self.assertEqual(self.submitted, [(b"a", b"b", b"c")])
         second.cancel()
         self.sinks[0].committed(1, 9, 0, [b"B", b"C"])
         self.sinks[0].failed([0], Overloaded("too many"))
@@ -43,16 +43,14 @@ class CommandsTests(unittest.SynchronousTestCase):
         self.failureResultOf(second, CancelledError)
         self.assertEqual(self.successResultOf(third), b"C")
 
-    def test_no_more_than_the_node_takes(self) -> None:
-        """By their number, and by their bytes."""
+    def test_batch_is_split_at_the_count_and_byte_limits(self) -> None:
         for payload in (b"1", b"2", b"3", b"4", b"long one", b"56", b"7"):
             self.commands.submit(payload)
         self.end_turn()
-        self.assertEqual(self.handed_in, [(b"1", b"2", b"3", b"4"), (b"long one", b"56"), (b"7",)])
+        self.assertEqual(self.submitted, [(b"1", b"2", b"3", b"4"), (b"long one", b"56"), (b"7",)])
 
-    def test_too_large(self) -> None:
-        """It is refused alone."""
+    def test_oversized_command_is_rejected_without_affecting_others(self) -> None:
         self.commands.submit(b"a")
         self.assertRaises(ValueError, self.commands.submit, b"x" * 11)
         self.end_turn()
-        self.assertEqual(self.handed_in, [(b"a",)])
+        self.assertEqual(self.submitted, [(b"a",)])

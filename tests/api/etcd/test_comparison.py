@@ -1,4 +1,4 @@
-"""That the comparison finds what differs: etcd is held against itself, with something changed on the way."""
+"""Tests that the comparison detects differences: etcd is compared with an etcd whose traffic is altered."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from tests import ROOT
 from tests.api.etcd.compare import LENGTH
 from tests.api.etcd.comparison import Comparison, Difference
 from tests.api.etcd.generator import sequence
-from tests.api.etcd.over_json import Answer, JsonConnection
+from tests.api.etcd.over_json import JsonConnection, Response
 from tests.api.etcd.report import describe, report
 from tests.api.etcd.requests import Call, OpenWatch, Request
 from tests.api.etcd.servers import etcd
 from tests.api.etcd.side import Side
 from tests.tiers import extended
 
-#: Each change is found within so many sequences.
+#: Every alteration must be detected within these seeds.
 SEEDS: Final = range(1, 100)
-#: What changes no answer here if it is left out, and what makes a request at all.
+#: Fields whose omission changes no response here, and fields that determine the kind of a request.
 SILENT: Final = {"serializable", "physical", "progress_notify", "fragment", "password", "role"}
 WHOLE: Final = {"create_request", "cancel_request", "progress_request"}
 
@@ -34,40 +34,40 @@ Change = Callable[[dict[str, Any]], dict[str, Any]]
 
 
 def without(name: str) -> Change:
-    """Loses a field."""
+    """Return an alteration that removes a field."""
     return lambda document: {key: value for key, value in document.items() if key != name}
 
 
 def with_other(name: str, change: Callable[[Any], Any]) -> Change:
-    """Changes a field where it is."""
+    """Return an alteration that changes a field wherever it is present."""
     return lambda document: document | ({name: change(document[name])} if name in document else {})
 
 
 def one_more(number: str) -> str:
-    """The next number, as JSON has it."""
+    """Increment a number that is encoded as a JSON string."""
     return str(int(number) + 1)
 
 
-ANSWERS: Final[Mapping[str, Change]] = {
+RESPONSE_CHANGES: Final[Mapping[str, Change]] = {
     "a term is missing": without("raft_term"),
     "a revision is too high": with_other("mod_revision", one_more),
-    "a count of writes is too high": with_other("version", one_more),
-    "a number is none in quotes": with_other("count", int),
+    "a key's version is too high": with_other("version", one_more),
+    "a number is not quoted": with_other("count", int),
     "a default is written out": lambda document: {"more": False} | document,
-    "keys are the other way round": with_other("kvs", lambda kvs: kvs[::-1]),
-    "an error has another word": with_other("message", lambda message: message.replace("required", "wanted")),
-    "an error has another code": with_other("code", lambda code: 2 if code == 11 else code),
-    "a lease has more time than it got": with_other("TTL", lambda ttl: ttl + "0"),
-    "a lease has another time": with_other("grantedTTL", one_more),
+    "keys are reversed": with_other("kvs", lambda kvs: kvs[::-1]),
+    "an error has different text": with_other("message", lambda message: message.replace("required", "wanted")),
+    "an error has a different code": with_other("code", lambda code: 2 if code == 11 else code),
+    "a lease has more TTL than was granted": with_other("TTL", lambda ttl: ttl + "0"),
+    "a lease has a different granted TTL": with_other("grantedTTL", one_more),
     "the first event is lost": with_other("events", lambda events: events[1:] or events),
-    "events come twice": with_other("events", lambda events: events * 2),
-    "events are the other way round": with_other("events", lambda events: events[::-1]),
-    "a watch is ended for no reason": without("compact_revision"),
+    "events are duplicated": with_other("events", lambda events: events * 2),
+    "events are reversed": with_other("events", lambda events: events[::-1]),
+    "a watch is cancelled without its compact revision": without("compact_revision"),
 }
 
 
 def changed(value: Any, change: Change) -> Any:
-    """The same with every object in it changed."""
+    """Apply ``change`` recursively to every JSON object in ``value``."""
     match value:
         case dict():
             return change({name: changed(each, change) for name, each in value.items()})
@@ -78,11 +78,11 @@ def changed(value: Any, change: Change) -> Any:
 
 @attrs.define(eq=False)
 class Changing:
-    """A connection that passes on something else than it gets."""
+    """A connection wrapper that alters requests, responses or statuses."""
 
     connection: Any
     request: Change = dict
-    answer: Change = dict
+    response: Change = dict
     status: Callable[[Any], Any] = int
 
     def __getattr__(self, name: str) -> Any:
@@ -91,101 +91,99 @@ class Changing:
     def send(self, path: str, body: Any) -> None:
         self.connection.send(path, changed(body, self.request))
 
-    def receive(self) -> Answer:
-        answer = self.connection.receive()
-        return attrs.evolve(answer, status=self.status(answer.status), document=changed(answer.document, self.answer))
+    def receive(self) -> Response:
+        response = self.connection.receive()
+        return attrs.evolve(
+            response, status=self.status(response.status), document=changed(response.document, self.response)
+        )
 
     def watch(self, bodies: Any) -> ChangingStream:
-        return ChangingStream(self.connection.watch(changed(bodies, self.request)), self.answer)
+        return ChangingStream(self.connection.watch(changed(bodies, self.request)), self.response)
 
 
 @attrs.frozen
 class ChangingStream:
-    """Its stream of watches."""
+    """A watch stream wrapper that alters responses."""
 
     stream: Any
-    answer: Change
+    response: Change
 
     def __iter__(self) -> Iterator[Any]:
-        return (changed(answer, self.answer) for answer in self.stream)
+        return (changed(response, self.response) for response in self.stream)
 
     def close(self) -> None:
         self.stream.close()
 
 
 class ChangedSide(Side):
-    """A server whose answers in a sequence are changed."""
+    """A server whose traffic is altered during a sequence, but not during setup."""
 
     def __init__(self, address: str, **changes: Any) -> None:
         self._plain = JsonConnection(address)
         self._changing = Changing(self._plain, **changes)
         super().__init__(self._changing)
 
-    def ask(self, path: str, body: Any) -> Any:
+    def call(self, path: str, body: Any) -> Any:
         self._connection = self._plain
         try:
-            return super().ask(path, body)
+            return super().call(path, body)
         finally:
             self._connection = self._changing
 
 
 @extended
-class FindingTests(unittest.SynchronousTestCase):
-    """One etcd as it is, and one with a change."""
+class DetectionTests(unittest.SynchronousTestCase):
+    """A comparison of an unaltered etcd with an altered one."""
 
     timeout = 600
 
     def setUp(self) -> None:
         self.address, _ = self.start()
-        self.other, self.end_other = self.start()
+        self.other, self.stop_other = self.start()
 
     def start(self) -> tuple[str, Callable[[], None]]:
-        """The address of a new server, and what ends it before the test does."""
+        """Start an etcd server. Return its address, and a function that stops it early."""
         undo = contextlib.ExitStack()
         self.addCleanup(undo.close)
         return undo.enter_context(etcd()), undo.close
 
     def comparison(self, **changes: Any) -> Comparison:
-        """Both, with these changes of :class:`Changing`."""
+        """Return a comparison whose second server has the given :class:`Changing` alterations."""
         sides = Side(JsonConnection(self.address)), ChangedSide(self.other, **changes)
         for side in sides:
             self.addCleanup(side.close)
         return Comparison(*sides)
 
     def find(self, **changes: Any) -> Difference | None:
-        """What is found first."""
+        """Run sequences with the given alterations, and return the first difference."""
         comparison = self.comparison(**changes)
         return next(filter(None, map(comparison.run, sequences())), None)
 
-    def test_answers(self) -> None:
-        """Whatever differs in an answer or an event is found."""
-        missed = [name for name, change in ANSWERS.items() if not self.find(answer=change)]
+    def test_every_altered_response_or_event_is_detected(self) -> None:
+        missed = [name for name, change in RESPONSE_CHANGES.items() if not self.find(response=change)]
         self.assertEqual(missed, [])
 
-    def test_status(self) -> None:
+    def test_altered_http_status_is_detected(self) -> None:
         self.assertIsNotNone(self.find(status=lambda status: 500 if status == 412 else status))
 
-    def test_options(self) -> None:
-        """No option can be ignored: the requests have them all, and where they matter."""
+    def test_every_ignored_request_option_is_detected(self) -> None:
+        """This shows that the generator uses every option in a situation where it matters."""
         missed = [name for name in sorted(options() - SILENT - WHOLE) if not self.find(request=without(name))]
         self.assertEqual(missed, [])
 
-    def test_report(self) -> None:
-        """It has both answers, and little more than the requests that are needed."""
+    def test_report_shows_both_responses_and_a_shrunk_sequence(self) -> None:
         comparison = self.comparison(request=without("prev_kv"))
         found = ((comparison.run(requests), requests) for requests in sequences())
         difference, requests = next(each for each in found if each[0])
         text = report(comparison, requests, difference)
-        self.assertRegex(text, r"^the answers to .*'prev_kv': True.* differ:\n")
+        self.assertRegex(text, r"^the responses to .*'prev_kv': True.* differ:\n")
         self.assertRegex(text, r'(?m)^-.*"prev_kvs?": ')
         _, sent = text.split("after\n")
         self.assertLessEqual(len(sent.splitlines()), 3, text)
 
-    def test_server_ends(self) -> None:
-        """What was sent last is told, with all that was sent before."""
-
+    def test_report_lists_all_requests_when_a_server_dies(self) -> None:
         def end(status: int) -> int:
-            self.end_other()
+            self.stop_other()
             return status
 
         comparison = self.comparison(status=end)
@@ -193,15 +191,14 @@ class FindingTests(unittest.SynchronousTestCase):
         difference = comparison.run(requests)
         self.assertEqual(difference.request, requests[1])
         text = report(comparison, requests, difference)
-        self.assertIn("a server does not go on", text)
+        self.assertIn("a server stopped responding", text)
         self.assertEqual(text.splitlines()[-2:], [f"  {describe(request)}" for request in requests[:2]])
 
 
 class GeneratorTests(unittest.SynchronousTestCase):
-    """Sequences of requests."""
+    """Tests of the request generator."""
 
-    def test_seed(self) -> None:
-        """They follow from the seed alone, however Python hashes."""
+    def test_sequence_does_not_depend_on_the_python_hash_seed(self) -> None:
         program = (
             "from tests.api.etcd.generator import sequence; print(sequence(7, 2000, 'json'), sequence(7, 2000, 'grpc'))"
         )
@@ -215,20 +212,20 @@ class GeneratorTests(unittest.SynchronousTestCase):
 
 
 def sequences() -> Iterator[list[Request]]:
-    """What is sent until something is found."""
+    """Yield the sequences to try until a difference is found."""
     return (sequence(seed, LENGTH, "json") for seed in SEEDS)
 
 
 def options() -> set[str]:
-    """The names of all that requests can say."""
+    """Return the names of all fields that occur in generated requests."""
     names = set[str]()
 
-    def see(document: dict[str, Any]) -> dict[str, Any]:
+    def collect(document: dict[str, Any]) -> dict[str, Any]:
         names.update(document)
         return document
 
     for request in itertools.chain.from_iterable(sequences()):
         match request:
-            case Call(body=said) | OpenWatch(bodies=said):
-                changed(said, see)
+            case Call(body=body) | OpenWatch(bodies=body):
+                changed(body, collect)
     return names

@@ -1,4 +1,4 @@
-"""The port as a whole: how many may connect, who gives way, and what it holds for clients that are slow."""
+"""Tests of the etcd API port's connection limit, and of its memory limits for slow clients."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ from txvbcast.api.listeners.http_channel import BESIDE_MAX
 from txvbcast.api.listeners.receive_budget import BUDGET_BYTES, STILL_S
 
 
-class ConnectionsTests(TestCase):
-    """There is a bound; whoever waits for an answer stays."""
+class ConnectionLimitTests(TestCase):
+    """At the connection limit, idle connections are closed and busy ones are kept."""
 
     def setUp(self) -> None:
         self.side = Side(Limits(connections_max=0))
@@ -35,8 +35,7 @@ class ConnectionsTests(TestCase):
         self.side.connect()
         return self.side.transport
 
-    def test_who_gives_way(self) -> None:
-        """Those that wait for nothing, the longest idle first."""
+    def test_longest_idle_connections_are_closed_first(self) -> None:
         busy = Client(self.side)
         busy.call(in_memory_port.DELETE, DeleteRangeRequest())
         transports = [self.side.transport]
@@ -49,13 +48,14 @@ class ConnectionsTests(TestCase):
         for _ in range(3):
             self.connect()
         self.assertTrue(idle.ended)
-        client.hear(idle.value())
+        client.receive(idle.value())
         [end] = [event for event in client.events[0] if isinstance(event, ConnectionTerminated)]
-        self.assertEqual((end.error_code, end.additional_data), (0, b"other clients need the place"))
+        self.assertEqual(
+            (end.error_code, end.additional_data), (0, b"connection limit reached; closing an idle connection")
+        )
         self.assertEqual([each.ended or each.disconnecting for each in transports[:4]], [False, True, True, False])
 
-    def test_client_that_does_not_leave(self) -> None:
-        """It is dropped a moment after the last words."""
+    def test_client_that_does_not_close_is_aborted_after_the_timeout(self) -> None:
         Client(self.side)
         silent = self.connect()
         closed = self.side.port.close()
@@ -65,14 +65,13 @@ class ConnectionsTests(TestCase):
         self.assertTrue(silent.disconnected)
 
 
-class SlowClientsTests(TestCase):
-    """What is held for them has bounds."""
+class SlowClientTests(TestCase):
+    """The memory that the port holds for slow clients is limited."""
 
-    def test_unread_answers(self) -> None:
-        """While too much waits for a client, its next calls do too."""
+    def test_calls_are_queued_while_too_much_response_data_is_unread(self) -> None:
         self.patch(writer, "UNREAD_BYTES_MAX", 1000)
         client = Client(Side(), window_bytes=100)
-        client.takes = False
+        client.acknowledges = False
         large, held, given_up = (
             client.call(in_memory_port.RANGE, read(2000)),
             client.call(in_memory_port.PUT, put()),
@@ -88,21 +87,20 @@ class SlowClientsTests(TestCase):
             (client.status(held), client.status(large), len(client.side.services.puts)), ((0, ""), None, 1)
         )
 
-    def test_unread_answer_that_nobody_wants(self) -> None:
+    def test_resetting_an_unread_response_starts_the_queued_calls(self) -> None:
         self.patch(writer, "UNREAD_BYTES_MAX", 1000)
         client = Client(Side(), window_bytes=100)
-        client.takes = False
+        client.acknowledges = False
         large, held = client.call(in_memory_port.RANGE, read(2000)), client.call(in_memory_port.PUT, put())
         client.h2.reset_stream(large)
         client.pump()
         self.assertEqual(client.status(held), (0, ""))
 
-    def test_large_requests_of_a_slow_client(self) -> None:
-        """They take up room until their turn comes, and leave it if others need it."""
+    def test_queued_large_request_loses_its_receive_budget_when_others_wait(self) -> None:
         self.patch(writer, "UNREAD_BYTES_MAX", 1000)
         size = 2_000_000
         slow = Client(Side(), window_bytes=100)
-        slow.takes = False
+        slow.acknowledges = False
         slow.call(in_memory_port.RANGE, read(2000))
         held = slow.call(in_memory_port.PUT, put(bytes(size)))
         slow.side.connect()
@@ -117,10 +115,9 @@ class SlowClientsTests(TestCase):
         self.assertGreater(other.h2.local_flow_control_window(streams[-1]), size - 2000)
         self.assertIsNone(slow.status(held))
 
-    def test_requests_of_a_slow_client(self) -> None:
-        """It may not send more on a stream on which it leaves the answers unread."""
+    def test_stream_with_unread_responses_gets_no_more_receive_window(self) -> None:
         client = Client(Side(), window_bytes=10)
-        client.takes = False
+        client.acknowledges = False
         stream = client.begin(in_memory_port.KEEP_ALIVE)
         requests = with_prefix(LeaseKeepAliveRequest(ID=1).SerializeToString()) * 1000
         sent = 0
@@ -128,14 +125,13 @@ class SlowClientsTests(TestCase):
             client.send(stream, requests, ends=False)
             sent += 1000
             self.assertLess(sent, 30_000)
-        client.takes = True
+        client.acknowledges = True
         client.h2.increment_flow_control_window(1 << 20, stream)
         client.pump()
         self.assertEqual(len(client.messages(stream, LeaseKeepAliveResponse)), sent)
         self.assertGreater(client.h2.local_flow_control_window(stream), len(requests))
 
-    def test_full_transport(self) -> None:
-        """Of a client that does not read, nothing is read, and what it is told waits outside the transport."""
+    def test_full_transport_pauses_reading_and_holds_back_responses(self) -> None:
         client = Client(Side())
         stream = client.call(in_memory_port.DELETE, DeleteRangeRequest())
         transport = client.side.transport
@@ -148,9 +144,9 @@ class SlowClientsTests(TestCase):
         client.pump()
         self.assertEqual((transport.producerState, client.status(stream)), ("producing", (0, "")))
 
-    def test_large_answers_take_turns(self) -> None:
+    def test_large_responses_share_the_connection_window(self) -> None:
         client = Client(Side(), window_bytes=1 << 20)
-        client.takes = False
+        client.acknowledges = False
         first, second = (client.call(in_memory_port.RANGE, read(60_000)) for _ in range(2))
         client.h2.increment_flow_control_window(40_000)
         client.pump()
@@ -159,8 +155,7 @@ class SlowClientsTests(TestCase):
         client.pump()
         self.assertEqual([len(client.messages(each, RangeResponse)) for each in (first, second)], [1, 1])
 
-    def test_no_room_for_large_requests(self) -> None:
-        """All clients together may have so many under way; who stands still gives way to who waits."""
+    def test_stalled_large_requests_are_reset_when_the_receive_budget_runs_out(self) -> None:
         size = 2_000_000
         client = Client(Side())
         start = b"\0" + size.to_bytes(4)

@@ -1,4 +1,4 @@
-"""Reads of many keys, in parts, while the store changes."""
+"""Tests of chunked range reads while the store is changing."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ALL = {"key": b"\0", "range_end": b"\0"}
 
 
 class RangeTests(SynchronousTestCase):
-    """A hundred keys."""
+    """A store with about a hundred keys."""
 
     def setUp(self) -> None:
         self.side = StoredSide()
@@ -35,7 +35,7 @@ class RangeTests(SynchronousTestCase):
         self.client.ask(in_memory_port.PUT, key=key, value=value)
 
     def disturb(self) -> None:
-        """Change the store in each turn, as long as something else is to be done."""
+        """Modify the store in every reactor turn, for as long as other work is scheduled."""
         self.turns += 1
         self.side.driver.submit("kv", self.side.driver.kv.put_payload(f"{self.turns}", b"other"))
         self.side.driver.submit("kv", self.side.driver.kv.delete_payload(f"{99 - self.turns}"))
@@ -43,7 +43,7 @@ class RangeTests(SynchronousTestCase):
             self.side.clock.callLater(0.0, self.disturb)
 
     def ask(self, way: str, request: dict[str, Any], is_disturbed: bool = False) -> Any:
-        """The answer, in either way."""
+        """Send a range request over gRPC or JSON, and return the response."""
         message = RangeRequest(**request, serializable=True)
         path, kind, data = {
             "grpc": (in_memory_port.RANGE, "application/grpc", with_prefix(message.SerializeToString())),
@@ -54,12 +54,11 @@ class RangeTests(SynchronousTestCase):
             self.side.clock.callLater(0.0, self.disturb)
         self.client.send(stream, data)
         if way == "grpc":
-            [answer] = self.client.messages(stream, RangeResponse)
-            return answer
+            [response] = self.client.messages(stream, RangeResponse)
+            return response
         return ParseDict(json.loads(self.client.body(stream)), RangeResponse())
 
-    def test_parts(self) -> None:
-        """They make up the answer that a small store would give, as of the revision that it names."""
+    def test_chunked_response_equals_an_unchunked_read_at_its_revision(self) -> None:
         requests = [
             ALL | more
             for more in (
@@ -78,21 +77,21 @@ class RangeTests(SynchronousTestCase):
         ]
         for request in requests:
             for way in ("grpc", "json"):
-                answer = self.ask_while_disturbed(way, request)
-                wanted = self.ask(way, {"revision": answer.header.revision} | request)
-                wanted.header.revision = answer.header.revision
-                self.assertEqual(answer, wanted, request)
+                response = self.ask_while_disturbed(way, request)
+                expected = self.ask(way, {"revision": response.header.revision} | request)
+                expected.header.revision = response.header.revision
+                self.assertEqual(response, expected, request)
 
     def ask_while_disturbed(self, way: str, request: dict[str, Any]) -> Any:
-        """The answer when few keys are looked at in a turn, and others are written in each."""
+        """Read with small chunks, while other keys are written in every reactor turn."""
         patches = [
             self.patch(ranges, "ROWS_AT_ONCE", 10),
-            self.patch(ranges, "PART_KEYS", 7),
+            self.patch(ranges, "CHUNK_KEYS", 7),
             self.patch(sorted_keys, "RUN_KEYS", 20),
         ]
         self.turns = 0
-        answer = self.ask(way, request, is_disturbed=True)
+        response = self.ask(way, request, is_disturbed=True)
         self.assertGreater(self.turns, 5)
         for patch in patches:
             patch.restore()
-        return answer
+        return response

@@ -1,4 +1,4 @@
-"""The services of the etcd interface, where a comparison with etcd does not lead: no master, clients that give up."""
+"""Tests of the etcd services in situations that the comparison with etcd misses: no master, cancelled calls."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.api.grpc import in_memory_port
 from txvbcast.api.etcd import lease, watch
 from txvbcast.api.etcd.backend import REQUEST_S
 from txvbcast.api.etcd.proto.messages import LeaseKeepAliveRequest, LockRequest, WatchRequest
-from txvbcast.api.etcd.require_leader import LOOKS_IN_VAIN_MAX, POLL_INTERVAL_S
+from txvbcast.api.etcd.require_leader import FAILED_POLLS_MAX, POLL_INTERVAL_S
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.errors import Aborted, NoQuorum, OutcomeUnknown, Overloaded
 from txvbcast.interfaces import Tx
@@ -33,7 +33,7 @@ HAS_LEADER = ("hasleader", "true")
 
 
 class ServicesCase(SynchronousTestCase):
-    """A client of one node."""
+    """Base class with one fake node and a gRPC client."""
 
     def setUp(self) -> None:
         self.side = StoredSide()
@@ -41,24 +41,24 @@ class ServicesCase(SynchronousTestCase):
         self.client = StoredClient(self.side)
 
     def ask(self, path: str, *fields: tuple[str, str], **request: Any) -> Any:
-        """The answer to a call, or code and words of what is wrong."""
+        """Make a unary call. Return the response, or the status code and message if the call fails."""
         return self.client.ask(path, *fields, **request)
 
 
 class MasterTests(ServicesCase):
-    """Without a master, and with one that comes and goes."""
+    """Behaviour when the master is missing or changes."""
 
     def setUp(self) -> None:
         super().setUp()
         self.ask(in_memory_port.PUT, key=b"a")
 
     def lose_master(self) -> None:
-        """There is none, and the node waits for one."""
+        """Remove the master, so that the node waits for one."""
         self.driver.replica.master = 0
         self.driver.holding = []
 
-    def test_write_waits(self) -> None:
-        """A node that knows of no master would refuse it at once."""
+    def test_write_waits_for_a_master(self) -> None:
+        """Without the wait, a node that has no master would reject the write immediately."""
         self.lose_master()
         stream = self.client.call(in_memory_port.PUT, in_memory_port.put())
         self.assertIsNone(self.client.status(stream))
@@ -67,8 +67,8 @@ class MasterTests(ServicesCase):
         self.client.pump()
         self.assertEqual(self.client.status(stream), (0, ""))
 
-    def test_failures(self) -> None:
-        """What has not been put in order is told another way than what may have been done."""
+    def test_submission_failures_map_to_etcd_errors(self) -> None:
+        """A write that was never ordered gets a different error from one that may have been applied."""
         for error, wanted in (
             (NoQuorum("no master"), (2, "context deadline exceeded")),
             (Aborted("too late"), (14, "etcdserver: request timed out")),
@@ -82,8 +82,8 @@ class MasterTests(ServicesCase):
             request = {"key": b"a"} if path == in_memory_port.RANGE else {"name": b"a"}
             self.assertEqual(self.ask(path, **request), (code, "etcdserver: request timed out"))
 
-    def test_node_that_is_behind(self) -> None:
-        """While a node is away others hand in what its clients want: it answers when it has what came of that."""
+    def test_lagging_node_responds_after_applying_its_forwarded_write(self) -> None:
+        """During a node's absence, other nodes submit its clients' writes."""
         others, late = FakeNode(), []
         others.kv.on_level(MEMBERS_LEVEL, 1)
         others.submit("kv", encode_command(PutOp(b"a", b"", 0)))
@@ -98,8 +98,8 @@ class MasterTests(ServicesCase):
             return succeed(3)
 
         self.driver.submit, self.driver.read_barrier = submit, read_barrier
-        answer = self.ask(in_memory_port.PUT, key=b"a", value=b"2", prev_kv=True)
-        self.assertEqual((answer.prev_kv.key, answer.header.revision), (b"a", 3))
+        response = self.ask(in_memory_port.PUT, key=b"a", value=b"2", prev_kv=True)
+        self.assertEqual((response.prev_kv.key, response.header.revision), (b"a", 3))
 
     def test_serializable_read_needs_a_quorum_before_a_restored_log_is_bootstrapped(self) -> None:
         self.driver.serves_local_reads = False
@@ -107,8 +107,7 @@ class MasterTests(ServicesCase):
         self.ask(in_memory_port.RANGE, key=b"a", serializable=True)
         self.assertEqual(self.driver.asked, [("barrier", REQUEST_S)])
 
-    def test_leases(self) -> None:
-        """Only a master knows their time."""
+    def test_without_a_master_leases_are_listed_but_have_no_ttl(self) -> None:
         self.ask(in_memory_port.GRANT, ID=5, TTL=10)
         self.lose_master()
         self.driver.leases.holding = True
@@ -119,7 +118,7 @@ class MasterTests(ServicesCase):
         self.client.pump()
         self.assertEqual(self.client.status(stream), NO_LEADER)
 
-    def test_clients_that_want_a_master(self) -> None:
+    def test_require_leader_calls_fail_without_a_master(self) -> None:
         self.assertEqual(self.ask(in_memory_port.RANGE, HAS_LEADER, key=b"a").count, 1)
         self.lose_master()
         self.assertEqual(self.ask(in_memory_port.RANGE, key=b"a", serializable=True).count, 1)
@@ -127,11 +126,10 @@ class MasterTests(ServicesCase):
         self.assertEqual(self.ask(STATUS, HAS_LEADER), NO_LEADER)
         self.assertEqual(self.client.status(self.client.begin(in_memory_port.WATCH, HAS_LEADER)), NO_LEADER)
 
-    def test_streams_that_want_a_master(self) -> None:
-        """They outlive a change of master."""
+    def test_require_leader_streams_survive_an_election_but_not_a_long_outage(self) -> None:
         streams = [self.client.begin(path, HAS_LEADER) for path in (in_memory_port.WATCH, in_memory_port.KEEP_ALIVE)]
         other = self.client.begin(in_memory_port.WATCH)
-        for master in [0] * (LOOKS_IN_VAIN_MAX - 1) + [2] + [0] * (LOOKS_IN_VAIN_MAX - 1):
+        for master in [0] * (FAILED_POLLS_MAX - 1) + [2] + [0] * (FAILED_POLLS_MAX - 1):
             self.driver.replica.master = master
             self.side.clock.advance(POLL_INTERVAL_S)
         self.client.pump()
@@ -145,10 +143,10 @@ class MasterTests(ServicesCase):
         self.assertEqual(self.side.clock.getDelayedCalls(), [])
 
 
-class OddRequestsTests(ServicesCase):
-    """Numbers that no choice has."""
+class InvalidEnumTests(ServicesCase):
+    """Requests with undefined enum values."""
 
-    def test_compares(self) -> None:
+    def test_unknown_compare_target_or_result_is_rejected(self) -> None:
         for compare in ({"target": 9}, {"result": 9}):
             status = self.ask(in_memory_port.TXN, compare=[{"key": b"a", **compare}])
             self.assertEqual(status, (3, "etcdserver: invalid target or result of a compare"))
@@ -158,11 +156,11 @@ class LockTests(ServicesCase):
     """Clients that wait for a lock."""
 
     def wait(self, **request: Any) -> int:
-        """The stream of a client that wants it."""
+        """Start a Lock call, and return its stream ID."""
         return self.client.call(LOCK, LockRequest(name=b"n", **request))
 
-    def test_giving_up(self) -> None:
-        """Who waits no longer is in nobody's way, with a lease of its own or without."""
+    def test_cancelled_waiter_does_not_block_others(self) -> None:
+        """This holds for both an implicit lease and the client's own."""
         self.ask(in_memory_port.GRANT, ID=5, TTL=10)
         first = self.ask(LOCK, name=b"n")
         for request in ({}, {"lease": 5}):
@@ -175,8 +173,7 @@ class LockTests(ServicesCase):
         self.assertEqual(self.client.status(last), (0, ""))
         self.assertEqual(len(self.side.store.values), 1)
 
-    def test_giving_up_early(self) -> None:
-        """Before the key is written, or while it is."""
+    def test_waiter_cancelled_before_its_key_is_written_does_not_block_others(self) -> None:
         first = self.ask(LOCK, name=b"n")
         self.driver.holding = []
         stream = self.wait()
@@ -186,8 +183,7 @@ class LockTests(ServicesCase):
         self.ask(UNLOCK, key=first.key)
         self.assertEqual(self.ask(LOCK, name=b"n").header.member_id, 1)
 
-    def test_stopped_node(self) -> None:
-        """Nothing is done for a lock any more."""
+    def test_implicit_lease_is_not_renewed_again_while_a_renewal_hangs(self) -> None:
         self.ask(LOCK, name=b"n")
         self.driver.leases.holding = True
         self.side.clock.pump([20.0] * 5)
@@ -195,16 +191,15 @@ class LockTests(ServicesCase):
 
 
 class WatchTests(ServicesCase):
-    """What is told of changes."""
+    """Delivery of watch events."""
 
     def watch(self, **request: Any) -> int:
-        """The stream of a client that watches a key."""
+        """Open a stream with one watch, and return the stream ID."""
         stream = self.client.begin(in_memory_port.WATCH)
         self.client.send(stream, with_prefix(WatchRequest(create_request=request).SerializeToString()), ends=False)
         return stream
 
-    def test_id_that_is_used_again(self) -> None:
-        """While the watch that had it was still catching up."""
+    def test_watch_id_can_be_reused_while_the_cancelled_watch_was_catching_up(self) -> None:
         self.patch(watch, "CHANGES_AT_ONCE", 1)
         for _ in range(3):
             self.ask(in_memory_port.PUT, key=b"a")
@@ -212,22 +207,22 @@ class WatchTests(ServicesCase):
         create = WatchRequest(create_request={"key": b"a", "watch_id": 3, "start_revision": 2})
         requests = (create, WatchRequest(cancel_request={"watch_id": 3}), create)
         self.client.send(stream, b"".join(with_prefix(each.SerializeToString()) for each in requests), ends=False)
-        answers = self.client.heard(in_memory_port.WATCH, stream)
-        revisions = [event.kv.mod_revision for answer in answers for event in answer.events]
+        responses = self.client.heard(in_memory_port.WATCH, stream)
+        revisions = [event.kv.mod_revision for response in responses for event in response.events]
         self.assertEqual(revisions, [2, 2, 3, 4])
 
-    def test_watches_of_one_key(self) -> None:
-        """They share what is sent where they can, and each is told in its own manner, under its own id."""
+    def test_watches_on_one_key_each_get_their_own_id_and_options(self) -> None:
+        """Watches share response messages where possible, which must not mix them up."""
         self.ask(in_memory_port.PUT, key=b"a", value=b"2")
-        manners = ({"watch_id": 5}, {"watch_id": 6}, {"prev_kv": True}, {"filters": [0]}, {"start_revision": 4})
-        streams = [self.watch(key=b"a", **manner) for manner in manners]
+        option_sets = ({"watch_id": 5}, {"watch_id": 6}, {"prev_kv": True}, {"filters": [0]}, {"start_revision": 4})
+        streams = [self.watch(key=b"a", **options) for options in option_sets]
         for value in (b"3", b"4", b"5"):
             self.ask(in_memory_port.PUT, key=b"a", value=value)
-        told = [
+        received = [
             [
-                (answer.watch_id, event.kv.value, event.prev_kv.value)
-                for answer in self.client.heard(in_memory_port.WATCH, stream)
-                for event in answer.events
+                (response.watch_id, event.kv.value, event.prev_kv.value)
+                for response in self.client.heard(in_memory_port.WATCH, stream)
+                for event in response.events
             ]
             for stream in streams
         ]
@@ -238,18 +233,16 @@ class WatchTests(ServicesCase):
             [],
             [(0, b"4", b""), (0, b"5", b"")],
         ]
-        self.assertEqual(told, expected)
+        self.assertEqual(received, expected)
 
-    def test_unknown_filter(self) -> None:
-        """It leaves out nothing."""
+    def test_unknown_filter_omits_no_events(self) -> None:
         stream = self.watch(key=b"a", filters=[7])
         self.ask(in_memory_port.PUT, key=b"a")
         self.ask(in_memory_port.DELETE, key=b"a")
-        answers = self.client.heard(in_memory_port.WATCH, stream)
-        self.assertEqual([len(answer.events) for answer in answers], [0, 1, 1])
+        responses = self.client.heard(in_memory_port.WATCH, stream)
+        self.assertEqual([len(response.events) for response in responses], [0, 1, 1])
 
-    def test_progress_of_one_that_is_behind(self) -> None:
-        """Who asks how far all watches are hears it when one that was behind is cancelled."""
+    def test_progress_request_is_answered_when_the_lagging_watch_is_cancelled(self) -> None:
         self.patch(watch, "CHANGES_AT_ONCE", 1)
         for _ in range(3):
             self.ask(in_memory_port.PUT, key=b"a")
@@ -260,28 +253,29 @@ class WatchTests(ServicesCase):
             WatchRequest(cancel_request={"watch_id": 0}),
         )
         self.client.send(stream, b"".join(with_prefix(each.SerializeToString()) for each in requests), ends=False)
-        told = [(answer.watch_id, len(answer.events)) for answer in self.client.heard(in_memory_port.WATCH, stream)]
-        self.assertEqual(told, [(0, 0), (0, 1), (0, 0), (-1, 0)])
+        received = [
+            (response.watch_id, len(response.events)) for response in self.client.heard(in_memory_port.WATCH, stream)
+        ]
+        self.assertEqual(received, [(0, 0), (0, 1), (0, 0), (-1, 0)])
 
-    def test_large_events(self) -> None:
-        """A watch that is behind is told of them one by one; only what one transaction has changed comes together."""
+    def test_lagging_watch_gets_large_events_one_revision_at_a_time(self) -> None:
         for _ in range(3):
             self.ask(in_memory_port.PUT, key=b"a", value=bytes(watch.FRAGMENT_BYTES))
         stream = self.watch(key=b"a", start_revision=2)
-        answers = self.client.heard(in_memory_port.WATCH, stream)
-        self.assertEqual([len(answer.events) for answer in answers], [0, 1, 1, 1])
+        responses = self.client.heard(in_memory_port.WATCH, stream)
+        self.assertEqual([len(response.events) for response in responses], [0, 1, 1, 1])
 
 
-class BoundsTests(ServicesCase):
-    """What one stream may keep waiting."""
+class StreamLimitTests(ServicesCase):
+    """Limits on the outstanding requests and watches of one stream."""
 
     def send(self, path: str, requests: Iterable[Any]) -> Any:
-        """How a stream ends on which these come."""
+        """Send the requests on a new stream. Return its status, or None if it is still open."""
         stream = self.client.begin(path)
         self.client.send(stream, b"".join(with_prefix(each.SerializeToString()) for each in requests), ends=False)
         return self.client.status(stream)
 
-    def test_leases(self) -> None:
+    def test_too_many_outstanding_keep_alives_end_the_stream(self) -> None:
         self.patch(lease, "WAITING_MAX", 2)
         self.driver.leases.holding = True
         kept = [LeaseKeepAliveRequest(ID=number) for number in (1, 2, 3)]
@@ -290,8 +284,7 @@ class BoundsTests(ServicesCase):
             self.send(in_memory_port.KEEP_ALIVE, kept), (8, "etcdserver: too many leases wait on one stream")
         )
 
-    def test_every_request_has_its_answer(self) -> None:
-        """Also if it asks for the same lease."""
+    def test_repeated_keep_alives_for_one_lease_each_get_a_response(self) -> None:
         self.driver.leases.holding = True
         waiting: list[Any] = []
         self.patch(self.driver.leases, "keep", lambda lease: waiting.append(Deferred()) or waiting[-1])
@@ -299,10 +292,9 @@ class BoundsTests(ServicesCase):
         self.client.send(stream, with_prefix(LeaseKeepAliveRequest(ID=5).SerializeToString()) * 2)
         for each in waiting:
             each.callback(LeaseTime(10, 10_000))
-        self.assertEqual([answer.TTL for answer in self.client.heard(in_memory_port.KEEP_ALIVE, stream)], [10, 10])
+        self.assertEqual([response.TTL for response in self.client.heard(in_memory_port.KEEP_ALIVE, stream)], [10, 10])
 
-    def test_watches(self) -> None:
-        """Those that have ended by themselves count, too."""
+    def test_watch_limit_also_counts_watches_that_the_server_ended(self) -> None:
         self.patch(watch, "WATCHES_MAX", 2)
         wanted = [WatchRequest(create_request={"key": b"a", "start_revision": start}) for start in (-1, 0, -1)]
         self.assertIsNone(self.send(in_memory_port.WATCH, wanted[:2]))

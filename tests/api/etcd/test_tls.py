@@ -1,4 +1,4 @@
-"""The port for programs that speak etcd's protocol, with TLS: etcd's own command line, gRPC's client, and curl."""
+"""Tests of the etcd API port with TLS, using etcdctl, grpcio and curl."""
 
 from __future__ import annotations
 
@@ -32,9 +32,9 @@ TIMEOUT_S = 30
 
 
 def program(name: str, package: str) -> str:
-    """Where it is.
+    """Return the path of an installed program.
 
-    :raises SkipTest: it is not installed, and this is no machine where nothing may be missing.
+    :raises SkipTest: if it is not installed. On the reference machine, that is an error instead.
     """
     path = shutil.which(name)
     if path is None:
@@ -43,76 +43,75 @@ def program(name: str, package: str) -> str:
 
 
 class TlsCase(unittest.TestCase):
-    """A closed port, whose services write down who calls."""
+    """Base class with a TLS-only port whose services record their callers."""
 
     timeout = 60
 
     def setUp(self) -> None:
-        self.there = directory(Path(self.mktemp()).absolute(), CLUSTER)
+        self.certs = directory(Path(self.mktemp()).absolute(), CLUSTER)
         self.services = Services()
         self.address = self.listen(is_open=False)
 
     def listen(self, is_open: bool, has_tls: bool = True) -> str:
         documents = {"/version": lambda: (200, b"{}", "application/json")}
-        by_token = Authenticator(Users(), Clock()).by_token  # all in one moment
+        by_token = Authenticator(Users(), Clock()).by_token  # the clock never advances
         port = EtcdPort(self.services.methods(), documents, reactor, by_token=by_token)
-        credentials = shown(self.there) if has_tls else None
+        credentials = shown(self.certs) if has_tls else None
         listeners = ListenerSet(reactor, credentials, is_open, "127.0.0.1", lambda node_id: True)
         listening = reactor.listenTCP(0, listeners.of_etcd(port), interface="127.0.0.1")
         self.addCleanup(port.close)
         self.addCleanup(listening.stopListening)
         return f"127.0.0.1:{listening.getHost().port}"
 
-    async def run_program(self, *words: str) -> tuple[int, str]:
-        """Exit code, and all that it says."""
+    async def run_program(self, *args: str) -> tuple[int, str]:
+        """Run a command, and return its exit code and combined output."""
 
         def run() -> tuple[int, str]:
             environment = {**os.environ, "ETCDCTL_API": "3"}
-            ran = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment)
+            ran = subprocess.run(args, capture_output=True, text=True, timeout=TIMEOUT_S, env=environment)
             return ran.returncode, ran.stdout + ran.stderr
 
         return await deferToThread(run)
 
     @property
     def files(self) -> tuple[str, str, str]:
-        """Authority, certificate and key of admin."""
-        files = self.there.files("admin")
+        """The paths of the CA certificate, and of admin's certificate and key."""
+        files = self.certs.files("admin")
         return str(files.ca), str(files.certificate), str(files.key)
 
 
 @extended
 class EtcdctlTests(TlsCase):
-    """etcd's own command line."""
+    """Tests with etcdctl as the client."""
 
     def setUp(self) -> None:
         self.etcdctl = program("etcdctl", "Debian's package etcd-client")
         super().setUp()
 
-    async def put(self, endpoint: str, *words: str) -> tuple[int, str]:
-        return await self.run_program(self.etcdctl, f"--endpoints={endpoint}", *words, "put", "k", "v")
+    async def put(self, endpoint: str, *args: str) -> tuple[int, str]:
+        return await self.run_program(self.etcdctl, f"--endpoints={endpoint}", *args, "put", "k", "v")
 
-    async def test_who_calls(self) -> None:
+    async def test_caller_is_identified_by_certificate_or_is_anonymous(self) -> None:
         ca, certificate, key = self.files
         tls = (f"--cacert={ca}", f"--cert={certificate}", f"--key={key}")
         self.assertEqual(await self.put(f"https://{self.address}", *tls), (0, "OK\n"))
         self.assertEqual(await self.put(f"https://{self.address}", tls[0]), (0, "OK\n"))
         self.assertEqual([each.auth for each in self.services.callers], [AuthContext(Trust.NAMED, "admin"), NOBODY])
 
-    async def test_plain(self) -> None:
-        """It says what to type instead."""
-        code, said = await self.put(self.address)
+    async def test_plaintext_is_rejected_with_a_hint_unless_the_port_is_insecure(self) -> None:
+        code, output = await self.put(self.address)
         self.assertNotEqual(code, 0)
-        self.assertIn("this port speaks TLS alone: use https://", said)
+        self.assertIn("this port is TLS-only; use https://", output)
         self.assertEqual(await self.put(self.listen(is_open=True)), (0, "OK\n"))
         self.assertEqual([each.auth for each in self.services.callers], [OPEN])
 
 
 class GrpcTests(TlsCase):
-    """gRPC's own client."""
+    """Tests with grpcio as the client."""
 
     async def call(self, *metadata: tuple[str, str]) -> grpc.StatusCode:
-        """How a put ends."""
-        credentials = grpc.ssl_channel_credentials(self.there.ca.read_bytes())
+        """Make a Put call with the given metadata, and return its status code."""
+        credentials = grpc.ssl_channel_credentials(self.certs.ca.read_bytes())
 
         def call() -> grpc.StatusCode:
             with grpc.secure_channel(self.address, credentials) as channel:
@@ -123,47 +122,46 @@ class GrpcTests(TlsCase):
                 try:
                     return stub.with_call(put(), metadata=metadata, timeout=TIMEOUT_S)[1].code()
                 except grpc.RpcError as error:
-                    self.said = error.details()  # type: ignore[attr-defined]
+                    self.output = error.details()  # type: ignore[attr-defined]
                     return error.code()  # type: ignore[attr-defined]
 
         return await deferToThread(call)
 
-    async def test_tokens(self) -> None:
-        """Each call may have another one."""
+    async def test_tokens_are_checked_per_call_and_repeated_failures_are_throttled(self) -> None:
         for metadata in (("token", TOKEN), ("authorization", TOKEN), ("authorization", f"Bearer {TOKEN}")):
             self.assertEqual(await self.call(metadata), grpc.StatusCode.OK)
         self.assertEqual({each.auth for each in self.services.callers}, {AuthContext(Trust.NAMED, "bob")})
         for _ in range(FAILURES_MAX + 1):
             self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.UNAUTHENTICATED)
-            self.assertEqual(self.said, "etcdserver: invalid auth token")
+            self.assertEqual(self.output, "etcdserver: invalid auth token")
         self.assertEqual(await self.call(("token", "wrong")), grpc.StatusCode.RESOURCE_EXHAUSTED)
-        self.assertIn("try again in", self.said)
+        self.assertIn("try again in", self.output)
 
 
 @extended
 class CurlTests(TlsCase):
-    """JSON, by both versions of HTTP."""
+    """Tests of the JSON gateway with curl as the client."""
 
     def setUp(self) -> None:
         self.curl = program("curl", "Debian's package curl")
         super().setUp()
 
-    async def ask(self, url: str, *words: str) -> tuple[int, str]:
-        return await self.run_program(self.curl, "--silent", "--show-error", *words, url)
+    async def fetch(self, url: str, *args: str) -> tuple[int, str]:
+        return await self.run_program(self.curl, "--silent", "--show-error", *args, url)
 
-    async def test_versions(self) -> None:
+    async def test_client_certificate_works_with_http1_http2_and_tls12(self) -> None:
         ca, certificate, key = self.files
         tls = ("--cacert", ca, "--cert", certificate, "--key", key, "--data", '{"key": "aw=="}')
         for version in (("--http1.1",), ("--http2",), ("--tls-max", "1.2")):
-            code, said = await self.ask(f"https://{self.address}/v3/kv/put", *version, *tls)
-            self.assertEqual(code, 0, said)
-            self.assertIn("revision", json.loads(said)["header"])
+            code, output = await self.fetch(f"https://{self.address}/v3/kv/put", *version, *tls)
+            self.assertEqual(code, 0, output)
+            self.assertIn("revision", json.loads(output)["header"])
         self.assertEqual([each.auth.user for each in self.services.callers], ["admin"] * 3)
 
-    async def test_wrong_way(self) -> None:
+    async def test_wrong_url_scheme_gets_a_clear_error(self) -> None:
         for path in ("/version", "/v3/kv/put"):
-            _, said = await self.ask(f"http://{self.address}{path}", "--data", "{}")
-            self.assertIn("use https://", json.loads(said)["message"])
-        code, said = await self.ask(f"https://{self.listen(is_open=True, has_tls=False)}/version", "--insecure")
+            _, output = await self.fetch(f"http://{self.address}{path}", "--data", "{}")
+            self.assertIn("use https://", json.loads(output)["message"])
+        code, output = await self.fetch(f"https://{self.listen(is_open=True, has_tls=False)}/version", "--insecure")
         self.assertNotEqual(code, 0)
-        self.assertIn("wrong version number", said)
+        self.assertIn("wrong version number", output)

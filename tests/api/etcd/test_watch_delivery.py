@@ -67,7 +67,7 @@ class DeliveryCase(ServicesCase):
         self.send(create_request={"key": key, **options})
 
     def stop_reading(self) -> None:
-        self.client.takes = False
+        self.client.acknowledges = False
 
     def read(self, size_bytes: int = 1 << 24) -> None:
         """Open the flow-control windows by ``size_bytes``."""

@@ -1,4 +1,4 @@
-"""txvbcast beside etcd when most of either cluster is lost: who is left answers alike."""
+"""Differential test against real etcd after both clusters have lost their quorum."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from twisted.trial import unittest
 
-from tests.api.etcd.compare import WAYS
+from tests.api.etcd.compare import PROTOCOLS
 from tests.api.etcd.servers import etcd, txvbcast
 from tests.tiers import extended
 
@@ -18,7 +18,7 @@ KEY: Final = {"key": "YQ=="}
 READ: Final = {"request_range": KEY}
 LOCAL_READ: Final = {"request_range": KEY | {"serializable": True}}
 LEADER: Final = {"leader": {"name": "YQ==", "key": "YQ==", "rev": "3", "lease": "4"}}
-#: Keepalives are missing: here they wait for a master, which may still come.
+#: Keep-alives are left out, because txvbcast lets them wait for a master.
 CALLS: Final = (
     ("kv/range", KEY),
     ("kv/range", KEY | {"serializable": True}),
@@ -44,9 +44,9 @@ CALLS: Final = (
 )
 
 
-def answer(address: str, way: str, path: str, body: Mapping[str, Any]) -> tuple[Any, Any]:
-    """What a server says, without the header."""
-    with contextlib.closing(WAYS[way](address)) as connection:
+def response_to(address: str, way: str, path: str, body: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Send one request, and return the status and the response without its header."""
+    with contextlib.closing(PROTOCOLS[way](address)) as connection:
         connection.send(path, body)
         found = connection.receive()
         return found.status, {name: value for name, value in found.document.items() if name != "header"}
@@ -54,21 +54,21 @@ def answer(address: str, way: str, path: str, body: Mapping[str, Any]) -> tuple[
 
 @extended
 class WithoutLeaderTests(unittest.SynchronousTestCase):
-    """Of three members one is left, on either side."""
+    """Each cluster has lost two of its three members."""
 
     timeout = 600
 
-    def test_all(self) -> None:
+    def test_surviving_member_responds_like_etcd(self) -> None:
         with (
             etcd(lost=2) as theirs,
             txvbcast(Path(self.mktemp()).absolute(), lost=2) as (ours,),
             ThreadPoolExecutor(4 * len(CALLS)) as pool,
         ):
-            asked = [
-                (way, call, [pool.submit(answer, address, way, *call) for address in (theirs, ours)])
-                for way in WAYS
+            futures = [
+                (way, call, [pool.submit(response_to, address, way, *call) for address in (theirs, ours)])
+                for way in PROTOCOLS
                 for call in CALLS
             ]
-            for way, call, answers in asked:
-                one, other = (each.result() for each in answers)
+            for way, call, responses in futures:
+                one, other = (each.result() for each in responses)
                 self.assertEqual(one, other, (way, call))

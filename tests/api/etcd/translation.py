@@ -1,4 +1,4 @@
-"""Requests in the terms of one server, and its answers free of what is its own."""
+"""Fill in a request's placeholders for one server, and normalize its responses for comparison."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ from typing import Any
 
 from tests.api.etcd.requests import Ago, Document, LeaderOf, LeaseOf
 
-#: What a server calls itself and its term: it only has to be there.
-_ITS_OWN = ("cluster_id", "member_id", "raft_term")
+#: Server-specific header fields. Only their presence is compared.
+_SERVER_SPECIFIC = ("cluster_id", "member_id", "raft_term")
 _REVISIONS = ("revision", "create_revision", "mod_revision", "compact_revision", "rev")
 _LEASES = ("ID", "lease")
-#: An id that no server has chosen: for the lease of a request that gave none.
+#: A lease ID that no server chooses, used in place of a lease whose grant failed.
 _NO_LEASE = "404"
 _NO_LEADER = {"name": "YQ==", "key": "YQ==", "lease": _NO_LEASE}
-#: A lease that is looked at has lost less than this since it was granted or kept alive.
+#: The most TTL that a lease can plausibly lose between its grant or renewal and a query.
 _SPENT_MAX_S = 60
 
 
 class Translator:
-    """The terms of one server during one sequence.
+    """The revisions, leases and leader keys of one server during one sequence.
 
-    :ivar first: its newest revision when the sequence began.
-    :ivar newest: the newest that it has told.
+    :ivar first: the server's revision when the sequence started.
+    :ivar newest: the newest revision that the server has reported.
     :ivar compacted: the revision of its latest compaction.
     """
 
@@ -31,20 +31,20 @@ class Translator:
         self._leases: dict[int, str] = {}
         self._leaders: dict[int, Document] = {}
 
-    def lease_granted(self, number: int, answer: Document) -> None:
-        """The server has chosen an id for the lease of this request."""
-        self._leases[number] = answer["ID"]
+    def lease_granted(self, number: int, response: Document) -> None:
+        """Record the lease ID that the server chose for request ``number``."""
+        self._leases[number] = response["ID"]
 
-    def elected(self, number: int, answer: Document) -> None:
-        """The server has named a leader."""
-        self._leaders[number] = answer["leader"]
+    def elected(self, number: int, response: Document) -> None:
+        """Record the leader key that the server returned for request ``number``."""
+        self._leaders[number] = response["leader"]
 
     def revision(self, ago: Ago) -> int:
-        """What it is here."""
+        """Resolve a relative revision for this server."""
         return max(self.newest - ago.revisions, self.first - 1)
 
     def to_server(self, value: Any) -> Any:
-        """The JSON that says a part of a request."""
+        """Convert part of a request to JSON, filling in placeholders and encoding bytes."""
         match value:
             case dict():
                 return {name: self.to_server(each) for name, each in value.items()}
@@ -64,7 +64,7 @@ class Translator:
                 return str(value)
 
     def from_server(self, value: Any) -> Any:
-        """What a part of an answer says, the same from every server that agrees."""
+        """Normalize part of a response, so that equivalent responses from different servers are equal."""
         match value:
             case dict():
                 return {name: self._field(name, each) for name, each in value.items()} | _of_lease(value)
@@ -76,8 +76,8 @@ class Translator:
     def _field(self, name: str, value: Any) -> Any:
         if name == "header" and isinstance(value, dict):
             self.newest = max(self.newest, int(value.get("revision", 0)))
-        if name in _ITS_OWN:
-            return "its own"
+        if name in _SERVER_SPECIFIC:
+            return "server-specific"
         if name in _REVISIONS and isinstance(value, str):
             return f"first{int(value) - self.first:+}"
         if name in _LEASES:
@@ -86,8 +86,7 @@ class Translator:
 
 
 def _of_lease(document: Document) -> dict[str, Any]:
-    """What a document says of a lease that changes from look to look: its time, unless it cannot be right, and etcd
-    names the keys in any order."""
+    """Normalize a LeaseTimeToLive response: mask a plausible remaining TTL, and sort the keys, which etcd does not."""
     if "grantedTTL" not in document:
         return {}
     spent_s = int(document["grantedTTL"]) - int(document.get("TTL", 0))

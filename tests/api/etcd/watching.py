@@ -1,4 +1,4 @@
-"""What a server sends on a stream of watches, by watch."""
+"""Record a server's responses on a watch stream, separately for each watch."""
 
 from __future__ import annotations
 
@@ -15,30 +15,30 @@ import attrs
 from tests.api.etcd.requests import Document
 from tests.api.etcd.translation import Translator
 
-#: What has not come after this time is taken for missing.
-PATIENCE_S: Final = 10.0
+#: A response that has not arrived within this time counts as missing.
+TIMEOUT_S: Final = 10.0
 
 
 class Stream(Protocol):
-    """The answers to requests for watches, as they come: iterating waits for the next, until the stream ends."""
+    """A watch stream. Iterating over it blocks for each response, until the stream ends."""
 
     def __iter__(self) -> Iterator[Document]: ...
 
     def send(self, body: Document) -> None:
-        """One more request, if this kind of stream takes one now."""
+        """Send another request, if the protocol allows that on an open stream."""
 
     def close(self) -> None:
-        """End the stream, also for who waits for the next answer."""
+        """Close the stream, which also unblocks its reader."""
 
 
 @attrs.define(eq=False)
 class Watch:
-    """One watch.
+    """The record of one watch.
 
-    :ivar body: the request that created it, as the server got it.
+    :ivar body: the create request, as sent to the server.
     :ivar compacted: the server's compaction revision when the watch was created.
-    :ivar log: everything that was said of it, each event by itself.
-    :ivar newest: the revision of the last event, as the server counts.
+    :ivar log: all responses for the watch, with each event as a separate item.
+    :ivar newest: the server's revision of the last event.
     """
 
     body: Document
@@ -49,7 +49,7 @@ class Watch:
 
     @property
     def key(self) -> str:
-        """In base64: one that lies in its range."""
+        """A key in the watched range, in base64."""
         return self.body.get("key") or "AA=="
 
     def is_comparable(self, event: Document) -> bool:
@@ -57,7 +57,7 @@ class Watch:
         return event.get("type") != "DELETE" or int(event["kv"]["mod_revision"]) != self.compacted
 
     def is_due(self, put_at: int, deleted_at: int) -> bool:
-        """Whether an event is still to come, after :attr:`key` was put and then deleted at these revisions."""
+        """Return whether an event is still expected, given that :attr:`key` was put and deleted at these revisions."""
         filters = self.body.get("filters", ())
         revisions = {"NOPUT": put_at, "NODELETE": deleted_at}
         wanted = [revision for name, revision in revisions.items() if name not in filters]
@@ -66,39 +66,39 @@ class Watch:
 
 
 class WatchStream:
-    """One stream of one server.
+    """The record of one watch stream on one server.
 
-    :ivar watches: in the order in which they were created.
-    :ivar others: what was said of none of them.
-    :ivar is_whole: no answer has been missing.
+    :ivar watches: the watches, in order of creation.
+    :ivar others: the responses that belong to no watch.
+    :ivar is_complete: whether every expected response has arrived.
     """
 
     def __init__(self, stream: Stream, translator: Translator) -> None:
         self.watches: list[Watch] = []
         self.others: list[Any] = []
-        self.is_whole = True
+        self.is_complete = True
         self._stream = stream
         self._translator = translator
         self._created: list[Document] = []
         self._by_id: dict[str, Watch] = {}
-        self._answers: queue.SimpleQueue[Document] = queue.SimpleQueue()
+        self._responses: queue.SimpleQueue[Document] = queue.SimpleQueue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def _read(self) -> None:
         try:
-            for answer in self._stream:
-                self._answers.put(answer)
+            for response in self._stream:
+                self._responses.put(response)
         except (OSError, HTTPException, ValueError) as error:
-            self._answers.put({"broken": type(error).__name__})
-        self._answers.put({"ended": True})
+            self._responses.put({"broken": type(error).__name__})
+        self._responses.put({"ended": True})
 
     def send(self, body: Document) -> None:
-        """One more request; :meth:`answered` waits for what follows."""
+        """Send another request. :meth:`await_responses` waits for its response."""
         self._stream.send(body)
 
-    def answered(self, bodies: Sequence[Document]) -> None:
-        """Wait for what these requests, which were sent last, are answered at once."""
+    def await_responses(self, bodies: Sequence[Document]) -> None:
+        """Wait for the immediate responses to the requests that were just sent."""
         self._created += [body["create_request"] for body in bodies if "create_request" in body]
         for body in bodies:
             if "create_request" in body:
@@ -109,46 +109,47 @@ class WatchStream:
                 watch_id = body["cancel_request"].get("watch_id", "0")
                 self._read_until(partial(self._is_forgotten, watch_id))
 
-    def settle(self, put_at: int, deleted_at: int) -> None:
-        """Wait for every event, the last of which come from these changes of the watches' keys."""
+    def wait_for_events(self, put_at: int, deleted_at: int) -> None:
+        """Wait for all events, up to the final put and delete of the watched keys at these revisions."""
         self._read_until(lambda: not any(watch.is_due(put_at, deleted_at) for watch in self.watches))
 
     def log(self) -> list[Any]:
-        """All that was said: a list for each watch, and one for the rest."""
+        """Return all responses: one list for each watch, and one for the rest."""
         return [*(watch.log for watch in self.watches), self.others]
 
     def close(self) -> None:
-        """End it."""
+        """Close the stream, and wait for its reader thread."""
         self._stream.close()
         self._reader.join()
 
     def _read_until(self, condition: Callable[[], bool]) -> None:
-        until_s = time.monotonic() + PATIENCE_S
+        until_s = time.monotonic() + TIMEOUT_S
         while not condition():
             try:
-                self._on_answer(self._answers.get(timeout=max(until_s - time.monotonic(), 0.0)))
+                self._on_response(self._responses.get(timeout=max(until_s - time.monotonic(), 0.0)))
             except queue.Empty:
-                self.is_whole = False
+                self.is_complete = False
                 return
 
-    def _on_answer(self, answer: Document) -> None:
-        watch_id = answer.get("watch_id", "0")
-        if answer.get("created"):
+    def _on_response(self, response: Document) -> None:
+        watch_id = response.get("watch_id", "0")
+        if response.get("created"):
             watch = Watch(self._created.pop(0) if self._created else {}, self._translator.compacted)
             self.watches.append(watch)
             self._by_id[watch_id] = watch
         known = self._by_id.get(watch_id)
-        if known is None or not answer.keys() & {"created", "canceled", "events"}:
-            self.others.append(self._translator.from_server(answer))
-        elif "events" in answer:
-            self._on_events(known, answer["events"])
+        if known is None or not response.keys() & {"created", "canceled", "events"}:
+            self.others.append(self._translator.from_server(response))
+        elif "events" in response:
+            self._on_events(known, response["events"])
         else:
-            self._on_change(known, watch_id, answer)
+            self._on_change(known, watch_id, response)
 
-    def _on_change(self, watch: Watch, watch_id: str, answer: Document) -> None:
-        watch.log.append(self._translator.from_server(answer))
-        watch.is_open = not answer.get("canceled")
-        if not watch.is_open and "compact_revision" not in answer:  # else the client is still to cancel it
+    def _on_change(self, watch: Watch, watch_id: str, response: Document) -> None:
+        watch.log.append(self._translator.from_server(response))
+        watch.is_open = not response.get("canceled")
+        # After a compaction, the client still has to cancel the watch.
+        if not watch.is_open and "compact_revision" not in response:
             del self._by_id[watch_id]
 
     def _is_forgotten(self, watch_id: str) -> bool:
@@ -159,7 +160,7 @@ class WatchStream:
         watch.newest = int(events[-1]["kv"]["mod_revision"])
 
 
-def _grows(answers: Sequence[Any]) -> Callable[[], bool]:
-    """Tells whether there are more than now."""
-    count = len(answers)
-    return lambda: len(answers) > count
+def _grows(responses: Sequence[Any]) -> Callable[[], bool]:
+    """Return a predicate that becomes true once ``responses`` is longer than it is now."""
+    count = len(responses)
+    return lambda: len(responses) > count

@@ -1,4 +1,4 @@
-"""A port of the etcd interface whose services do what the tests need, in memory; and a client by the library h2."""
+"""An in-memory etcd API port with stub services, and a client for it that uses the ``h2`` library."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 
 
 class Receiver:
-    """A service's side of a stream, which writes down what it hears."""
+    """A stream receiver that records the messages and events it gets."""
 
     def __init__(self, stream: CallStream) -> None:
         self.stream = stream
@@ -74,7 +74,7 @@ class Receiver:
 
 
 class KeepAlive(Receiver):
-    """Answers each request, and ends when the client does."""
+    """A receiver that responds to each request, and ends the stream when the client half-closes."""
 
     def received(self, message: Any) -> None:
         super().received(message)
@@ -86,14 +86,14 @@ class KeepAlive(Receiver):
 
 
 class Snapshot(Receiver):
-    """Sends a thousand pieces, as fast as the client takes them."""
+    """A receiver that sends a thousand chunks, as fast as the client reads them."""
 
-    PIECES = 1000
+    CHUNKS = 1000
     BLOB = bytes(1000)
 
     def __init__(self, stream: CallStream) -> None:
         super().__init__(stream)
-        self.left = self.PIECES
+        self.left = self.CHUNKS
         self.ready()
 
     def ready(self) -> None:
@@ -105,12 +105,12 @@ class Snapshot(Receiver):
 
 
 class Services:
-    """What is served.
+    """Stub services.
 
-    :ivar callers: of each put.
-    :ivar pending: the answers to deletions, which the test gives.
-    :ivar given_up: those of them that nobody waits for any more.
-    :ivar streams: the watches.
+    :ivar callers: the caller of each Put.
+    :ivar pending: the Deferreds of DeleteRange calls, which the test fires.
+    :ivar given_up: the pending Deferreds that were cancelled.
+    :ivar streams: the receivers of Watch streams.
     """
 
     def __init__(self) -> None:
@@ -146,7 +146,7 @@ class Services:
         if request.success:
             raise CallError(Code.NOT_FOUND, "etcdserver: 100 % \u2026 not found")
         if request.failure:
-            raise ValueError("planted")
+            raise ValueError("injected")
         return TxnResponse()
 
     async def compact(self, request: Any, caller: CallInfo) -> Any:
@@ -163,12 +163,12 @@ class Services:
 
 
 def deleted(count: int) -> Any:
-    """The answer to a deletion."""
+    """Return a DeleteRange response."""
     return DeleteRangeResponse(deleted=count)
 
 
 class Side:
-    """The server's side of a connection, in memory."""
+    """The server side of an in-memory connection to the port."""
 
     def __init__(self, limits: Limits | None = None) -> None:
         self.clock = Clock()
@@ -178,40 +178,40 @@ class Side:
         self.connect()
 
     def methods(self) -> list[Method]:
-        """What is served."""
+        """Return the gRPC methods to serve."""
         return self.services.methods()
 
     def connect(self) -> None:
-        """Another connection, which is the one from now on."""
+        """Open a new connection, which becomes the current one."""
         self.transport = Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         protocol: Any = self.port.buildProtocol(None)
         self.protocol = protocol
         protocol.makeConnection(self.transport)
 
     def feed(self, data: bytes) -> bytes:
-        """Let bytes come in; what leaves."""
+        """Deliver bytes to the server, and return its output."""
         self.protocol.dataReceived(data)
         self.clock.advance(0)
-        return self.said()
+        return self.drain()
 
-    def said(self) -> bytes:
-        """What has left since the last look."""
+    def drain(self) -> bytes:
+        """Return and clear the bytes that the server has written."""
         value = self.transport.value()
         self.transport.clear()
         return value
 
 
 class Client:
-    """A client by h2.
+    """An HTTP/2 and gRPC client that uses the ``h2`` library.
 
-    :ivar events: what came, by stream; those of the connection are at 0.
+    :ivar events: the received events, by stream ID. Connection-level events are under 0.
     """
 
     def __init__(self, side: Side, window_bytes: int = 1 << 20, cut: Callable[[bytes], Iterable[bytes]] | None = None):
         self.side = side
         self.h2 = H2Connection(H2Configuration(client_side=True, header_encoding="utf-8"))
         self.events: dict[int, list[Event]] = {}
-        self.takes = True  # gives the server windows for what it has read
+        self.acknowledges = True  # send WINDOW_UPDATE for received data
         self._cut = cut or (lambda data: [data])
         self.h2.local_settings = type(self.h2.local_settings)(
             client=True, initial_values={SettingCodes.INITIAL_WINDOW_SIZE: window_bytes, SettingCodes.ENABLE_PUSH: 0}
@@ -220,35 +220,41 @@ class Client:
         self.pump()
 
     def pump(self) -> None:
-        """Exchange bytes until neither side has more to say."""
+        """Exchange bytes until neither side has anything left to send."""
         while data := self.h2.data_to_send():
-            for piece in self._cut(data):
-                self.hear(self.side.feed(piece))
+            for chunk in self._cut(data):
+                self.receive(self.side.feed(chunk))
         self.side.clock.advance(0)
-        if data := self.side.said():
-            self.hear(data)
+        if data := self.side.drain():
+            self.receive(data)
             self.pump()
 
-    def hear(self, data: bytes) -> None:
+    def receive(self, data: bytes) -> None:
         for event in self.h2.receive_data(data):
             self.events.setdefault(getattr(event, "stream_id", None) or 0, []).append(event)
-            if isinstance(event, DataReceived) and self.takes and event.flow_controlled_length:
+            if isinstance(event, DataReceived) and self.acknowledges and event.flow_controlled_length:
                 self.h2.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
 
     # --- calls ---
 
     def begin(self, path: str, *fields: tuple[str, str], kind: str = "application/grpc", verb: str = "POST") -> int:
-        """Send the head of a request; its stream."""
+        """Send the headers of a request, and return its stream ID."""
         stream = self.h2.get_next_available_stream_id()
-        head = [(":method", verb), (":scheme", "http"), (":path", path), (":authority", "node"), ("content-type", kind)]
-        self.h2.send_headers(stream, [*head, ("te", "trailers"), *fields])
+        headers = [
+            (":method", verb),
+            (":scheme", "http"),
+            (":path", path),
+            (":authority", "node"),
+            ("content-type", kind),
+        ]
+        self.h2.send_headers(stream, [*headers, ("te", "trailers"), *fields])
         self.pump()
         return stream
 
     def send(self, stream: int, data: bytes, ends: bool = True) -> None:
-        """Send a part of a request, as the windows allow."""
+        """Send request data, respecting flow control."""
         while len(data) > (size := min(self.h2.local_flow_control_window(stream), self.h2.max_outbound_frame_size)):
-            assert size > 0, "the server gives no window"
+            assert size > 0, "the server did not open the flow-control window"
             self.h2.send_data(stream, data[:size])
             data = data[size:]
             self.pump()
@@ -256,29 +262,29 @@ class Client:
         self.pump()
 
     def call(self, path: str, request: Any, *fields: tuple[str, str]) -> int:
-        """Make a call with one request; its stream."""
+        """Start a call with one request message, and return its stream ID."""
         stream = self.begin(path, *fields)
         self.send(stream, with_prefix(request.SerializeToString()))
         return stream
 
-    # --- answers ---
+    # --- responses ---
 
     def body(self, stream: int) -> bytes:
-        """The data that came on a stream."""
+        """Return the data received on a stream."""
         return b"".join(event.data for event in self.events.get(stream, ()) if isinstance(event, DataReceived))
 
     def messages(self, stream: int, kind: Any) -> list[Any]:
-        """The messages that came on a stream."""
+        """Return the messages received on a stream."""
         return [kind.FromString(message) for message in MessageReader(1 << 30, "").read(self.body(stream))]
 
     def fields(self, stream: int) -> dict[str, str]:
-        """All fields of an answer, before and behind its data."""
+        """Return a response's header and trailer fields."""
         events = self.events.get(stream, ())
-        heads = [event.headers for event in events if isinstance(event, ResponseReceived | TrailersReceived)]
-        return dict(sum(heads, []))
+        blocks = [event.headers for event in events if isinstance(event, ResponseReceived | TrailersReceived)]
+        return dict(sum(blocks, []))
 
     def status(self, stream: int) -> tuple[int, str] | None:
-        """How a call ended; None: it has not."""
+        """Return a call's gRPC status code and message, or None if the call has not ended."""
         fields = self.fields(stream)
         if "grpc-status" not in fields:
             return None
@@ -286,20 +292,20 @@ class Client:
         return int(fields["grpc-status"]), fields.get("grpc-message", "")
 
     def has_ended(self, stream: int) -> bool:
-        """Whether the server has said all."""
+        """Return whether the server has ended the stream."""
         return any(isinstance(event, StreamEnded) for event in self.events.get(stream, ()))
 
     def reset_code(self, stream: int) -> int | None:
-        """Why the server has broken a stream off; None: it has not."""
+        """Return the error code with which the server reset a stream, or None if it did not."""
         codes = [int(event.error_code) for event in self.events.get(stream, ()) if isinstance(event, StreamReset)]
         return codes[0] if codes else None
 
 
 def put(value: bytes = b"v") -> Any:
-    """A request."""
+    """Return a Put request."""
     return PutRequest(key=b"k", value=value)
 
 
 def read(size_bytes: int) -> Any:
-    """A request whose answer has so many bytes."""
+    """Return a Range request for which the stub returns a value of ``size_bytes``."""
     return RangeRequest(key=b"k", limit=size_bytes)

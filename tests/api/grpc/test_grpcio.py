@@ -1,4 +1,4 @@
-"""gRPC's own client, over loopback."""
+"""Tests of the gRPC server with grpcio as the client, over loopback."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ POLL_INTERVAL_S = 0.001
 
 
 class GrpcioTests(TestCase):
-    """A client in a thread, a port in the reactor."""
+    """The client runs in a thread, and the port in the reactor."""
 
     timeout = TIMEOUT_S
 
@@ -48,7 +48,7 @@ class GrpcioTests(TestCase):
         self.addCleanup(deferToThread, self.channel.close)
 
     def method(self, path: str) -> Any:
-        """The client's side of a call."""
+        """Return a client stub for a method."""
         method = (UNARY | STREAMING)[path]
         make = self.channel.unary_unary if path in UNARY else self.channel.stream_stream
         return make(path, method.request.SerializeToString, method.response.FromString)
@@ -60,30 +60,31 @@ class GrpcioTests(TestCase):
             reactor.callLater(POLL_INTERVAL_S, waiting.callback, None)
             await waiting
 
-    async def test_unary(self) -> None:
-        answer, call = await deferToThread(self.method(in_memory_port.PUT).with_call, put(), metadata=[("token", "t")])
-        self.assertEqual((answer.header.revision, call.code()), (1, grpc.StatusCode.OK))
+    async def test_unary_call_delivers_metadata_and_returns_ok(self) -> None:
+        response, call = await deferToThread(
+            self.method(in_memory_port.PUT).with_call, put(), metadata=[("token", "t")]
+        )
+        self.assertEqual((response.header.revision, call.code()), (1, grpc.StatusCode.OK))
         self.assertEqual(self.services.callers[0].metadata["token"], "t")
 
-    async def test_compressed(self) -> None:
+    async def test_gzip_request_is_decompressed(self) -> None:
         await deferToThread(self.method(in_memory_port.PUT), put(b"x" * 5000), compression=grpc.Compression.Gzip)
         self.assertEqual(self.services.puts, [put(b"x" * 5000)])
 
-    async def test_large(self) -> None:
-        """Messages far above all windows."""
+    async def test_messages_larger_than_all_windows_are_delivered(self) -> None:
         await deferToThread(self.method(in_memory_port.PUT), put(b"x" * 2_000_000))
-        answer = await deferToThread(self.method(in_memory_port.RANGE), read(20_000_000))
-        self.assertEqual(len(answer.kvs[0].value), 20_000_000)
+        response = await deferToThread(self.method(in_memory_port.RANGE), read(20_000_000))
+        self.assertEqual(len(response.kvs[0].value), 20_000_000)
 
     async def failure(self, path: str, request: Any, **more: Any) -> tuple[Any, str]:
-        """How a call fails."""
+        """Make a call that must fail, and return its status code and message."""
         try:
             await deferToThread(self.method(path), request, **more)
         except grpc.RpcError as error:
             return error.code(), error.details()
-        raise AssertionError("it did not fail")
+        raise AssertionError("the call did not fail")
 
-    async def test_failures(self) -> None:
+    async def test_errors_reach_the_client_with_their_status_codes(self) -> None:
         self.assertEqual(
             await self.failure(in_memory_port.TXN, TxnRequest(success=[RequestOp()])),
             (grpc.StatusCode.NOT_FOUND, "etcdserver: 100 % \u2026 not found"),
@@ -96,24 +97,22 @@ class GrpcioTests(TestCase):
         self.assertEqual(code, grpc.StatusCode.DEADLINE_EXCEEDED)
         await self.until(lambda: self.services.given_up)
 
-    async def test_cancelled(self) -> None:
+    async def test_cancelling_a_call_cancels_its_deferred(self) -> None:
         call = self.method(in_memory_port.DELETE).future(DeleteRangeRequest())
         await self.until(lambda: self.services.pending)
         call.cancel()
         await self.until(lambda: self.services.given_up)
 
-    async def test_many_at_once(self) -> None:
-        """Answers in another order than requests, over one connection."""
+    async def test_concurrent_calls_on_one_connection_complete_out_of_order(self) -> None:
         delete = self.method(in_memory_port.DELETE)
         calls = [delete.future(DeleteRangeRequest(key=str(number).encode())) for number in range(500)]
         await self.until(lambda: len(self.services.pending) == 500)
         for number, pending in reversed(list(enumerate(self.services.pending))):
             pending.callback(deleted(number))
-        answers = await gatherResults([deferToThread(call.result) for call in calls])
-        self.assertEqual(sorted(answer.deleted for answer in answers), list(range(500)))
+        responses = await gatherResults([deferToThread(call.result) for call in calls])
+        self.assertEqual(sorted(response.deleted for response in responses), list(range(500)))
 
-    async def test_stream(self) -> None:
-        """Messages go both ways, until both have said all."""
+    async def test_bidirectional_stream_runs_until_both_sides_end(self) -> None:
         requests: queue.Queue[Any] = queue.Queue()
         call = self.method(in_memory_port.WATCH)(iter(requests.get, None))
         await self.until(lambda: self.services.streams)
@@ -128,8 +127,7 @@ class GrpcioTests(TestCase):
         watch.stream.end()
         self.assertEqual(await deferToThread(list, call), [])
 
-    async def test_slow_reader(self) -> None:
-        """A client that does not read is no burden, and others are served."""
+    async def test_slow_reader_does_not_block_other_calls(self) -> None:
         hold = threading.Event()
 
         def requests() -> Iterator[Any]:
@@ -139,12 +137,12 @@ class GrpcioTests(TestCase):
         call = self.method(in_memory_port.SNAPSHOT)(requests())
         first = await deferToThread(next, call)
         await deferToThread(self.method(in_memory_port.PUT), put())
-        self.assertEqual(first.remaining_bytes, in_memory_port.Snapshot.PIECES - 1)
+        self.assertEqual(first.remaining_bytes, in_memory_port.Snapshot.CHUNKS - 1)
         rest = await deferToThread(list, call)
-        self.assertEqual(len(rest), in_memory_port.Snapshot.PIECES - 1)
+        self.assertEqual(len(rest), in_memory_port.Snapshot.CHUNKS - 1)
         hold.set()
 
-    async def test_node_that_stops(self) -> None:
+    async def test_stopping_the_node_fails_a_pending_call_as_unavailable(self) -> None:
         call = self.method(in_memory_port.DELETE).future(DeleteRangeRequest())
         await self.until(lambda: self.services.pending)
         await self.port.close()

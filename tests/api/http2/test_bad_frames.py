@@ -1,4 +1,4 @@
-"""Clients that break HTTP/2: each is told how, in the protocol's own codes, and nobody else notices."""
+"""Tests of HTTP/2 protocol violations: each gets the right error code, and other streams are unaffected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.core.samples import examples
 from tests.properties import given
 from txvbcast.api.grpc.framing import with_prefix
 from txvbcast.api.http2 import frames
-from txvbcast.api.http2.flood_limits import OVERHEAD_MAX
+from txvbcast.api.http2.flood_limits import CONTROL_FRAMES_MAX
 from txvbcast.api.http2.frames import (
     ACK,
     CONTINUATION,
@@ -42,21 +42,21 @@ from txvbcast.api.http2.frames import (
 )
 from txvbcast.api.http2.headers import block_of
 
-GREETING = PREFACE + frame(SETTINGS, 0, 0)
-HEAD = [
+CLIENT_PREFACE = PREFACE + frame(SETTINGS, 0, 0)
+FIELDS = [
     (":method", "POST"),
     (":scheme", "http"),
     (":path", in_memory_port.PUT),
     (":authority", "node"),
     ("content-type", "application/grpc"),
 ]
-BLOCK = block_of(HEAD)
+BLOCK = block_of(FIELDS)
 OPENING = frame(HEADERS, END_HEADERS, 1, BLOCK)
 MESSAGE = with_prefix(put().SerializeToString())
 
 
-def said(data: bytes) -> list[Frame]:
-    """The frames in ``data``, by another library than ours."""
+def parse_frames(data: bytes) -> list[Frame]:
+    """Parse ``data`` into frames with ``hyperframe``, which is independent of our parser."""
     found = []
     while data:
         each, length = Frame.parse_frame_header(memoryview(data[:9]))
@@ -66,54 +66,54 @@ def said(data: bytes) -> list[Frame]:
     return found
 
 
-class FaultTests(TestCase):
-    """One fault each."""
+class ProtocolErrorTests(TestCase):
+    """Connection errors and stream errors."""
 
     def ended_by(self, data: bytes) -> tuple[ErrorCode, str] | None:
-        """Why the connection ended that brought ``data`` behind a greeting; None: it did not."""
-        return self.ended_from_the_start(GREETING + data)
+        """Send ``data`` after the preface. Return the GOAWAY's code and debug data, or None if there is none."""
+        return self.ended_from_the_start(CLIENT_PREFACE + data)
 
     def ended_from_the_start(self, data: bytes) -> tuple[ErrorCode, str] | None:
         side = Side()
-        ends = [each for each in said(side.feed(data)) if isinstance(each, GoAwayFrame)]
+        ends = [each for each in parse_frames(side.feed(data)) if isinstance(each, GoAwayFrame)]
         self.assertEqual(side.transport.ended, bool(ends))
         self.assertEqual(side.feed(OPENING + frame(DATA, END_STREAM, 1, MESSAGE)) == b"", bool(ends))
         side.protocol.connectionLost()
         self.assertEqual(side.clock.getDelayedCalls(), [])
         return (ErrorCode(ends[0].error_code), ends[0].additional_data.decode()) if ends else None
 
-    def check_ends(self, reason: ErrorCode, *inputs: bytes) -> None:
+    def check_ends(self, code: ErrorCode, *inputs: bytes) -> None:
         for data in inputs:
             ended = self.ended_by(data)
             assert ended is not None, data
-            self.assertEqual(ended[0], reason, (data, ended))
+            self.assertEqual(ended[0], code, (data, ended))
 
     def reset_by(self, data: bytes) -> ErrorCode | None:
-        """Why stream 1 was broken off, and nothing else; None: it was not."""
+        """Send ``data``, and return the code with which stream 1 was reset, or None. Other streams must still work."""
         side = Side()
-        answers = said(side.feed(GREETING + data))
-        resets = [each for each in answers if isinstance(each, RstStreamFrame)]
+        responses = parse_frames(side.feed(CLIENT_PREFACE + data))
+        resets = [each for each in responses if isinstance(each, RstStreamFrame)]
         self.assertFalse(side.transport.ended)
         for each in resets:
             self.assertEqual(each.stream_id, 1)
-        after = said(side.feed(frame(HEADERS, END_HEADERS, 3, BLOCK) + frame(DATA, END_STREAM, 3, MESSAGE)))
-        self.assertEqual([each.stream_id for each in after], [3, 3, 3], "other streams go on")
+        after = parse_frames(side.feed(frame(HEADERS, END_HEADERS, 3, BLOCK) + frame(DATA, END_STREAM, 3, MESSAGE)))
+        self.assertEqual([each.stream_id for each in after], [3, 3, 3], "other streams must still work")
         return ErrorCode(resets[0].error_code) if resets else None
 
-    def test_no_http_2(self) -> None:
+    def test_invalid_preface_is_a_protocol_error(self) -> None:
         self.assertEqual(
             self.ended_from_the_start(b"PRI * HTTP/3.0\r\n\r\nSM\r\n\r\n"),
-            (ErrorCode.PROTOCOL_ERROR, "the connection does not begin with the preface of HTTP/2"),
+            (ErrorCode.PROTOCOL_ERROR, "invalid HTTP/2 connection preface"),
         )
         for data in (frame(PING, 0, 0, bytes(8)), OPENING, frame(WINDOW_UPDATE, 0, 0, b"\0\0\0\1")):
             self.assertEqual(
                 self.ended_from_the_start(PREFACE + data), (ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
             )
 
-    def test_sizes(self) -> None:
+    def test_wrong_frame_length_is_a_frame_size_error(self) -> None:
         self.check_ends(
             ErrorCode.FRAME_SIZE_ERROR,
-            struct.pack(">HBBBI", 64, 1, DATA, 0, 1),  # told before any of it has come
+            struct.pack(">HBBBI", 64, 1, DATA, 0, 1),  # rejected before any payload arrives
             frame(SETTINGS, 0, 0, b"12345"),
             frame(SETTINGS, ACK, 0, b"123456"),
             frame(PING, 0, 0, b"1234567"),
@@ -123,7 +123,7 @@ class FaultTests(TestCase):
             frame(HEADERS, END_HEADERS | HAS_PRIORITY, 1, b"1234"),
         )
 
-    def test_wrong_stream(self) -> None:
+    def test_frame_on_the_wrong_stream_is_a_protocol_error(self) -> None:
         self.check_ends(
             ErrorCode.PROTOCOL_ERROR,
             frame(SETTINGS, 0, 1),
@@ -134,7 +134,7 @@ class FaultTests(TestCase):
             frame(PRIORITY, 0, 0, bytes(5)),
             frame(RST_STREAM, 0, 0, bytes(4)),
             frame(CONTINUATION, 0, 0, BLOCK),
-            # streams that nobody opened, or that a client cannot open
+            # idle streams, and streams that a client cannot open
             frame(DATA, 0, 1, b"x"),
             frame(RST_STREAM, 0, 1, bytes(4)),
             frame(WINDOW_UPDATE, 0, 5, b"\0\0\0\1"),
@@ -142,7 +142,7 @@ class FaultTests(TestCase):
             OPENING + frame(DATA, 0, 2, b"x"),
         )
 
-    def test_header_blocks(self) -> None:
+    def test_invalid_header_block_is_a_connection_error(self) -> None:
         self.check_ends(
             ErrorCode.PROTOCOL_ERROR,
             frame(CONTINUATION, END_HEADERS, 1, BLOCK),
@@ -160,7 +160,7 @@ class FaultTests(TestCase):
             frame(HEADERS, END_HEADERS, 1, BLOCK[:-1]),
         )
 
-    def test_windows(self) -> None:
+    def test_window_overflow_and_zero_increment_are_errors(self) -> None:
         self.check_ends(
             ErrorCode.FLOW_CONTROL_ERROR,
             frame(WINDOW_UPDATE, 0, 0, b"\x7f\xff\xff\xff"),
@@ -175,20 +175,20 @@ class FaultTests(TestCase):
             self.reset_by(OPENING + frame(WINDOW_UPDATE, 0, 1, b"\x7f\xff\xff\xff")), ErrorCode.FLOW_CONTROL_ERROR
         )
 
-    def test_more_than_the_window(self) -> None:
-        """A client that goes on without being asked."""
+    def test_data_beyond_the_receive_window_resets_the_stream(self) -> None:
         start = frame(DATA, 0, 1, b"\0\0\1\x80\0" + bytes(9995))
         more = frame(DATA, 0, 1, bytes(10_000))
         side = Side()
-        answers = [said(side.feed(data)) for data in (GREETING + OPENING, start, *[more] * 20)]
-        resets = [each for each in sum(answers, []) if isinstance(each, RstStreamFrame)]
+        responses = [parse_frames(side.feed(data)) for data in (CLIENT_PREFACE + OPENING, start, *[more] * 20)]
+        resets = [each for each in sum(responses, []) if isinstance(each, RstStreamFrame)]
         self.assertEqual([each.error_code for each in resets], [ErrorCode.FLOW_CONTROL_ERROR])
 
-    def test_streams(self) -> None:
-        """Faults that concern one stream only."""
+    def test_stream_errors_and_late_frames_leave_the_connection_open(self) -> None:
         whole = OPENING + frame(DATA, END_STREAM, 1, MESSAGE)
-        unanswered = frame(HEADERS, END_HEADERS, 1, block_of([*HEAD[:2], (":path", in_memory_port.DELETE), *HEAD[3:]]))
-        for reason, data in (
+        unanswered = frame(
+            HEADERS, END_HEADERS, 1, block_of([*FIELDS[:2], (":path", in_memory_port.DELETE), *FIELDS[3:]])
+        )
+        for code, data in (
             (
                 ErrorCode.STREAM_CLOSED,
                 unanswered + frame(DATA, END_STREAM, 1, with_prefix(b"")) + frame(DATA, 0, 1, b"x"),
@@ -201,63 +201,63 @@ class FaultTests(TestCase):
             (None, frame(PRIORITY, 0, 1, bytes(5)) + frame(99, 255, 1, b"of an extension")),
             (None, frame(99, 0, 0) + frame(GOAWAY, 0, 0, bytes(8)) + frame(PING, ACK, 0, bytes(8))),
         ):
-            self.assertEqual(self.reset_by(data), reason, data)
+            self.assertEqual(self.reset_by(data), code, data)
 
-    def test_malformed_heads(self) -> None:
+    def test_malformed_request_headers_reset_the_stream(self) -> None:
         for fields in (
-            HEAD[1:],
-            HEAD[:1] + HEAD[2:],
-            HEAD[:2] + HEAD[3:],
-            [*HEAD[:2], (":path", ""), *HEAD[3:]],
-            [*HEAD, HEAD[0]],
-            [HEAD[0], *HEAD],
-            [(":other", "x"), *HEAD],
-            [*HEAD, ("Upper", "x")],
-            [*HEAD, ("connection", "close")],
-            [*HEAD, ("transfer-encoding", "chunked")],
+            FIELDS[1:],
+            FIELDS[:1] + FIELDS[2:],
+            FIELDS[:2] + FIELDS[3:],
+            [*FIELDS[:2], (":path", ""), *FIELDS[3:]],
+            [*FIELDS, FIELDS[0]],
+            [FIELDS[0], *FIELDS],
+            [(":other", "x"), *FIELDS],
+            [*FIELDS, ("Upper", "x")],
+            [*FIELDS, ("connection", "close")],
+            [*FIELDS, ("transfer-encoding", "chunked")],
         ):
             block = Encoder().encode(fields)
             self.assertEqual(self.reset_by(frame(HEADERS, END_HEADERS, 1, block)), ErrorCode.PROTOCOL_ERROR, fields)
 
 
-class AbuseTests(TestCase):
-    """Clients that keep the node busy, or make it hold much."""
+class ResourceExhaustionTests(TestCase):
+    """Clients that try to consume the node's CPU time or memory."""
 
     def setUp(self) -> None:
         self.side = Side()
 
-    def fate(self, pieces: Iterable[bytes]) -> Any:
-        """How the connection ended that brought all these; None: it did not."""
-        self.side.feed(GREETING)
-        for piece in pieces:
-            for each in said(self.side.feed(piece)):
+    def goaway_code(self, chunks: Iterable[bytes]) -> Any:
+        """Send all chunks, and return the GOAWAY's error code, or None if the connection stays open."""
+        self.side.feed(CLIENT_PREFACE)
+        for chunk in chunks:
+            for each in parse_frames(self.side.feed(chunk)):
                 if isinstance(each, GoAwayFrame):
                     return ErrorCode(each.error_code)
         return None
 
-    def test_small_block_with_large_fields(self) -> None:
-        """A field of 4 kB is in the header table, and each byte names it once more."""
+    def test_hpack_bomb_is_rejected(self) -> None:
+        """The dynamic table holds a 4 kB field, and each byte of the block refers to it again."""
         field = b"\x40\x01x\x7f\xa1\x1e" + b"v" * 4000
         first = frame(HEADERS, END_HEADERS | END_STREAM, 1, BLOCK + field)
         second = frame(HEADERS, END_HEADERS | END_STREAM, 3, b"\xbe" * 10_000)
-        self.side.feed(GREETING + first)
-        [answer] = said(self.side.feed(second))
-        self.assertEqual((answer.stream_id, answer.error_code), (3, ErrorCode.ENHANCE_YOUR_CALM))
+        self.side.feed(CLIENT_PREFACE + first)
+        [response] = parse_frames(self.side.feed(second))
+        self.assertEqual((response.stream_id, response.error_code), (3, ErrorCode.ENHANCE_YOUR_CALM))
         literal = frame(HEADERS, END_HEADERS | END_STREAM, 5, b"\x00\x01y\x01z" + b"\xbe" * 10_000)
-        [end] = said(self.side.feed(literal))
+        [end] = parse_frames(self.side.feed(literal))
         self.assertEqual(end.error_code, ErrorCode.COMPRESSION_ERROR)
 
-    def test_endless_head(self) -> None:
-        pieces = [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1, b"\0\1x\1y" * 100)] * 100]
-        self.assertEqual(self.fate(pieces), ErrorCode.ENHANCE_YOUR_CALM)
+    def test_endless_continuation_frames_close_the_connection(self) -> None:
+        chunks = [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1, b"\0\1x\1y" * 100)] * 100]
+        self.assertEqual(self.goaway_code(chunks), ErrorCode.ENHANCE_YOUR_CALM)
 
-    def test_floods(self) -> None:
-        half = OVERHEAD_MAX // 2 + 1
+    def test_control_frame_floods_close_the_connection(self) -> None:
+        half = CONTROL_FRAMES_MAX // 2 + 1
         opened = (
             frame(HEADERS, END_HEADERS, stream, BLOCK) + frame(RST_STREAM, 0, stream, bytes(4))
             for stream in range(1, 4 * half, 2)
         )
-        for name, pieces in {
+        for name, chunks in {
             "pings": [frame(PING, 0, 0, bytes(8)) * half] * 2,
             "settings": [frame(SETTINGS, 0, 0) * half] * 2,
             "priorities": [frame(PRIORITY, 0, 1, bytes(5)) * half] * 2,
@@ -266,19 +266,18 @@ class AbuseTests(TestCase):
             "empty continuations": [frame(HEADERS, 0, 1, BLOCK), *[frame(CONTINUATION, 0, 1) * half] * 2],
         }.items():
             self.side.connect()
-            self.assertEqual(self.fate(pieces), ErrorCode.ENHANCE_YOUR_CALM, name)
+            self.assertEqual(self.goaway_code(chunks), ErrorCode.ENHANCE_YOUR_CALM, name)
 
-    def test_busy_clients(self) -> None:
-        """Whoever calls, or takes his time, may ping as much as he likes."""
-        pings = frame(PING, 0, 0, bytes(8)) * (OVERHEAD_MAX - 10)
+    def test_completed_calls_and_elapsed_time_reset_the_flood_limit(self) -> None:
+        pings = frame(PING, 0, 0, bytes(8)) * (CONTROL_FRAMES_MAX - 10)
         call = frame(HEADERS, END_HEADERS, 1, BLOCK) + frame(DATA, END_STREAM, 1, MESSAGE)
-        self.assertIsNone(self.fate([pings, call, pings]))
+        self.assertIsNone(self.goaway_code([pings, call, pings]))
         self.side.clock.advance(60)
-        self.assertIsNone(self.fate([pings]))
+        self.assertIsNone(self.goaway_code([pings]))
 
 
 class FrameReaderTests(TestCase):
-    """Bytes to frames."""
+    """Tests of the incremental frame parser."""
 
     @given(
         st.lists(st.tuples(st.integers(0, 255), st.integers(0, 255), st.integers(0, (1 << 31) - 1), st.binary())),
@@ -286,8 +285,9 @@ class FrameReaderTests(TestCase):
         st.data(),
     )
     @examples()
-    def test_cut_anyhow(self, made: list[frames.Frame], rest: bytes, data: st.DataObject) -> None:
-        """The same frames, wherever the bytes are cut."""
+    def test_frames_are_the_same_wherever_the_input_is_split(
+        self, made: list[frames.Frame], rest: bytes, data: st.DataObject
+    ) -> None:
         stream = PREFACE + b"".join(frame(*each) for each in made) + rest
         cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=5)))
         reader = FrameReader()
@@ -298,9 +298,8 @@ class FrameReaderTests(TestCase):
 
     @given(st.binary())
     @examples()
-    def test_anything(self, data: bytes) -> None:
-        """Only the declared error is raised."""
+    def test_arbitrary_input_raises_only_frame_size_errors(self, data: bytes) -> None:
         try:
             list(FrameReader().read(PREFACE + data))
-        except H2ConnectionError as fault:
-            self.assertEqual(fault.reason, ErrorCode.FRAME_SIZE_ERROR)
+        except H2ConnectionError as error:
+            self.assertEqual(error.code, ErrorCode.FRAME_SIZE_ERROR)
