@@ -1,4 +1,4 @@
-"""An adapter of one's own: a file NAME.maintenance in a folder announces this node's absence; NAME.go answers it."""
+"""A custom adapter: creating NAME.maintenance in a directory announces an absence, and NAME.go is the response."""
 
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ from zope.interface import implementer, provider
 from txvbcast.interfaces import AdapterContext, Clearance, IChangeAdapter, IChangeAdapterFactory, IChangeSink
 
 
-@provider(IPlugin, IChangeAdapterFactory)  # the class is what Twisted finds, and makes its instances
+@provider(IPlugin, IChangeAdapterFactory)  # Twisted discovers the class, which is its own factory
 @implementer(IChangeAdapter)
 class Markers:
     plugin, kinds = "markers", ("custom",)
@@ -20,17 +20,17 @@ class Markers:
         return cls(Path(options.get("folder", "/run/maintenance")), surroundings.reactor)
 
     def __init__(self, folder: Path, reactor: Any) -> None:
-        self.folder, self.known, self.looks = folder, set[Path](), LoopingCall(self.look)
-        self.looks.clock = reactor
+        self.folder, self.known, self.poller = folder, set[Path](), LoopingCall(self.poll)
+        self.poller.clock = reactor
 
     def start(self, sink: IChangeSink) -> None:
         self.sink = sink
-        self.looks.start(1.0)
+        self.poller.start(1.0)
 
     def stop(self) -> None:
-        self.looks.stop()
+        self.poller.stop()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         try:
             markers = {path for path in self.folder.iterdir() if path.suffix == ".maintenance"}
         except OSError as error:
@@ -39,11 +39,11 @@ class Markers:
         self.sink.connected(str(self.folder))
         began, ended, self.known = markers - self.known, self.known - markers, markers
         for path in began:
-            self.sink.begin("custom", {"expected_s": 60.0}, path.name, holdable=True).addCallback(self.let_go, path)
+            self.sink.begin("custom", {"expected_s": 60.0}, path.name, holdable=True).addCallback(self.allow, path)
         for path in ended:
             path.with_suffix(".go").unlink(missing_ok=True)
             self.sink.end(path.name, "done")
 
-    def let_go(self, go: Clearance, path: Path) -> None:  # whoever has made the marker waits for this file
+    def allow(self, go: Clearance, path: Path) -> None:  # the marker's creator waits for this file
         if path in self.known:
             path.with_suffix(".go").write_text("confirmed\n" if go.confirmed else f"not confirmed: {go.unsafe}\n")

@@ -1,4 +1,4 @@
-"""A program without a reactor that works with a cluster: client.py admin.pem tcp:127.0.0.1:8411 [ENDPOINT...]"""
+"""Use a cluster with the blocking client: client.py admin.pem tcp:127.0.0.1:8411 [ENDPOINT...]"""
 
 import sys
 
@@ -10,7 +10,7 @@ with blocking.connect(*sys.argv[2:], tls=Credentials(cert=sys.argv[1])) as clien
 
     stock = client.get("stock/apples")
     count = int(stock.value) if stock else 0
-    # Only if nobody else has written meanwhile; every node performs it, or none.
+    # Write only if the key has not changed since it was read. Either every node applies the write or none does.
     put = client.put("stock/apples", b"%d" % (count + 5), if_version=stock.version if stock else 0, mode="2pc")
     print("apples:", count + 5 if put.ok else put.reason)
 
@@ -19,7 +19,7 @@ with blocking.connect(*sys.argv[2:], tls=Credentials(cert=sys.argv[1])) as clien
 
     try:
         client.submit("no such manager", b"")
-    except OutcomeUnknown as unknown:  # it may have happened: ask again by its name, at any node, at any time
+    except OutcomeUnknown as unknown:  # it may have been committed: any node can be queried by request ID
         print("unknown:", client.outcome(unknown.request_id or ""))
-    except SubmissionError as failed:  # it has not happened
+    except SubmissionError as failed:  # it was not committed
         print("failed:", failed)

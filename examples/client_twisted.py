@@ -1,4 +1,4 @@
-"""The same with Twisted's reactor: client_twisted.py admin.pem tcp:127.0.0.1:8411 [ENDPOINT...]"""
+"""Use a cluster with the Twisted client: client_twisted.py admin.pem tcp:127.0.0.1:8411 [ENDPOINT...]"""
 
 import sys
 
@@ -11,7 +11,7 @@ from txvbcast.wire.kv import put_payload
 
 async def watch(client: Client) -> None:
     async for event in client.events():
-        print("event:", event.kind, "told by node", event.told_by)
+        print("event:", event.kind, "reported by node", event.reported_by)
 
 
 async def main(reactor: object, certificate: str, *endpoints: str) -> None:
@@ -27,7 +27,7 @@ async def main(reactor: object, certificate: str, *endpoints: str) -> None:
     print("keys:", len(await client.items("many/")), "greeting:", await client.get("greeting"))
     print("master:", (await client.status())["master"])
     await client.close()
-    await watching  # ends with the client
+    await watching  # ends when the client is closed
 
 
 react(main, sys.argv[1:])

@@ -1,4 +1,7 @@
-"""A counter from 0 to its node's LIMIT, by vote. On every node: counter.py node1.yaml LIMIT; type +3, or -5 3pc."""
+"""A replicated counter whose nodes vote to keep it between 0 and their LIMIT.
+
+Run "counter.py node1.yaml LIMIT" on every node, then type lines such as "+3" or "-5 3pc".
+"""
 
 import re
 import sys
@@ -22,14 +25,14 @@ class CounterManager:
         self.limit, self.open = limit, dict[tuple[str, int], int]()
 
     def prepare(self, tx: Tx) -> bool | Refused:
-        amounts = [amount(tx), *self.open.values()]  # of each nobody knows yet whether it will be performed
+        amounts = [amount(tx), *self.open.values()]  # each prepared transaction may still commit or abort
         lowest, highest = (self.value + sum(side(0, each) for each in amounts) for side in (min, max))
         if lowest < 0 or highest > self.limit:
             return Refused(f"the counter is {self.value} and must stay from 0 to {self.limit}")
         self.open[tx.flight, tx.index] = amount(tx)
         return True
 
-    def commit(self, tx: Tx) -> bytes:  # the same on every node: what was agreed on is not judged again
+    def commit(self, tx: Tx) -> bytes:  # deterministic: limits are checked only in prepare
         self.abort(tx)
         self.value += amount(tx)
         return b"%d" % self.value

@@ -1,4 +1,4 @@
-"""Programs that were written for the first released version find what they import, and it does the same."""
+"""Applications written for the first release can still import the names they use, with the same behaviour."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from txvbcast.adapters.sink import ChangeSink
 from txvbcast.client import blocking, connect
 from txvbcast.interfaces import Go, IChangeAdapter, Surroundings
 
-#: What the documentation and the public docstrings of that version name, by module.
+#: The names that the first release's documentation and public docstrings mention, by module.
 NAMED = {
     "txvbcast": "Aborted Committed ConfigError IChangeAdapter IObserver IResourceManager Mode NoQuorum OutcomeUnknown "
     "Overloaded Refused Service Tx Unsafe VbcastError",
@@ -40,7 +40,7 @@ NAMED = {
 
 @implementer(IChangeAdapter)
 class Adapter:
-    """As one was written then."""
+    """An adapter written against the first release."""
 
     def __init__(self, surroundings: Surroundings) -> None:
         self.surroundings = surroundings
@@ -53,13 +53,13 @@ class Adapter:
 
 
 class NameTests(unittest.TestCase):
-    def test_imports(self) -> None:
+    def test_documented_names_can_be_imported(self) -> None:
         for module, names in NAMED.items():
             found = import_module(module)
             self.assertEqual([name for name in names.split() if not hasattr(found, name)], [], module)
 
-    def test_renamed(self) -> None:
-        """They are the same things, so that ``isinstance`` and ``except`` hold."""
+    def test_former_names_are_the_same_objects(self) -> None:
+        """This keeps ``isinstance`` and ``except`` working."""
         self.assertIs(interfaces.Go, interfaces.Clearance)
         self.assertIs(interfaces.Surroundings, interfaces.AdapterContext)
         self.assertIs(client.ChangesLost, client.HistoryCompacted)
@@ -68,11 +68,10 @@ class NameTests(unittest.TestCase):
         for module, names in ((interfaces, ("Go", "Surroundings")), (errors, ("MustNotGoOn",))):
             self.assertLessEqual(set(names), set(module.__all__))
 
-    def test_adapter(self) -> None:
+    def test_adapter_of_the_first_release_still_verifies(self) -> None:
         self.assertTrue(verifyClass(IChangeAdapter, Adapter))
 
-    def test_patience(self) -> None:
-        """The earlier name of ``silence_timeout``; nothing else is wrong with the call."""
+    def test_patience_is_accepted_as_silence_timeout(self) -> None:
         for way in (connect, blocking.connect):
             error = self.assertRaises(ValueError, way, "tcp:127.0.0.1:1", patience=0.0)
             self.assertIn("must be positive", str(error))

@@ -1,4 +1,4 @@
-"""``twistd vbcast``: how a node that cannot start tells its operator."""
+"""Tests of the ``twistd vbcast`` plugin: its options, its clock, and how it reports startup failures."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ TWISTD = "from twisted.scripts.twistd import run; run()"
 
 
 class TwistdTests(unittest.TestCase):
-    """Real processes, each of which ends by itself."""
+    """Real twistd processes, each of which exits by itself."""
 
     timeout = 60
 
@@ -41,31 +41,31 @@ class TwistdTests(unittest.TestCase):
         (self.config,) = write_cluster(self.directory, 1, ["127.0.0.1"], base_port, "test", insecure=True)
 
     async def twistd(self, *words: str) -> tuple[str, str, int]:
-        """Run twistd in the cluster's folder; its stdout, stderr and exit status."""
+        """Run twistd in the cluster's directory, and return its stdout, stderr and exit status."""
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         stdout, stderr, status = await getProcessOutputAndValue(
             sys.executable, ["-c", TWISTD, *words], environment, str(self.directory)
         )
         return stdout.decode(), stderr.decode(), status
 
-    async def test_no_config(self) -> None:
+    async def test_missing_config_option_is_a_usage_error(self) -> None:
         stdout, _, status = await self.twistd("-n", "vbcast")
-        self.assertIn("--config is missing: name the YAML file of this node", stdout.splitlines()[-1])
+        self.assertIn("--config is missing: give this node's YAML file", stdout.splitlines()[-1])
         self.assertEqual(status, 1)
 
-    async def test_config_without_its_option(self) -> None:
+    async def test_positional_argument_is_a_usage_error(self) -> None:
         stdout, _, status = await self.twistd("-n", "vbcast", "node1.yaml")
-        self.assertIn("'node1.yaml' belongs to no option: name the configuration by --config", stdout.splitlines()[-1])
+        self.assertIn("unexpected argument 'node1.yaml': give the configuration with --config", stdout.splitlines()[-1])
         self.assertEqual(status, 1)
 
-    async def test_wrong_config(self) -> None:
+    async def test_invalid_config_is_reported_in_one_line(self) -> None:
         self.config.write_text(self.config.read_text().replace("insecure: true", "insecure: 5"))
         stdout, stderr, status = await self.twistd("-n", "vbcast", "--config", "node1.yaml")
         (line,) = stderr.splitlines()
         self.assertRegex(line, r"^vbcast: node1\.yaml:\d+: insecure: expected true or false, got the number '5'$")
         self.assertEqual((stdout, status), ("", 1))
 
-    async def test_data_dir_of_another_kind(self) -> None:
+    async def test_data_dir_that_is_a_file_exits_without_a_traceback_or_pid_file(self) -> None:
         shutil.rmtree(self.directory / "node1")
         (self.directory / "node1").write_text("")
         stdout, _, status = await self.twistd("-n", "--pidfile", "x.pid", "vbcast", "--config", "node1.yaml")
@@ -74,7 +74,7 @@ class TwistdTests(unittest.TestCase):
         self.assertEqual(status, 1)
         self.assertFalse((self.directory / "x.pid").exists())
 
-    async def test_port_in_use(self) -> None:
+    async def test_port_in_use_is_reported_with_a_remedy(self) -> None:
         taken: Any = reactor.listenTCP(0, Factory(), interface="127.0.0.1")
         self.addCleanup(taken.stopListening)
         address = f"127.0.0.1:{taken.getHost().port}"
@@ -88,8 +88,7 @@ class TwistdTests(unittest.TestCase):
             self.assertNotIn("Traceback", stdout)
             self.assertEqual(status, 1)
 
-    async def test_short_collections(self) -> None:
-        """What was made before the node runs is not looked at by garbage collections any more."""
+    async def test_startup_objects_are_excluded_from_garbage_collection(self) -> None:
         program = (
             "import atexit, gc, sys; from twisted.internet import reactor; reactor.callWhenRunning(reactor.stop); "
             "say = lambda: print('looked at:', len(gc.get_objects()), 'set aside:', gc.get_freeze_count(), "
@@ -102,7 +101,7 @@ class TwistdTests(unittest.TestCase):
         assert found is not None, stdout + stderr
         self.assertGreater(int(found[2]), 10 * int(found[1]))
 
-    async def test_daemon_that_cannot_start(self) -> None:
+    async def test_daemon_that_cannot_start_reports_to_stderr_and_leaves_no_pid_file(self) -> None:
         shutil.rmtree(self.directory / "node1")
         (self.directory / "node1").write_text("")
         _, stderr, status = await self.twistd("vbcast", "--config", "node1.yaml")
@@ -113,7 +112,7 @@ class TwistdTests(unittest.TestCase):
 
 
 class OptionsTests(unittest.TestCase):
-    """What becomes of twistd's own options."""
+    """The defaults that the plugin gives to twistd's own options."""
 
     def parsed(self, **twistd: Any) -> dict[str, Any]:
         options = Options()
@@ -128,31 +127,29 @@ class OptionsTests(unittest.TestCase):
         options.parseOptions(["--config", "/etc/node1.yaml"])
         return {name: options.parent[name] for name in ("pidfile", "logfile")}
 
-    def test_daemon(self) -> None:
+    def test_daemon_files_are_next_to_the_configuration(self) -> None:
         self.assertEqual(self.parsed(), {"pidfile": "/etc/node1.pid", "logfile": "/etc/node1.log"})
 
-    def test_foreground(self) -> None:
+    def test_foreground_process_has_no_pid_file_or_log_file(self) -> None:
         self.assertEqual(self.parsed(nodaemon=1), {"pidfile": "", "logfile": None})
         self.assertEqual(self.parsed(debug=True), {"pidfile": "", "logfile": None})
 
-    def test_given(self) -> None:
+    def test_explicit_options_are_kept(self) -> None:
         self.assertEqual(self.parsed(pidfile="a", logfile="b"), {"pidfile": "a", "logfile": "b"})
         self.assertEqual(self.parsed(syslog=1)["logfile"], None)
 
-    def test_twist(self) -> None:
+    def test_options_of_twist_are_unchanged(self) -> None:
         options = Options()
         options.parent = {"reactor": None}
         options.parseOptions(["-c", "node1.yaml"])
         self.assertEqual(options.parent, {"reactor": None})
 
-    def test_no_config(self) -> None:
+    def test_missing_config_raises_usage_error(self) -> None:
         error = self.assertRaises(usage.UsageError, Options().parseOptions, [])
         self.assertIn("--config is missing", str(error))
 
 
 class MonotonicTests(unittest.TestCase):
-    """The clock of the reactor."""
-
     def test_time_starts_near_the_epoch_time(self) -> None:
         clock = Clock()
         use_monotonic_time(clock)
@@ -175,7 +172,7 @@ class MonotonicTests(unittest.TestCase):
         use_monotonic_time(clock)
         self.assertIs(clock.seconds, seconds)
 
-    def test_too_late(self) -> None:
+    def test_call_after_the_first_timer_raises_runtime_error(self) -> None:
         clock = Clock()
         clock.callLater(5.0, Deferred)
         self.assertRaises(RuntimeError, use_monotonic_time, clock)

@@ -1,4 +1,4 @@
-"""Cluster messaging for hosts whose hypervisor sometimes stops them: the public names."""
+"""A replicated log and etcd-compatible key-value store for clusters whose nodes get paused by a hypervisor."""
 
 from typing import TYPE_CHECKING, Any
 
@@ -31,7 +31,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    """``Service``, on first use: it loads the whole node, which the command line and small tools do not need."""
+    """Import ``Service`` lazily, because it loads the whole node, which the CLI and small tools do not need."""
     if name != "Service":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from txvbcast.service import Service

@@ -1,9 +1,8 @@
-"""What a user of txvbcast can meet.
+"""Public exceptions, and the result of a successful submission.
 
-Each class carries plain values beside its text, so that programs need not parse
-messages.  The four answers of a submission are :class:`Committed`, or one of the
-failures :class:`Aborted`, :class:`OutcomeUnknown`, :class:`Overloaded`,
-:class:`NoQuorum` (section 8 of ``docs/design/replication.md``).
+Exceptions carry their details as attributes, so that applications need not parse messages. A submission results in
+:class:`Committed`, or fails with :class:`Aborted`, :class:`OutcomeUnknown`, :class:`Overloaded` or :class:`NoQuorum`
+(see ``docs/design/replication.md``).
 """
 
 from __future__ import annotations
@@ -13,11 +12,11 @@ import attrs
 
 @attrs.frozen
 class Committed:
-    """A transaction that every member performs.
+    """The result of a committed transaction, which every member applies.
 
-    :ivar seq: its place in the log, 1, 2, 3 ...
-    :ivar index: its place among the transactions of that log entry, from 0.
-    :ivar result: what the resource manager's ``commit`` returned on the node that was asked.
+    :ivar seq: the sequence number of its log entry, starting at 1.
+    :ivar index: its position among the transactions of that entry, starting at 0.
+    :ivar result: the return value of the resource manager's ``commit`` on the node that received the submission.
     """
 
     seq: int
@@ -26,14 +25,14 @@ class Committed:
 
 
 class VbcastError(Exception):
-    """The base of every error of this package that a caller may catch."""
+    """Base class of all txvbcast exceptions that callers may catch."""
 
 
 class SubmissionError(VbcastError):
-    """A submission that was not answered with :class:`Committed`.
+    """Base class of the errors with which a submission or query fails.
 
-    :ivar reason: what was wrong, a sentence without a full stop.
-    :ivar who: the node ids that the reason speaks of, may be empty.
+    :ivar reason: a description of the failure, without a final period.
+    :ivar who: the IDs of the nodes that the reason refers to. May be empty.
     """
 
     def __init__(self, reason: str, who: tuple[int, ...] = ()) -> None:
@@ -44,17 +43,17 @@ class SubmissionError(VbcastError):
 
 
 class Aborted(SubmissionError):
-    """It did not happen and will not happen."""
+    """The transaction was not committed and never will be."""
 
 
 class Forbidden(Aborted):
-    """Refused at the door: whoever asks may not do that. The text says what would let him."""
+    """The request was rejected because the caller lacks a permission. The message says which one is required."""
 
 
 class OutcomeUnknown(SubmissionError):
-    """It may have happened, or may yet; ask any node by ``request_id``.
+    """The transaction may have been committed, or may still be. Query its outcome on any node by ``request_id``.
 
-    :ivar request_id: the name under which to ask; None where whoever handed it in has to know.
+    :ivar request_id: the ID to pass to ``outcome``, or None if only the submitter knows it.
     """
 
     def __init__(self, reason: str, who: tuple[int, ...] = (), request_id: str | None = None) -> None:
@@ -63,34 +62,37 @@ class OutcomeUnknown(SubmissionError):
 
 
 class Overloaded(SubmissionError):
-    """Refused at the door because a bound was reached: nothing happened, try again later."""
+    """The request was rejected because a limit was reached. It had no effect and can be retried later."""
 
 
 class NoQuorum(SubmissionError):
-    """Refused at the door because no majority of the voters can be reached: nothing happened."""
+    """The request was rejected because no majority of the voters is reachable. It had no effect."""
 
 
 class Unsafe(VbcastError):
-    """A planned absence or handover that the cluster cannot afford now."""
+    """A planned absence or handover was rejected because the cluster cannot currently tolerate it."""
 
 
 class StateDiffers(VbcastError):
-    """What this node has made of the log is not what most others have: it must not go on with that."""
+    """This node's state has diverged from the majority's, so the node must not keep using it."""
 
 
 class NodeFenced(VbcastError):
-    """This node had to stop, because it is not the machine that it was; the text says what to do."""
+    """The node stopped itself because its machine's identity changed, as after cloning.
+
+    The message gives the remedy.
+    """
 
 
 class ConfigError(VbcastError):
-    """A configuration that cannot be used.
+    """The configuration is invalid.
 
-    The text names file, line, key and what was expected, as far as they are known.
+    The message gives the file, line, key and expected value, where these are known.
     """
 
 
 class StoreError(VbcastError):
-    """A data directory that cannot be opened, is in use, or belongs to another node."""
+    """The data directory cannot be opened, is in use, or belongs to another node."""
 
 
 class CorruptStore(StoreError):
@@ -101,17 +103,17 @@ class CorruptStore(StoreError):
 
 
 class DiskFull(StoreError):
-    """The disk under a data directory has no room left."""
+    """The disk that holds the data directory has no free space left."""
 
 
 class LocalProtocolError(VbcastError):
-    """Our own side asked for something that the protocol does not allow: a defect."""
+    """The local side attempted something that the protocol does not allow. This indicates a bug."""
 
 
 class RemoteProtocolError(VbcastError):
-    """A peer sent something that cannot be accepted.
+    """The remote side sent something that violates the protocol.
 
-    :ivar reply: the reason to tell the peer before its link is closed.
+    :ivar reply: the reason to send to the remote side before closing the link.
     """
 
     def __init__(self, text: str, reply: str | None = None) -> None:
@@ -119,20 +121,23 @@ class RemoteProtocolError(VbcastError):
         self.reply = text if reply is None else reply
 
 
-#: What everybody hears who waits for a node that has stopped.
+#: The reason given to every call that is still waiting when its node stops.
 NODE_STOPPED = "this node has stopped"
 
 
 def reason_of(error: BaseException | None) -> str:
-    """What ``error`` says, or what it is called if it says nothing, as MemoryError does; and the notes on it."""
+    """Return the message of ``error`` followed by its notes.
+
+    If the message is empty, as for MemoryError, the class name is used instead.
+    """
     try:
-        said = str(error)
-    except Exception:  # noqa: BLE001 - it has a defect itself
-        said = ""
-    return "; ".join([said or type(error).__name__, *getattr(error, "__notes__", ())])
+        message = str(error)
+    except Exception:  # noqa: BLE001 - its __str__ is broken
+        message = ""
+    return "; ".join([message or type(error).__name__, *getattr(error, "__notes__", ())])
 
 
-# Their earlier names.
+# Former names, kept for compatibility.
 MustNotGoOn = NodeFenced
 
 __all__ = [

@@ -1,7 +1,6 @@
-"""The contracts between txvbcast and the applications on a node.
+"""Interfaces for code that runs inside a node: resource managers, observers and virtualization adapters.
 
-Names and duties; the patent's client software, registration and notification modules
-meet the cluster here.
+They correspond to the patent's client software, registration module and notification module.
 """
 
 from __future__ import annotations
@@ -17,16 +16,21 @@ from txvbcast.wire.labels import requests
 from txvbcast.wire.messages import Label, Mode
 
 if TYPE_CHECKING:
-    from twisted.internet.defer import Deferred  # which the command line does not need, and loads for long
+    from twisted.internet.defer import Deferred  # slow to import, and the CLI does not need it
 
 
 @attrs.frozen
 class Tx:
-    """A transaction as a resource manager sees it.
+    """A transaction, as passed to a resource manager.
 
-    :ivar flight: names the batch that it came in, as ``origin.incarnation.number``.
-    :ivar index: its place among the items proposed in that flight.
-    :ivar seq: its log entry; 0 while it is only being prepared.
+    :ivar rm: the name of the resource manager that the transaction addresses.
+    :ivar payload: the application's data.
+    :ivar mode: the commit protocol: ``broadcast``, ``2pc`` or ``3pc``.
+    :ivar flight: the ID of its flight (the transactions that are proposed and ordered as one log entry), in the form
+        ``origin.incarnation.number``.
+    :ivar index: its position among the items proposed in that flight.
+    :ivar seq: the sequence number of its log entry, or 0 during ``prepare``.
+    :ivar request_id: the ID under which it is deduplicated, if it has one.
     """
 
     rm: str
@@ -40,77 +44,94 @@ class Tx:
 
 @attrs.frozen
 class Refused:
-    """A resource manager's No, with a reason for the client."""
+    """A resource manager's vote against a transaction.
+
+    :ivar reason: the explanation that the client receives.
+    """
 
     reason: str
 
 
-#: What ``prepare`` may answer.
+#: A vote, as returned by ``prepare``.
 PrepareAnswer = Union[bool, Refused]
 
 
 class IResourceManager(Interface):
-    """The application on each node: votes on transactions and performs them.
+    """The replicated application on each node, which votes on transactions and applies them.
 
-    ``commit`` must be deterministic: the same transactions in the same order give the
-    same state and the same results on every node.  An exception from it stops the node,
-    because its state would no longer be the others'.
+    ``commit`` must be deterministic: the same transactions in the same order must produce the same state and results on
+    every node. An exception from ``commit`` stops the node, because its state would diverge from the others'.
     """
 
-    name = Attribute("The name by which transactions address it.")
+    name = Attribute("The name by which transactions address this resource manager.")
     applied_seq = Attribute(
-        "The seq up to which the state of this manager holds the log; 0 for one that starts empty. "
-        "At start the node performs every later entry again. A manager that keeps its state on disk "
-        "writes this number in the same step."
+        "The seq of the last log entry that this manager's state includes, or 0 if it starts empty. "
+        "On startup the node replays all later entries. A manager that persists its state must "
+        "write this number atomically with it."
     )
 
     def prepare(tx: Tx) -> PrepareAnswer | Deferred[PrepareAnswer]:
         """Vote on a transaction of mode ``2pc`` or ``3pc``.
 
-        True: this node can perform it, and keeps what it needs for that until ``commit`` or
-        ``abort`` of the same transaction.  False or :class:`Refused`: it cannot; nothing is
-        kept, and neither ``commit`` nor ``abort`` follows.
+        The cluster may proceed without this vote while a returned Deferred is pending. If it commits the transaction,
+        ``commit`` is called before the Deferred fires, and the vote is ignored. If it abandons the transaction,
+        ``abort`` is called after the Deferred fires with True.
 
-        While a Deferred has not fired the others may go on without this vote: ``commit`` then comes
-        first, and nothing follows the answer; or the transaction is given up, and ``abort`` follows a True.
+        :return: True if this node can apply the transaction; the manager then reserves what it needs until ``commit``
+            or ``abort``. False or :class:`Refused` if it cannot; the manager reserves nothing, and neither ``commit``
+            nor ``abort`` follows. May also be a Deferred that fires with one of these.
         """
 
     def commit(tx: Tx) -> bytes:
-        """Perform a transaction; the result goes to the client that asked this node.
+        """Apply a committed transaction synchronously.
 
-        It may come without a ``prepare`` here: in mode ``broadcast``, and for what the
-        others decided while this node was away.
+        There may have been no ``prepare`` on this node: in mode ``broadcast``, and for transactions that were decided
+        while this node was absent.
+
+        :return: the result for the client, if it submitted the transaction through this node.
         """
 
     def abort(tx: Tx) -> None:
-        """Release what ``prepare`` kept: the transaction will not be performed.
+        """Release what ``prepare`` reserved for a transaction that will not be applied.
 
-        An exception is logged, and the node goes on.
+        An exception is logged and does not stop the node.
         """
 
     def snapshot() -> bytes:
-        """The whole state as of the last ``commit``, from which ``restore`` makes the same again; never empty.
+        """Serialize the whole state as of the last ``commit``.
 
-        The node calls it now and then, and answers nobody meanwhile.  With the states of all its managers on disk it
-        need not keep the log before them.  While one raises, or gives nothing, the whole log is kept.
+        The node calls this periodically and handles no requests until it returns. Once the snapshots of all managers
+        are on disk, the log before them can be deleted. As long as any manager raises or returns nothing, the whole log
+        is retained.
+
+        :return: non-empty bytes from which ``restore`` rebuilds the same state.
         """
 
     def restore(state: bytes, seq: int) -> None:
-        """Replace the state by a snapshot taken at ``seq``, perhaps on another node; ``commit`` goes on behind that.
+        """Replace the state with a snapshot. Later ``commit`` calls continue with the entries after it.
 
-        At start it is called only if ``applied_seq`` is below ``seq``.
+        On startup, this is called only if ``applied_seq`` is less than ``seq``.
+
+        :param state: the result of ``snapshot``, possibly from another node.
+        :param seq: the last log entry that the snapshot includes.
         """
 
 
 @attrs.frozen
 class Run:
-    """Transactions of one resource manager that came in one flight.
+    """The transactions for one resource manager in one flight, as passed to :class:`IBatchResourceManager`.
 
-    Iterating gives a :class:`Tx` for each, with its request id; whoever needs only the payloads saves making them.
+    Iterating yields a :class:`Tx` for each, including its request ID. Reading ``payloads`` directly avoids the cost of
+    creating those objects.
 
-    :ivar flight: as in :class:`Tx`; indices: the place of each among the items proposed in that flight.
-    :ivar seq: their log entry; 0 while they are only being prepared; epoch: that of the master who has ordered it.
-    :ivar labels: what clients call them, said once for many.
+    :ivar rm: the name of the resource manager.
+    :ivar mode: the commit protocol.
+    :ivar flight: the ID of the flight, as in :class:`Tx`.
+    :ivar seq: the sequence number of the log entry, or 0 during ``prepare_many``.
+    :ivar indices: the position of each transaction among the items proposed in the flight.
+    :ivar payloads: the payload of each transaction.
+    :ivar labels: the request IDs in compact form, in which one label covers many transactions.
+    :ivar epoch: the epoch of the master that ordered the entry.
     """
 
     rm: str
@@ -132,18 +153,18 @@ class Run:
 
 
 class IBatchResourceManager(IResourceManager):
-    """One that votes on many transactions in one call, and performs many: what the call itself costs is paid once."""
+    """A resource manager that votes on and applies many transactions per call, to reduce call overhead."""
 
     def prepare_many(run: Run) -> Sequence[PrepareAnswer]:
-        """Vote on the transactions of ``run``, in their order; the answer to each, now.
+        """Vote synchronously on the transactions of ``run``, and return one vote for each, in order.
 
-        It is called instead of ``prepare``. If it raises, none of the transactions is prepared.
+        This is called instead of ``prepare``. If it raises, none of the transactions counts as prepared.
         """
 
     def commit_many(run: Run) -> list[bytes]:
-        """Perform the transactions of ``run`` in their order; the result of each.
+        """Apply the transactions of ``run`` in order, and return one result for each.
 
-        It has the effect of one ``commit`` after the other, and is called instead of them.
+        This is called instead of ``commit``, and must have the same effect as calling that for each transaction.
         """
 
 
@@ -153,48 +174,53 @@ Row = Any
 
 
 class IIncrementalResourceManager(IResourceManager):
-    """One whose state is rows under keys: it hands over those that have changed, so that no size holds the node up.
+    """A resource manager whose state is a set of keyed rows, and which reports only changed rows for each snapshot.
 
-    What they hold has to follow from the transactions alone: nodes compare it, and one that has something else than
-    most others stops.
+    This keeps snapshots of a large state from blocking the node. The rows must depend only on the transactions: nodes
+    compare them, and a node that differs from the majority stops.
 
-    It keeps them in memory, so its ``applied_seq`` is 0 when the node starts.  Nodes do not call its ``snapshot`` and
-    ``restore``.
+    The manager holds its rows in memory, so its ``applied_seq`` is 0 on startup. The node does not call its
+    ``snapshot`` and ``restore`` methods.
 
-    It may have an attribute ``all_rows_changed``, as may its tables, which is looked at right before
-    :meth:`changed_rows`.  If that is true, these are all the rows that there are: what is on disk goes without a merge.
+    The manager and its tables may have an attribute ``all_rows_changed``, which the node reads just before calling
+    :meth:`changed_rows`. If it is true, that call returns every row, and the rows on disk are replaced without a merge.
     """
 
     row_type = Attribute(
-        "What a row is, as msgspec knows types: ``tuple[bytes, int]``, or a Struct. Those with ``gc=False`` cost "
-        "Python's garbage collection nothing. Later versions may add fields with defaults to a Struct."
+        "The msgspec type of a row, such as ``tuple[bytes, int]`` or a Struct. Structs with ``gc=False`` add no "
+        "garbage collection cost. Later versions of a manager may add fields with defaults to a Struct."
     )
 
     def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None] | None]:
-        """What has changed since the last call, at first since the beginning; None for a row that is gone.
+        """Return the rows that changed since the previous call or, on the first call, since the beginning.
 
-        A dictionary is the node's from now on.  An iterator gives each row once, as it was at the call; the node reads
-        it while it performs further transactions.  One that needs long for the next row gives None in between.
+        A deleted row is reported as None. The node takes ownership of a returned dictionary. An iterator must yield
+        each row once, as it was at the time of this call, because the node applies further transactions while reading
+        it. An iterator that needs a long time for the next row yields None in between.
         """
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:
-        """Replace the state by ``rows``, all there are as of ``seq``; the dictionary is the manager's from now on."""
+        """Replace the state with ``rows``, the complete set as of entry ``seq``.
+
+        The manager takes ownership of the dictionary.
+        """
 
 
 class ITable(Interface):
-    """Further rows of a resource manager, of a type of their own.
+    """An additional set of rows of a resource manager, with its own row type.
 
-    An :class:`IIncrementalResourceManager` may have them in an attribute ``tables``, by name.  They are given back
-    before its own rows.  Corruption checks compare them, so they too must follow from the transactions alone.
+    An :class:`IIncrementalResourceManager` may have an attribute ``tables`` that maps names to tables. Tables are
+    restored before the manager's own rows. Corruption checks compare them, so they must also depend only on the
+    transactions.
     """
 
-    row_type = Attribute("As that of the manager's own rows.")
+    row_type = Attribute("The msgspec type of a row. See ``IIncrementalResourceManager.row_type``.")
 
     def changed_rows() -> dict[str, Row | None] | Iterator[tuple[str, Row | None] | None]:
-        """As that of the manager."""
+        """Return the table's changed rows. See :meth:`IIncrementalResourceManager.changed_rows`."""
 
     def restore_rows(rows: dict[str, Row], seq: int) -> None:
-        """As that of the manager."""
+        """Replace the table's rows. See :meth:`IIncrementalResourceManager.restore_rows`."""
 
 
 class IScannableRows(Interface):
@@ -213,12 +239,12 @@ class IScannableRows(Interface):
 
 
 class ILevelManager(IResourceManager):
-    """One that does more once no node has an earlier program."""
+    """A resource manager that enables new behaviour once all members support a feature level."""
 
     def on_level(level: int, seq: int) -> None:
-        """From entry ``seq`` on every member's program understands that level; the same on every node.
+        """Take note that every member's version supports feature level ``level`` from entry ``seq`` on.
 
-        It is told once in the log, and again when the log is performed again.
+        Called on every node when that entry is applied, and again whenever it is replayed.
         """
 
 
@@ -234,52 +260,60 @@ class IRevisionedResourceManager(IResourceManager):
 
 
 class IBoundedResourceManager(IResourceManager):
-    """One that cannot take any number of transactions."""
+    """A resource manager that can make its node reject new transactions for it, for example when it is full."""
 
     objection = Attribute(
-        "Why this node should take no more transactions for it now; empty: it may. What is under way is performed."
+        "The reason for rejecting new transactions for this manager on this node, or an empty string to accept them. "
+        "Transactions that are already in progress are still applied."
     )
 
 
 class IResourceManagerFactory(Interface):
-    """Makes resource managers from a configuration; found as a Twisted plugin."""
+    """A Twisted plugin that creates resource managers from the configuration."""
 
-    plugin = Attribute("The name by which an item of ``resource_managers`` asks for it.")
+    plugin = Attribute("The name that selects this factory in ``resource_managers[].plugin``.")
 
     def make(name: str, options: Mapping[str, object]) -> IResourceManager:
-        """A new manager that transactions address as ``name``.
+        """Create a resource manager.
 
-        :raises ValueError: ``options`` cannot be used; the text names the one and what was expected.
+        :param name: the name by which transactions address it.
+        :param options: its ``options`` from the configuration.
+        :raises ValueError: an option is invalid. The message names the option and the expected value.
         """
 
 
 class IObserver(Interface):
-    """Told of what happens in the cluster; may not block."""
+    """A receiver of cluster events. It must not block."""
 
     def observe(event: Mapping[str, object]) -> None:
-        """One event: ``id`` (rising), ``kind``, ``node_id``, ``reason``, ``time_s`` and facts of that kind."""
+        """Handle one cluster event.
+
+        :param event: has the keys ``id`` (increasing), ``kind``, ``node_id``, ``reason`` and ``time_s``, plus details
+            that depend on the kind.
+        """
 
 
-#: Facts about a change that the estimator understands; an adapter may give others too, which are kept for people.
-#: Bytes, bytes per second and seconds, as the names say.
+#: The facts from which the duration of a VM change is estimated. An adapter may report others, which are only recorded
+#: for operators. The units are bytes, bytes per second and seconds, as the names indicate.
 FACTS: Mapping[str, str] = {
-    "expected_s": "how long the platform itself says that the change will take, from now on",
-    "remaining_bytes": "what is still to be copied",
-    "bandwidth_bytes_per_s": "how fast it is copied",
-    "dirty_bytes_per_s": "how fast the guest changes what was copied already",
-    "downtime_s": "how long the guest stands still at the end, as measured or expected",
-    "memory_bytes": "the guest's memory as a whole",
-    "memory_delta_bytes": "how much memory is added, or taken when negative",
-    "vcpu_delta": "how many CPUs are added, or taken when negative",
+    "expected_s": "the remaining duration of the change, as estimated by the platform",
+    "remaining_bytes": "the amount of data left to copy",
+    "bandwidth_bytes_per_s": "the copy rate",
+    "dirty_bytes_per_s": "the rate at which the guest modifies data that was already copied",
+    "downtime_s": "the measured or expected duration of the guest's final pause",
+    "memory_bytes": "the guest's total memory",
+    "memory_delta_bytes": "the amount of memory added, negative if removed",
+    "vcpu_delta": "the number of CPUs added, negative if removed",
 }
 
 
 @attrs.frozen
 class Clearance:
-    """The cluster's word to an adapter: the platform may be let go now.
+    """The signal to an adapter that it may now let the platform proceed with a VM change.
 
-    :ivar confirmed: the others know of the absence and go on without this node.
-    :ivar unsafe: why the cluster cannot afford it; empty when it can, or did not say in time.
+    :ivar confirmed: whether the other members have confirmed the absence and are continuing without this node.
+    :ivar unsafe: the reason why the cluster cannot tolerate the absence. Empty if it can, or if it did not respond in
+        time.
     """
 
     confirmed: bool
@@ -287,16 +321,16 @@ class Clearance:
 
 
 class IChangeSink(Interface):
-    """Where an adapter says what the virtualization layer does to this node.
+    """The object to which an adapter reports VM changes, such as migrations and VM snapshots, that affect this node.
 
-    A change is named by ``source_id``, the platform's own name for it (an event id, a job).  ``sequence``
-    is any number that rises with the platform's events about it (a time stamp in microseconds, a
-    document's number): what is not above the last one applied is a repeat and changes nothing.
+    ``source_id`` is the platform's own identifier of a change, such as an event or job ID. ``sequence`` is any number
+    that increases with the platform's events about that change, such as a timestamp in microseconds or a document
+    version. A call whose ``sequence`` is not greater than the last one is ignored as a duplicate.
 
-    None of these raises for what a platform says, whatever it is, and none blocks.
+    No method blocks, and none raises an exception because of data from the platform.
     """
 
-    kinds = Attribute("The kinds of change that are wanted; others are passed over.")
+    kinds = Attribute("The kinds of VM change that are configured. Other kinds are ignored.")
 
     def begin(
         kind: str,
@@ -307,67 +341,75 @@ class IChangeSink(Interface):
         hold_s: float | None = None,
         member: int | None = None,
     ) -> Deferred[Clearance]:
-        """A change begins.  One that is under way already is brought up to date instead.
+        """Report the start of a VM change. If the change is already in progress, it is updated instead.
 
-        :param kind: one of :data:`txvbcast.config.CHANGE_KINDS`; one that was not configured is passed over.
-        :param facts: see :data:`FACTS`.
-        :param holdable: the platform waits until the adapter lets it go; the node then waits its turn,
-            decides its own flights first, and announces.
-        :param hold_s: so long at most: the bound, with what the adapter itself still needs taken off.
-        :param member: the node id of another member that it happens to: a third party's word.
-        :returns: fires, and never fails, when the platform may be let go: confirmed, or the bound is over,
-            or the change has ended; at once when it is not to be announced.
+        :param kind: one of :data:`txvbcast.config.CHANGE_KINDS`. A kind that is not configured is ignored.
+        :param facts: input for estimating the duration; see :data:`FACTS`.
+        :param holdable: whether the change is deferrable, meaning that the platform waits until the adapter releases
+            it. The node then waits for an absence slot and completes its outstanding flights before it announces the
+            absence.
+        :param hold_s: the longest time for which the change can be deferred, minus the time that the adapter needs to
+            release it.
+        :param member: the node ID of the affected member, if that is not this node. This makes a proxy announcement.
+        :returns: a Deferred that fires when the platform may proceed: when the absence is confirmed, ``hold_s`` has
+            passed, or the change has ended. It fires immediately if the change is not announced, and never fails.
         """
 
     def update(source_id: str, facts: Mapping[str, object], sequence: int | None = None) -> None:
-        """New facts about a change under way; they replace those of the same names."""
+        """Report new facts about a VM change in progress. They replace earlier facts of the same names."""
 
     def end(source_id: str, outcome: str, sequence: int | None = None) -> None:
-        """It is over: ``done``, ``cancelled`` or ``failed``."""
+        """Report the end of a VM change. ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
 
     def in_progress() -> tuple[str, ...]:
-        """The ``source_id`` of each change that this sink has begun and not ended, oldest first.
+        """Return the ``source_id`` of each VM change that was begun on this sink and has not ended, oldest first.
 
-        After a new connection an adapter asks its platform for the present state, ends what is over,
-        and begins what it has missed.
+        After reconnecting, an adapter should query the platform's current state, end the changes that are over, and
+        begin those that it missed.
         """
 
     def under_way() -> tuple[str, ...]:
         """The former name of :meth:`in_progress`."""
 
     def connected(where: str) -> None:
-        """The platform can be heard; ``where`` names it for people."""
+        """Report that the adapter is connected to the platform. ``where`` describes the endpoint for operators."""
 
     def lost(problem: str) -> None:
-        """It cannot be heard now, and why; the adapter goes on trying.  Logged once, however often it is said."""
+        """Report that the platform is unreachable and that the adapter is retrying.
+
+        Repeated reports are logged only once.
+        """
 
     def paused(pause_s: float, evidence: str, loaded: bool = False) -> None:
-        """This node was stopped for about ``pause_s`` without a word; ``evidence`` says how that is known.
+        """Report that this node was paused without an announcement.
 
-        :param loaded: this machine was loaded from a saved state, which may be an old one, and is otherwise
-            the same machine.  The node compares with the others before it goes on.
+        :param pause_s: the approximate duration of the pause.
+        :param evidence: how the pause was detected.
+        :param loaded: whether this machine was restored from a saved, possibly old, VM state and is otherwise the same
+            machine. The node then checks with the other members before it continues.
         """
 
     def doubted(evidence: str) -> None:
-        """This machine is another one than before: a clone that runs on with the memory of its original.
+        """Report that this machine is a clone that is running with the memory of its original.
 
-        The node's disk is not to be taken for the one that it was.  The node goes on as a new disk that
-        keeps its log.
+        The node's disk becomes untrusted: the node keeps its log, but continues under a new disk identity.
+
+        :param evidence: how the cloning was detected.
         """
 
     def stop_node(reason: str) -> None:
-        """This node must not go on, whatever the protocol says."""
+        """Stop this node unconditionally, because of ``reason``."""
 
 
 @attrs.frozen
 class AdapterContext:
-    """What an adapter is given to work with.
+    """The environment that an adapter is given when it is created.
 
-    :ivar reactor: timers, connections, processes and threads.
-    :ivar node_id: this node.
-    :ivar node_name: its name, by which a platform may know it.
-    :ivar members: the node id of each member's name.
-    :ivar data_dir: where an adapter may keep a file of its own, named after its plugin.
+    :ivar reactor: the reactor to use for timers, connections, processes and threads.
+    :ivar node_id: this node's ID.
+    :ivar node_name: this node's name, by which the platform may know it.
+    :ivar members: the node IDs of the members, by name.
+    :ivar data_dir: the directory in which the adapter may keep one file, named after its plugin.
     """
 
     reactor: Any
@@ -378,34 +420,36 @@ class AdapterContext:
 
 
 class IChangeAdapter(Interface):
-    """Learns of configuration changes from a virtualization layer.
+    """An adapter that detects VM changes (the patent's "configuration changes") on a virtualization platform.
 
-    It never blocks the reactor, and loses nothing for good: when its platform cannot be heard it says so,
-    tries again with growing pauses, and then asks for the present state.
+    An adapter must never block the reactor or miss a change permanently. When the platform is unreachable, it reports
+    that to its sink, retries with backoff, and then queries the current state.
     """
 
-    kinds = Attribute("The kinds of change that it can tell of.")
+    kinds = Attribute("The kinds of VM change that this adapter can report.")
 
     def start(sink: IChangeSink) -> None:
-        """Register for the changes; tell ``sink`` of them from now on."""
+        """Start watching the platform, and report VM changes to ``sink``."""
 
     def stop() -> Deferred[None] | None:
-        """Tell of no more, and let go of whatever is held.  It is never called while the adapter calls its sink."""
+        """Stop reporting, and release any deferred VM changes. Never called while the adapter is calling its sink."""
 
 
 class IChangeAdapterFactory(Interface):
-    """Makes adapters from a configuration; found as a Twisted plugin."""
+    """A Twisted plugin that creates adapters from the configuration."""
 
-    plugin = Attribute("The name by which an item of ``adapters`` asks for it.")
+    plugin = Attribute("The name that selects this factory in ``adapters[].plugin``.")
 
     def make(options: Mapping[str, object], surroundings: AdapterContext) -> IChangeAdapter:
-        """A new adapter, not yet started.
+        """Create an adapter without starting it.
 
-        :raises ValueError: ``options`` cannot be used; the text names the one and what was expected.
+        :param options: its ``options`` from the configuration.
+        :param surroundings: the adapter's context: the reactor, the node's identity and the data directory.
+        :raises ValueError: an option is invalid. The message names the option and the expected value.
         """
 
 
-# Their earlier names.
+# Former names, kept for compatibility.
 Go = Clearance
 Surroundings = AdapterContext
 

@@ -1,4 +1,4 @@
-"""Makes a Twisted reactor run on the monotonic clock."""
+"""Run a Twisted reactor on the monotonic clock."""
 
 from __future__ import annotations
 

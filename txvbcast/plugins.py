@@ -1,4 +1,4 @@
-"""Finds what a configuration asks for by name: something built in, else a Twisted plugin."""
+"""Look up the factories that a configuration names, first among the built-in ones and then among Twisted plugins."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ def make(
     product_interface: Any,
     call: Callable[[Any], Any],
 ) -> Any:
-    """What the factory called ``plugin`` makes.
+    """Find the factory named ``plugin``, and return the object that it creates.
 
-    A plugin module that cannot be imported is logged by Twisted and counts as not there.
+    A plugin module that cannot be imported is logged by Twisted and treated as missing.
 
-    :param where: the place in the configuration, for errors.
-    :param built_in: the factories that need no plugin, by name.
-    :param call: has the factory that was found make it.
-    :raises ConfigError: there is no such plugin (the text names those that there are), it
-        refuses its options, or what it makes does not provide ``product_interface``.
+    :param where: the location in the configuration, for error messages.
+    :param built_in: the built-in factories, by name.
+    :param call: a function that takes the factory and creates the object with it.
+    :raises ConfigError: the plugin does not exist (the message lists those that do), rejects its options, or creates an
+        object that does not provide ``product_interface``.
     """
     factory = built_in.get(plugin) or _from_plugins(where, plugin, built_in, factory_interface)
     try:
@@ -50,6 +50,6 @@ def _from_plugins(where: str, plugin: str, built_in: Mapping[str, Any], factory_
         names = ", ".join(sorted({*built_in, *found}))
         raise ConfigError(
             f"{where}: there is no plugin {plugin!r}; expected one of: {names} "
-            f"(a plugin is a module in twisted/plugins that offers an {factory_interface.getName()})"
+            f"(a plugin is a module in twisted/plugins that provides an {factory_interface.getName()})"
         )
     return found[plugin]

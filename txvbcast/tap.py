@@ -1,4 +1,4 @@
-"""``twistd vbcast --config node.yaml``: one node of a cluster as a daemon."""
+"""The ``twistd vbcast --config node.yaml`` plugin, which runs one node as a daemon."""
 
 from __future__ import annotations
 
@@ -27,48 +27,49 @@ class Options(usage.Options):
 
     synopsis = "[options]"
     longdesc = (
-        "Runs one node of a txvbcast cluster. Write a first configuration with 'vbcast init'. Without -n the node "
-        "becomes a daemon, whose process id and log stand beside the configuration, in files that end in .pid and .log."
+        "Run one node of a txvbcast cluster. Create a configuration with 'vbcast init'. Without -n, the node runs as "
+        "a daemon and writes its .pid and .log files next to the configuration file."
     )
-    optParameters = [["config", "c", None, "The YAML file of this node (required)."]]
+    optParameters = [["config", "c", None, "This node's YAML configuration file (required)."]]
 
     def parseArgs(self, *words: str) -> None:
-        """Refuse what belongs to no option, such as the configuration without ``--config``.
+        """Reject positional arguments, such as a configuration file given without ``--config``.
 
-        :raises twisted.python.usage.UsageError: there is something.
+        :raises twisted.python.usage.UsageError: there is a positional argument.
         """
         if words:
-            raise usage.UsageError(f"{words[0]!r} belongs to no option: name the configuration by --config FILE")
+            raise usage.UsageError(f"unexpected argument {words[0]!r}: give the configuration with --config FILE")
 
     def postOptions(self) -> None:
-        """Refuse a command line without ``--config``, and keep several nodes that start in one folder apart.
+        """Require ``--config``, and give each node its own default PID file and log file.
 
-        :raises twisted.python.usage.UsageError: twistd prints it and exits with status 1.
+        :raises twisted.python.usage.UsageError: ``--config`` is missing. twistd prints the error and exits with status
+            1.
         """
         if not self["config"]:
-            raise usage.UsageError("--config is missing: name the YAML file of this node, as in --config node1.yaml")
-        self._keep_apart(self.parent)
+            raise usage.UsageError("--config is missing: give this node's YAML file, as in --config node1.yaml")
+        self._set_default_files(self.parent)
 
-    def _keep_apart(self, twistd: Any) -> None:
-        # Twisted's defaults are names in the current folder: a second node there would find the first one's pid
-        # file and not start, and share its log.
+    def _set_default_files(self, twistd: Any) -> None:
+        # Twisted's defaults are fixed names in the current directory. A second node started there would find the first
+        # one's PID file and refuse to start, or would share its log.
         config = Path(self["config"]).absolute()
         daemon = _is_daemon(twistd)
-        self.names_log = bool(twistd.get("logfile"))
+        self.has_logfile_option = bool(twistd.get("logfile"))
         if twistd.get("pidfile") == "twistd.pid":
             pid_file = config.with_suffix(".pid")
             twistd["pidfile"] = str(pid_file) if daemon else ""
-            if daemon and _is_left(pid_file, config):
-                with contextlib.suppress(OSError):  # what is wrong there twistd says
+            if daemon and _is_stale(pid_file, config):
+                with contextlib.suppress(OSError):  # twistd reports the problem itself
                     pid_file.unlink()
         if daemon and twistd["logfile"] is None and not twistd["syslog"]:
             twistd["logfile"] = str(config.with_suffix(".log"))
 
 
-def _is_left(pid_file: Path, config: Path) -> bool:
-    """Whether no node of ``config`` has the process id in its file, as after a crash.
+def _is_stale(pid_file: Path, config: Path) -> bool:
+    """Return whether the PID file is stale, as after a crash: its process is not a node running ``config``.
 
-    Some other program may have that id by now, or the file may be empty: twistd would not start then.
+    twistd would refuse to start if the file is empty or another process has reused the PID.
     """
     if not Path("/proc/self").exists():
         return False
@@ -80,19 +81,19 @@ def _is_left(pid_file: Path, config: Path) -> bool:
 
 
 def _is_daemon(twistd: Any) -> bool:
-    """Whether twistd will fork; its younger sister twist (``python -m twisted``) has no such options and does not."""
+    """Return whether twistd will fork. ``twist`` (``python -m twisted``) lacks these options and never forks."""
     return not (twistd.get("nodaemon", True) or twistd.get("debug"))
 
 
 def makeService(options: Options) -> service.IService:
-    """Make the node that ``--config`` describes.
+    """Create the service for the node that ``--config`` describes.
 
-    :raises SystemExit: for a configuration that cannot be used; its text goes to stderr, the status is 1.
+    :raises SystemExit: the configuration is invalid. The message goes to stderr, and the exit status is 1.
     """
-    gc.disable()  # until the node runs: what is made by then stays, see txvbcast.daemon.process.set_aside
-    from twisted.internet import reactor  # not at the top: twistd chooses the reactor first
+    gc.disable()  # startup objects are long-lived; txvbcast.daemon.process.freeze_heap enables it again
+    from twisted.internet import reactor  # imported late, because twistd installs the reactor first
 
-    from txvbcast.daemon.process import Launch, NodeProcess, heed_signals
+    from txvbcast.daemon.process import Launch, NodeProcess, install_signal_handlers
 
     use_monotonic_time(reactor)
     twistd: Any = options.parent
@@ -101,33 +102,35 @@ def makeService(options: Options) -> service.IService:
         config = load(Path(options["config"]))
         file = _log_file(config.log, options)
         level = Level(config.log.level, config.log.levels)
-        written = _log(config.log, twistd, file, level)
-        process = NodeProcess(config, reactor, pid_file, written, Launch(twistd) if _is_daemon(twistd) else None, level)
+        observer = _log(config.log, twistd, file, level)
+        process = NodeProcess(
+            config, reactor, pid_file, observer, Launch(twistd) if _is_daemon(twistd) else None, level
+        )
     except (ConfigError, StoreError) as error:
         raise SystemExit(f"vbcast: {error}") from None
-    heed_signals(reactor, file, process.reload)
+    install_signal_handlers(reactor, file, process.reload)
     return process
 
 
 def _log_file(config: LogConfig, options: Options) -> LogFile | None:
-    """The file that the log goes to; what the command line says comes first.
+    """Open the log file, if any. The command line takes precedence over the configuration.
 
-    :raises ConfigError: it cannot be written.
+    :raises ConfigError: the file cannot be opened for writing.
     """
     twistd: Any = options.parent
     if twistd.get("syslog") or twistd.get("logger"):
         return None
-    path = twistd.get("logfile") if options.names_log or config.file is None else config.file
+    path = twistd.get("logfile") if options.has_logfile_option or config.file is None else config.file
     if not path or path == "-":
         return None
     try:
         return LogFile(Path(path))
     except OSError as error:
-        raise ConfigError(f"the log cannot be written to {path}: {error.strerror}") from error
+        raise ConfigError(f"cannot write the log to {path}: {error.strerror}") from error
 
 
 def _log(config: LogConfig, twistd: Any, file: LogFile | None, level: Level) -> ILogObserver | None:
-    """What writes the log; None: twistd, or its younger sister, has to see to it."""
+    """Set up logging. Return the observer to install, or None if twistd or twist creates it."""
     stream: Any = file or getattr(sys, config.to or "stdout")
     if "logLevel" in twistd:
         if file or config.to:
@@ -137,21 +140,21 @@ def _log(config: LogConfig, twistd: Any, file: LogFile | None, level: Level) -> 
         level.change(twistd["logLevel"].name, config.levels)
         observe = twistd["fileLogObserverFactory"]
         if config.format == "json" or observe is textFileLogObserver:
-            observe = partial(FileLogObserver, formatEvent=_lines(config, twistd["logFile"]))
+            observe = partial(FileLogObserver, formatEvent=_formatter(config, twistd["logFile"]))
         twistd["logLevel"] = LogLevel.debug
         twistd["fileLogObserverFactory"] = lambda file: level.only(observe(file))
         return None
     if twistd.get("syslog"):
-        from twisted.python import syslog  # not at the top: there need be none
+        from twisted.python import syslog  # imported late, because not every platform has syslog
 
         emit: Any = syslog.SyslogObserver(twistd["prefix"]).emit
         return level.only(LegacyLogObserverWrapper(emit))
     if file is None and _is_daemon(twistd):
         return None
-    return level.observer(stream, _lines(config, stream))
+    return level.observer(stream, _formatter(config, stream))
 
 
-def _lines(config: LogConfig, stream: Any) -> Format:
-    """How events are written there."""
+def _formatter(config: LogConfig, stream: Any) -> Format:
+    """Return the event formatter for ``stream``, with priority prefixes if it goes to the systemd journal."""
     write = FORMATS[config.format]
     return with_priority(write) if is_journal(stream) else write

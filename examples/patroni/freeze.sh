@@ -1,9 +1,9 @@
 #!/bin/sh
-# Stands in for a snapshot: nothing of machine $1 runs while the rest of the line does, as in "freeze.sh 1 sleep 25".
+# Simulate a VM snapshot: pause all processes of machine $1 while a command runs, as in "freeze.sh 1 sleep 25".
 number=$1
 shift
 postmaster=$(head -n 1 "pg$number/postmaster.pid")
-kill -STOP "$postmaster"  # before it is asked for its children, so that there will be no others
+kill -STOP "$postmaster"  # before listing its children, so that it cannot start more
 machine="$postmaster $(pgrep -P "$postmaster") $(cat "pg$number.pid" "cluster/node$number.pid")"
 trap 'kill -CONT $machine' EXIT
 trap exit INT TERM

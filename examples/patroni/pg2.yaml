@@ -6,7 +6,7 @@ restapi:
   listen: 127.0.0.1:8009
   connect_address: 127.0.0.1:8009
 
-# The etcd interface of this machine's node. If that does not answer, Patroni goes to the others by itself.
+# The etcd API of the local node. If it does not respond, Patroni fails over to the other nodes.
 etcd3:
   host: 127.0.0.1:8423
   protocol: https
@@ -14,7 +14,7 @@ etcd3:
   cert: cluster/certs/patroni.pem
   key: cluster/certs/patroni-key.pem
 
-# Read once, by whichever machine makes the database; later "patronictl edit-config" changes it.
+# Read once, by the machine that initializes the database. Use "patronictl edit-config" for later changes.
 bootstrap:
   dcs:
     ttl: 20

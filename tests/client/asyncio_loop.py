@@ -1,4 +1,4 @@
-"""An event loop of asyncio in a thread of its own, beside Twisted's reactor."""
+"""An asyncio event loop that runs in its own thread, alongside Twisted's reactor."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from twisted.internet.threads import deferToThread
 
 
 class LoopThread:
-    """Runs until :meth:`stop`."""
+    """A thread that runs an asyncio event loop until :meth:`stop` is called."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
-        self.problems: list[str] = []  # what the loop would log
+        self.problems: list[str] = []  # errors that the loop would log
         self.loop.set_exception_handler(lambda _, context: self.problems.append(str(context)))
         self._thread = threading.Thread(target=self.loop.run_forever)
         self._thread.start()
 
     def stop(self) -> None:
-        """End it; nothing may be left to do."""
+        """Stop the loop, and check that it has no pending tasks and reported no errors."""
         left = asyncio.run_coroutine_threadsafe(self._left(), self.loop).result()
-        gc.collect()  # which finds errors that nobody has asked for
+        gc.collect()  # reports exceptions that were never retrieved
         self.loop.call_soon_threadsafe(self.loop.stop)
         self._thread.join()
         self.loop.close()
@@ -35,7 +35,7 @@ class LoopThread:
         return [task for task in asyncio.all_tasks() if task is not asyncio.current_task()]
 
     async def call(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        """Have the loop make a call, for a test that Twisted runs."""
+        """Call ``method`` on the asyncio loop from a Twisted test, and return its result."""
 
         async def made() -> Any:
             result = method(*args, **kwargs)

@@ -1,6 +1,6 @@
-"""A program that forks with a client in its hands: forking_program.py blocking|twisted|daemon ENDPOINT...
+"""A script that forks while it has a client: forking_program.py blocking|twisted|daemon ENDPOINT...
 
-Prints one line for each process: its name, and which of the keys that it has put are there with its values.
+Each process prints one line: its name, its session, the node in use and the number of successful puts.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from txvbcast.client import blocking, connect
 KEYS = 40
 
 
-def told(name: str, session: str, node_id: int, oks: list[bool]) -> None:
-    """One line, in one piece."""
+def report(name: str, session: str, node_id: int, oks: list[bool]) -> None:
+    """Print a process's result line with a single write."""
     os.write(1, f"{name} {session} {node_id} {sum(oks)}\n".encode())
 
 
 def put_all(client: Any, name: str) -> None:
-    """What every process does."""
+    """Put this process's keys, and print its result line."""
     oks = [client.put(f"{name}/{k}", name).ok for k in range(KEYS)]
-    told(name, client.session, client.node_id, oks)
+    report(name, client.session, client.node_id, oks)
 
 
 def with_blocking(endpoints: list[str]) -> None:
-    """A pool of processes, while a thread of the parent goes on, another one listens, and a call is under way."""
+    """Fork several children while one thread of the parent writes and another waits for events."""
     client = blocking.connect(*endpoints)
     parent = threading.Thread(target=put_all, args=(client, "parent"))
     events = client.events()
@@ -49,35 +49,35 @@ def with_blocking(endpoints: list[str]) -> None:
 
 
 async def with_twisted(reactor: Any, *endpoints: str) -> None:
-    """Both processes go on in the reactor's loop."""
+    """Fork inside the running reactor, and keep using the client in both processes."""
     client = await connect(*endpoints)
     await client.put("before", b"")
     in_progress = client.submit_many("kv", [b""] * 100)
     name = "parent" if os.fork() else "child"
     oks = [(await client.put(f"{name}/{k}", name)).ok for k in range(KEYS)]
-    told(name, client.session, client.node_id, oks)
+    report(name, client.session, client.node_id, oks)
     if name == "child":
         os._exit(0)
     assert (await in_progress).committed == 100
     os.wait()
     put = await client.put("afterwards", b"")
-    told("afterwards", client.session, client.node_id, [put.ok])
+    report("afterwards", client.session, client.node_id, [put.ok])
     await client.close()
 
 
 def as_daemon(reactor: Any, *endpoints: str) -> Any:
-    """It connects first and goes into the background then, before the loop runs."""
+    """Start connecting, then daemonize before the reactor runs."""
     connecting = connect(*endpoints)
     if os.fork():
         os.wait()
         os._exit(0)
 
-    async def go_on() -> None:
+    async def use_client() -> None:
         client = await connecting
-        told("daemon", client.session, client.node_id, [(await client.put("daemon", b"")).ok])
+        report("daemon", client.session, client.node_id, [(await client.put("daemon", b"")).ok])
         await client.close()
 
-    return go_on()
+    return use_client()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""A program whose signal handlers use the client that it waits with: interrupted_program.py ENDPOINT"""
+"""A script whose signal handlers use the client while it is blocked: interrupted_program.py ENDPOINT"""
 
 import signal
 import sys
@@ -7,7 +7,7 @@ from txvbcast.client import blocking
 
 
 def put(*_: object) -> None:
-    """Write, in the middle of a wait; then have the next signal close the client."""
+    """Write a key during the interrupted wait, and arrange for the next signal to close the client."""
     sys.stdout.write(f"{client.put('interrupted', 'yes').ok}\n")
     sys.stdout.write("in-use\n" if client.node_id else "lost\n")
     signal.signal(signal.SIGALRM, lambda *_: client.close())

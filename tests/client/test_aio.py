@@ -1,4 +1,4 @@
-"""The client on asyncio's loop: what differs from Twisted's."""
+"""Tests of the behaviour that is specific to the asyncio client."""
 
 from __future__ import annotations
 
@@ -17,19 +17,16 @@ from txvbcast.client import ClientClosed, Unreachable, aio
 from txvbcast.errors import Aborted
 
 
-class OnLoop(ClientCase):
-    """Programs, each as one coroutine."""
-
+class AsyncioClientTests(ClientCase):
     async def run_on_loop(self, program: Callable[[], Any]) -> Any:
-        """Its result, after which nothing is left in the loop."""
+        """Run a coroutine function on a new loop, check that it leaves nothing behind, and return its result."""
         thread = LoopThread()
         try:
             return await thread.call(program)
         finally:
             await deferToThread(thread.stop)
 
-    async def test_goes_on_elsewhere(self) -> None:
-        """Transactions, events and watches go on when the node in use stops."""
+    async def test_transactions_events_and_watches_survive_a_failover(self) -> None:
         await self.start()
         endpoints = [self.endpoint(node_id) for node_id in (1, 2)]
         stopping = threading.Event()
@@ -55,8 +52,7 @@ class OnLoop(ClientCase):
         self.assertEqual(seen, [b"%d" % number for number in range(30)])
         self.assertTrue(kind and node_id != 1)
 
-    async def test_locks(self) -> None:
-        """Tasks of one client wait for each other; one that is cancelled leaves nothing behind."""
+    async def test_lock_excludes_tasks_and_a_cancelled_waiter_leaves_no_key(self) -> None:
         await self.start()
         order: list[int] = []
 
@@ -86,9 +82,7 @@ class OnLoop(ClientCase):
         self.assertEqual(await self.run_on_loop(program), [])
         self.assertEqual((order, len(set(order))), (sorted(order), 6))
 
-    async def test_nobody_there(self) -> None:
-        """The text says what each address has answered."""
-
+    async def test_unreachable_error_names_the_address(self) -> None:
         async def program() -> str:
             try:
                 await aio.connect("tcp:127.0.0.1:1", timeout=0.2)
@@ -100,8 +94,7 @@ class OnLoop(ClientCase):
         with self.assertRaises(ValueError):
             await self.run_on_loop(lambda: aio.connect("unix:/tmp/x"))
 
-    async def test_cancelled(self) -> None:
-        """To cancel a call is to stop listening; the client goes on."""
+    async def test_client_still_works_after_calls_are_cancelled(self) -> None:
         await self.start()
 
         async def program() -> bool:
@@ -123,8 +116,7 @@ class OnLoop(ClientCase):
 
         self.assertTrue(await self.run_on_loop(program))
 
-    async def test_another_loop(self) -> None:
-        """A client belongs to the loop in which it was made, also after a fork."""
+    async def test_client_is_unusable_in_another_loop_or_a_forked_child(self) -> None:
         await self.start()
 
         async def program() -> Any:

@@ -1,4 +1,4 @@
-"""What programs do with a client: wrong arguments, many threads, forks, deadlines, a client that is closed."""
+"""Tests of how applications use and misuse clients: invalid arguments, threads, forks, signals and deadlines."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from twisted.internet.threads import blockingCallFromThread, deferToThread
 
 from tests import ROOT
 from tests.client.forking_program import KEYS
-from tests.client.test_client import ClientCase, OddCase
+from tests.client.test_client import ClientCase, FakeNodeCase
 from tests.client.test_session import SessionCase
 from txvbcast.api.http import parsing
 from txvbcast.client import BadRequest, ClientClosed, Unreachable, blocking, connect
@@ -29,7 +29,7 @@ from txvbcast.wire import client_messages as wire
 from txvbcast.wire.arguments import REQUEST_ID_CHARS_MAX
 from txvbcast.wire.kv import decode_result, put_payload
 
-#: Calls of both clients and of the service, and the argument that is wrong in each.
+#: Invalid calls that apply to the clients and the service, each with the name of the invalid argument.
 WRONG = [
     ("submit", ("kv", "a text"), {}, "payload"),
     ("submit", ("kv", None), {}, "payload"),
@@ -39,7 +39,7 @@ WRONG = [
     ("submit", ("kv", b""), {"timeout": "5"}, "the timeout"),
     ("submit", ("kv", b""), {"mode": 2}, "mode"),
 ]
-#: The same for what only clients have.
+#: Invalid calls of the methods that only clients have.
 WRONG_OF_CLIENTS = [
     ("submit_many", ("kv", [b"", "a text"]), {}, "payloads[1]"),
     ("submit_many", ("kv", b"bytes alone"), {}, "payloads"),
@@ -56,19 +56,19 @@ WRONG_OF_CLIENTS = [
 ]
 
 
-class Arguments(ClientCase):
-    """A wrong one fails at the call, by name; nothing travels, and nobody else notices."""
+class ArgumentTests(ClientCase):
+    """An invalid argument fails its own call with a message that names it, and affects no other call."""
 
     async def check(self, target: Any, call: Any, wrong: list[Any]) -> None:
-        """Each of these calls."""
+        """Check that each call in ``wrong`` raises a TypeError that names the argument."""
         for name, positional, named, which in wrong:
             with self.assertRaises(TypeError, msg=f"{name} {positional} {named}") as caught:
                 await call(getattr(target, name), *positional, **named)
             self.assertTrue(str(caught.exception).startswith(f"{which} must be "), caught.exception)
 
-    async def test_wrong_types(self) -> None:
+    async def test_wrong_type_raises_type_error_and_sends_nothing(self) -> None:
         await self.start()
-        client, plain, service = await self.client(1), await self.plain(1), self.services[0]
+        client, blocking_client, service = await self.client(1), await self.blocking_client(1), self.services[0]
 
         async def call(method: Any, *args: Any, **kwargs: Any) -> Any:
             return await method(*args, **kwargs)
@@ -77,7 +77,7 @@ class Arguments(ClientCase):
         before = service.driver.applied
         others = [client.submit("kv", put_payload(f"{k}", b"")) for k in range(5)]
         await self.check(client, call, WRONG + WRONG_OF_CLIENTS)
-        await self.check(plain, deferToThread, WRONG + WRONG_OF_CLIENTS)
+        await self.check(blocking_client, deferToThread, WRONG + WRONG_OF_CLIENTS)
         await self.check(service, call, WRONG)
         self.assertEqual({decode_result(each.result).ok for each in await gatherResults(others)}, {True})
         self.assertEqual(service.driver.applied, before + 1)
@@ -85,8 +85,7 @@ class Arguments(ClientCase):
         assert got is not None
         self.assertEqual(got.value, "Köln".encode())
 
-    async def test_wrong_values(self) -> None:
-        """What the nodes would refuse with all that travels in the same message is refused alone."""
+    async def test_invalid_value_fails_without_affecting_coalesced_submits(self) -> None:
         await self.start()
         client = await self.client(1)
         other = client.submit("register", b"1")
@@ -103,8 +102,7 @@ class Arguments(ClientCase):
         await gatherResults([other, named])
         self.assertEqual(REQUEST_ID_CHARS_MAX, parsing.REQUEST_ID_CHARS_MAX)
 
-    async def test_connecting(self) -> None:
-        """Wrong at ``connect``, and in the wait for an event."""
+    async def test_connect_and_event_wait_validate_their_arguments(self) -> None:
         await self.start()
         endpoint = self.endpoint(1)
         for way in (connect, blocking.connect):
@@ -115,14 +113,13 @@ class Arguments(ClientCase):
                 self.assertRaises(TypeError, way, endpoint, **named)
             for time_s in (float("nan"), -1):
                 self.assertRaises(ValueError, way, endpoint, timeout=time_s)
-        plain = await self.plain(1)
-        events = await deferToThread(plain.events)
+        blocking_client = await self.blocking_client(1)
+        events = await deferToThread(blocking_client.events)
         with self.assertRaises(TypeError):
             await deferToThread(events.wait, "5")
         self.assertIsNone(await deferToThread(events.wait, -1))
 
-    async def test_another_thread(self) -> None:
-        """Both the client with Twisted and the node are the reactor's; a call from elsewhere says so."""
+    async def test_call_outside_the_reactor_thread_raises_runtime_error(self) -> None:
         await self.start()
         client = await self.client(1)
         calls: tuple[Callable[[], Any], ...] = (
@@ -136,11 +133,10 @@ class Arguments(ClientCase):
         for call in calls:
             with self.assertRaises(RuntimeError) as caught:
                 await deferToThread(call)
-            self.assertIn("belongs to the reactor's thread", str(caught.exception))
+            self.assertIn("must be used in the reactor thread", str(caught.exception))
         await deferToThread(blockingCallFromThread, reactor, client.submit, "register", b"1")
 
-    async def test_another_transaction_under_a_name(self) -> None:
-        """Is refused by whichever node it is handed to."""
+    async def test_request_id_reused_for_another_payload_is_aborted_on_every_node(self) -> None:
         await self.start()
         first = await (await self.client(1)).submit("register", b"1", request_id="order-4711")
         for node_id in (1, 2, 3):
@@ -151,24 +147,22 @@ class Arguments(ClientCase):
             self.assertIn("'order-4711' is that of another transaction", caught.exception.reason)
 
 
-class Ports(ClientCase):
-    """The wrong port of a node."""
-
-    async def test_http(self) -> None:
-        """Its name is said by both clients, though that port speaks only when it has read a line."""
+class WrongPortTests(ClientCase):
+    async def test_http_port_is_named_in_the_error(self) -> None:
+        """An HTTP server responds only after it has read a whole line."""
         await self.start()
         endpoint = f"tcp:{self.configs[0].listen.http}"
         for connecting in (connect(endpoint, timeout=1.0), deferToThread(blocking.connect, endpoint, timeout=1.0)):
             with self.assertRaises(Unreachable) as caught:
                 await connecting
-            self.assertIn("it is a port for HTTP (listen.http of a node?)", str(caught.exception))
+            self.assertIn("this is an HTTP port (a node's listen.http?)", str(caught.exception))
 
 
-class Forks(ClientCase):
-    """A child has a session of its own, and its parent's connections go on."""
+class ForkTests(ClientCase):
+    """A forked child gets its own session, and the parent's connections keep working."""
 
     async def lines(self, kind: str) -> dict[str, list[str]]:
-        """What each process of the program says, by its name."""
+        """Run the forking script, and return each process's output fields by process name."""
         await self.start()
         words = [
             sys.executable,
@@ -183,7 +177,7 @@ class Forks(ClientCase):
         return {name: facts for name, *facts in map(str.split, ran.stdout.splitlines())}
 
     async def check(self, kind: str, *names: str) -> None:
-        """Every process has put what it says, under a session of its own; the parent has kept its own."""
+        """Check that each process wrote all its keys under its own session, and that the parent kept its session."""
         found = await self.lines(kind)
         self.assertEqual({name: facts[2] for name, facts in found.items() if name != "afterwards"},
                          dict.fromkeys(names, str(KEYS)))  # fmt: skip
@@ -193,22 +187,20 @@ class Forks(ClientCase):
         there = Counter(item.value.decode() for item in items if item.key.startswith(f"{item.value.decode()}/"))
         self.assertEqual({name: there[name] for name in names}, dict.fromkeys(names, KEYS))
 
-    async def test_blocking(self) -> None:
+    async def test_blocking_client_works_in_parent_and_children(self) -> None:
         await self.check("blocking", "parent", "child0", "child1", "child2")
 
-    async def test_twisted(self) -> None:
+    async def test_twisted_client_works_in_parent_and_child(self) -> None:
         await self.check("twisted", "parent", "child")
 
-    async def test_daemon(self) -> None:
-        """One that connects before it goes into the background."""
+    async def test_client_works_after_daemonizing_while_connecting(self) -> None:
         self.assertEqual((await self.lines("daemon"))["daemon"][2], "1")
 
 
-class Together(OddCase):
-    """Threads that share a client without a reactor; the nodes do what the test wants."""
+class ThreadTests(FakeNodeCase):
+    """Threads that share a blocking client, against fake nodes."""
 
-    async def test_under_way_together(self) -> None:
-        """Every call is handed in at once, ends at its own time, and is told its own answer."""
+    async def test_concurrent_calls_each_get_their_own_result_and_timeout(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
         waiting = [deferToThread(client.submit, "kv", b"%d" % k, timeout=50.0) for k in range(5)]
         await self.until(lambda: len(self.submits()) == 5)
@@ -216,13 +208,12 @@ class Together(OddCase):
             await deferToThread(client.get, "k", timeout=0.1)
         self.assertEqual([each.called for each in waiting], [False] * 5)
         for submit in reversed(self.submits()):
-            self.nodes[-1].say(wire.Committed(submit.batch, 0, 7, int(submit.payloads[0]), (submit.payloads[0],)))
+            self.nodes[-1].send(wire.Committed(submit.batch, 0, 7, int(submit.payloads[0]), (submit.payloads[0],)))
         committed = await gatherResults(waiting)
         self.assertEqual([(each.index, each.result) for each in committed], [(k, b"%d" % k) for k in range(5)])
         await deferToThread(client.close)
 
-    async def test_closed_by_another_thread(self) -> None:
-        """Whoever waits hears it at once."""
+    async def test_close_from_another_thread_wakes_all_waiting_calls(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
         events = await deferToThread(client.events)
         asking: list[Deferred[Any]] = [deferToThread(client.get, "k", timeout=50.0) for _ in range(3)]
@@ -234,8 +225,7 @@ class Together(OddCase):
                 await each
         self.assertIsNone(await listening)
 
-    async def test_a_name_server_that_does_not_answer(self) -> None:
-        """It keeps nobody longer than the call may take."""
+    async def test_slow_dns_does_not_delay_connect_beyond_its_timeout(self) -> None:
         answer, resolve = threading.Event(), socket.getaddrinfo
         asked: list[str] = []
 
@@ -243,7 +233,7 @@ class Together(OddCase):
             if host != "slow.example":
                 return resolve(host, *args, **kwargs)
             if kwargs.get("flags"):
-                raise OSError("it is a name")
+                raise OSError("not a numeric address")
             asked.append(host)
             answer.wait(50.0)
             return resolve("127.0.0.1", *args, **kwargs)
@@ -258,11 +248,8 @@ class Together(OddCase):
         await deferToThread((await connecting).close)
 
 
-class Interrupted(ClientCase):
-    """A signal comes while the client without a reactor waits."""
-
-    async def test_handler_that_calls(self) -> None:
-        """It gets its answer; the call that it has interrupted goes on, and ends when the handler closes the client."""
+class SignalTests(ClientCase):
+    async def test_signal_handler_can_use_and_close_the_client_during_a_wait(self) -> None:
         await self.start()
         words = [sys.executable, str(ROOT / "tests" / "client" / "interrupted_program.py"), self.endpoint(1)]
         ran = await deferToThread(
@@ -271,45 +258,39 @@ class Interrupted(ClientCase):
         self.assertEqual((ran.stdout.split(), ran.stderr), (["True", "in-use", "None"], ""))
 
 
-class Bounds(SessionCase):
-    """Deadlines, and how much may be unanswered."""
-
-    def test_deadline(self) -> None:
-        """Half a second is over within one, whatever the node does."""
+class SessionLimitTests(SessionCase):
+    def test_half_second_timeout_expires_within_a_second(self) -> None:
         self.connect()
         self.submit(2, timeout_s=0.5)
         self.do(self.session.ask(self.now_s, 9, wire.GetKeys(1, "kv", ("k",), True, 1), 0.5))
         self.wait(0.9)
-        self.assertEqual(self.told.kinds(), dict.fromkeys(range(2), "outcome-unknown"))
+        self.assertEqual(self.reported.kinds(), dict.fromkeys(range(2), "outcome-unknown"))
 
-    def test_bytes(self) -> None:
-        """What is answered counts no more, though others of the same batch are not; the refusal speaks of bytes."""
+    def test_answered_payloads_stop_counting_towards_the_byte_limit(self) -> None:
         self.connect(waiting_bytes_max=100)
-        ((_, submit),) = self.sent(wire.Submit, self.submit_validated(1, 40, 40))
-        (refused,) = self.of(DeliverFailed, self.submit_validated(2, 10, 20))
+        ((_, submit),) = self.sent(wire.Submit, self.submit_sizes(1, 40, 40))
+        (refused,) = self.of(DeliverFailed, self.submit_sizes(2, 10, 20))
         self.assertEqual(refused.places, (1,))
-        self.assertIn("90 bytes of payloads, of at most 100, of this client", refused.failure.reason)
-        self.hear(1, wire.Committed(submit.batch, 0, 1, 0, (b"",)))
-        self.assertEqual(self.of(DeliverFailed, self.submit_validated(3, 50)), [])
-        (refused,) = self.of(DeliverFailed, self.submit_validated(4, 1))
-        self.assertIn("100 bytes of payloads", refused.failure.reason)
+        self.assertIn("this client has 90 bytes of outstanding payloads (limit 100)", refused.failure.reason)
+        self.receive(1, wire.Committed(submit.batch, 0, 1, 0, (b"",)))
+        self.assertEqual(self.of(DeliverFailed, self.submit_sizes(3, 50)), [])
+        (refused,) = self.of(DeliverFailed, self.submit_sizes(4, 1))
+        self.assertIn("100 bytes of outstanding payloads", refused.failure.reason)
 
-    def submit_validated(self, ticket: int, *sizes: int) -> list[Any]:
-        """Payloads of these sizes."""
+    def submit_sizes(self, ticket: int, *sizes: int) -> list[Any]:
+        """Submit payloads of the given sizes."""
         return self.do(self.session.submit(self.now_s, ticket, "kv", [bytes(size) for size in sizes]))
 
-    def test_closed(self) -> None:
-        """What was never sent has not happened, because the client was closed."""
+    def test_unsent_transaction_fails_with_client_closed(self) -> None:
         self.begin()
         self.submit(1)
         self.do(self.session.close(self.now_s, "the client is closed"))
-        self.assertIsInstance(self.told.failed[1, 0].error(), ClientClosed)
+        self.assertIsInstance(self.reported.failed[1, 0].error(), ClientClosed)
 
-    def test_begin_anew(self) -> None:
-        """A copy knows the nodes and the cluster, and nothing of what is under way."""
+    def test_restart_after_fork_keeps_the_cluster_and_drops_outstanding_requests(self) -> None:
         self.connect()
         self.submit(3)
-        self.session.begin_anew("other")
+        self.session.restart_after_fork("other")
         self.assertEqual((self.session.name, self.session.node_id, self.session.unanswered), ("other", 0, 0))
         self.assertEqual(self.session.cluster_id, "c")
         self.log.clear()
@@ -318,6 +299,6 @@ class Bounds(SessionCase):
         ((_, submit),) = self.sent(wire.Submit, self.submit(1, ticket=2))
         self.assertEqual((submit.first, self.sent(wire.ClientHello)[0][1].session), (1, "other"))
 
-    def test_wrong_types(self) -> None:
+    def test_session_option_of_the_wrong_type_raises_type_error(self) -> None:
         for options in ({"silence_timeout_s": "1"}, {"program": 5}, {"cluster_id": b"c"}):
             self.assertRaises(TypeError, Session, ["tcp:a:1"], "s", **options)

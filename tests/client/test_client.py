@@ -1,4 +1,4 @@
-"""Clients, with and without a reactor, of nodes in this process, over real sockets."""
+"""Tests of the clients against in-process nodes, over real sockets."""
 
 from __future__ import annotations
 
@@ -44,28 +44,28 @@ reactor: Any = default_reactor
 
 
 class ClientCase(EmbeddedCase):
-    """A cluster of three, and clients of it."""
+    """Base class for tests with a three-node cluster and its clients."""
 
     def endpoint(self, node_id: int) -> str:
-        """Where a node listens for clients."""
+        """Return the endpoint of a node's native client port."""
         address = self.configs[node_id - 1].listen.client
         return f"tcp:{address.host}:{address.port}"
 
     async def client(self, *node_ids: int, **options: Any) -> Client:
-        """A client that ends with the test."""
+        """Connect a Twisted client that is closed when the test ends."""
         client = await connect(*map(self.endpoint, node_ids or (1,)), **options)
         self.addCleanup(client.close)
         return client
 
-    async def plain(self, *node_ids: int, **options: Any) -> blocking.Client:
-        """A client without a reactor, likewise."""
+    async def blocking_client(self, *node_ids: int, **options: Any) -> blocking.Client:
+        """Connect a blocking client that is closed when the test ends."""
         endpoints = map(self.endpoint, node_ids or (1,))
         client: blocking.Client = await deferToThread(blocking.connect, *endpoints, **options)
         self.addCleanup(client.close)
         return client
 
-    async def on_asyncio(self, *node_ids: int, **options: Any) -> tuple[aio.Client, Callable[..., Any]]:
-        """A client on asyncio's loop, likewise, and what makes its calls."""
+    async def asyncio_client(self, *node_ids: int, **options: Any) -> tuple[aio.Client, Callable[..., Any]]:
+        """Connect an asyncio client that is closed when the test ends. Return it and a function that runs its calls."""
         thread = LoopThread()
         self.addCleanup(deferToThread, thread.stop)
         client: aio.Client = await thread.call(aio.connect, *map(self.endpoint, node_ids or (1,)), **options)
@@ -73,11 +73,9 @@ class ClientCase(EmbeddedCase):
         return client, thread.call
 
 
-class Calls(ClientCase):
-    """Every call, of all clients."""
-
+class MethodTests(ClientCase):
     async def check(self, client: Any, call: Callable[..., Any]) -> None:
-        """``call`` makes a call of the client, and gives its result."""
+        """Exercise the client's methods. ``call`` invokes one and returns its result."""
         self.assertEqual((client.node_id, client.cluster_id), (1, self.configs[0].cluster_id))
         first = await call(client.submit, "register", b"one")
         second = await call(client.submit, "register", b"two", mode="3pc", timeout=2.0)
@@ -107,7 +105,7 @@ class Calls(ClientCase):
             self.assertIsInstance(closed.exception, NoQuorum)
 
     async def check_many(self, client: Any, call: Callable[..., Any]) -> None:
-        """Many at once."""
+        """Exercise ``submit_many``."""
         outcomes = await call(client.submit_many, "register", [b"a", b"no", b"b"], mode=Mode.TWO_PHASE)
         self.assertEqual((len(outcomes), outcomes.committed, list(outcomes.failures)), (3, 2, [1]))
         self.assertIsInstance(outcomes[1], Aborted)
@@ -120,7 +118,7 @@ class Calls(ClientCase):
         self.assertEqual(outcomes[0], outcomes[1])
 
     async def check_keys(self, client: Any, call: Callable[..., Any]) -> None:
-        """The key-value store."""
+        """Exercise the key-value methods."""
         self.assertIsNone(await call(client.get, "k/1"))
         put = await call(client.put, "k/1", b"v", if_version=0)
         self.assertTrue(put.ok)
@@ -137,8 +135,7 @@ class Calls(ClientCase):
         self.assertTrue((await call(client.delete, "k/1", if_version=put.version)).ok)
         self.assertEqual(await call(client.items, "k/1"), [])
 
-    async def test_twisted(self) -> None:
-        """As Deferreds and coroutines."""
+    async def test_methods_work_on_the_twisted_client(self) -> None:
         await self.start()
 
         async def call(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -146,28 +143,24 @@ class Calls(ClientCase):
 
         await self.check(await self.client(1), call)
 
-    async def test_blocking(self) -> None:
-        """As calls that wait."""
+    async def test_methods_work_on_the_blocking_client(self) -> None:
         await self.start()
-        await self.check(await self.plain(1), deferToThread)
+        await self.check(await self.blocking_client(1), deferToThread)
 
-    async def test_asyncio(self) -> None:
-        """As Futures and coroutines of asyncio."""
+    async def test_methods_work_on_the_asyncio_client(self) -> None:
         await self.start()
-        await self.check(*await self.on_asyncio(1))
+        await self.check(*await self.asyncio_client(1))
 
-    async def test_a_long_listing(self) -> None:
-        """It comes in parts."""
+    async def test_listing_of_several_pages_is_complete(self) -> None:
         await self.start()
-        client, plain = await self.client(), await self.plain()
+        client, blocking_client = await self.client(), await self.blocking_client()
         keys = [f"key {k:05}" for k in range(2500)]
         outcomes = await client.submit_many("kv", [put_payload(key, b"v") for key in keys])
         self.assertEqual(outcomes.committed, 2500)
         self.assertEqual([item.key for item in await client.items("key")], keys)
-        self.assertEqual([item.key for item in await deferToThread(plain.items, "key")], keys)
+        self.assertEqual([item.key for item in await deferToThread(blocking_client.items, "key")], keys)
 
-    async def test_one_by_one_in_one_turn(self) -> None:
-        """They leave together and stand together in the log."""
+    async def test_submits_in_one_reactor_turn_share_a_log_entry(self) -> None:
         await self.start()
         client = await self.client()
         waiting = [client.submit("kv", put_payload(f"{k}", b"v")) for k in range(100)]
@@ -177,8 +170,7 @@ class Calls(ClientCase):
         self.assertEqual(len({each.seq for each in committed[:100]}), 1)
         self.assertTrue(all(decode_result(each.result).ok for each in committed))
 
-    async def test_nobody_waits_any_more(self) -> None:
-        """A cancelled call takes its own way, and disturbs nobody."""
+    async def test_cancelled_calls_still_commit_and_do_not_affect_others(self) -> None:
         await self.start()
         client = await self.client()
         one, other = (client.submit("register", text) for text in (b"1", b"2"))
@@ -191,8 +183,7 @@ class Calls(ClientCase):
         self.assertEqual((await client.status())["node_id"], 1)
         await self.until(lambda: self.registers[0].held == b"3")
 
-    async def test_a_callback_that_submits(self) -> None:
-        """Whoever is told something may want something at once."""
+    async def test_callback_can_submit_again(self) -> None:
         await self.start()
         client = await self.client()
         first = client.submit("register", b"1")
@@ -200,39 +191,36 @@ class Calls(ClientCase):
         self.assertEqual((await second).committed, 1)
 
 
-class Following(ClientCase):
-    """Events."""
-
-    async def test_twisted(self) -> None:
-        """From now on, from the beginning, until it is enough."""
+class EventTests(ClientCase):
+    async def test_twisted_subscription_delivers_new_or_all_events_until_closed(self) -> None:
         await self.start()
         client = await self.client(1)
         now, all_of_it = client.events(), client.events(after=0)
         first = await all_of_it.__anext__()
         self.assertEqual((first.told_by, first.id, first.document["kind"]), (1, 1, first.kind))
+        self.assertEqual(first.reported_by, first.told_by)
         await self.services[0].driver.move_master(2)
-        heard = await self.next_of("master_changed", now)
-        self.assertEqual((heard.document["master"], heard.told_by), (2, 1))
+        event = await self.next_of("master_changed", now)
+        self.assertEqual((event.document["master"], event.told_by), (2, 1))
         all_of_it.close()
         await client.close()
-        self.assertEqual([each async for each in now if each.id <= heard.id], [])
+        self.assertEqual([each async for each in now if each.id <= event.id], [])
         self.assertEqual([each async for each in client.events()], [])
 
     async def next_of(self, kind: str, events: Any) -> Event:
-        """The next event of a kind."""
+        """Return the next event of a kind."""
         async for event in events:
             if event.kind == kind:
                 return event
         raise AssertionError("the events ended")
 
-    async def test_blocking(self) -> None:
-        """The same with plain calls."""
+    async def test_blocking_subscription_delivers_events_until_closed(self) -> None:
         await self.start()
-        client = await self.plain(1)
+        client = await self.blocking_client(1)
         now = await deferToThread(client.events)
         await self.services[0].driver.move_master(2)
-        heard = await deferToThread(self.hears_plainly, 2, now)
-        self.assertEqual((heard.kind, heard.told_by), ("master_changed", 1))
+        event = await deferToThread(self.wait_for_master_blocking, 2, now)
+        self.assertEqual((event.kind, event.told_by), ("master_changed", 1))
         self.assertIsNone(await deferToThread(now.wait, 0.01))
         await deferToThread(now.close)
         self.assertEqual(list(now), [])
@@ -240,40 +228,39 @@ class Following(ClientCase):
         await deferToThread(client.close)
         self.assertEqual(list(other), [])
 
-    async def test_goes_on_elsewhere(self) -> None:
-        """The node that told them stops; who is master now is told by another one."""
+    async def test_subscriptions_continue_after_the_node_stops(self) -> None:
         await self.start()
         client = await self.client(1)
-        plain = await self.plain(1)
-        events, plain_events = client.events(), await deferToThread(plain.events)
+        blocking_client = await self.blocking_client(1)
+        events, plain_events = client.events(), await deferToThread(blocking_client.events)
         await self.services[0].stopService()
-        heard = await self.next_of("master_changed", events)
-        self.assertIn(heard.told_by, (1, 2, 3))
+        event = await self.next_of("master_changed", events)
+        self.assertIn(event.told_by, (1, 2, 3))
         await self.services[1].driver.move_master(3)
         found = await gatherResults(
-            [ensureDeferred(self.hears(3, events)), deferToThread(self.hears_plainly, 3, plain_events)]
+            [
+                ensureDeferred(self.wait_for_master(3, events)),
+                deferToThread(self.wait_for_master_blocking, 3, plain_events),
+            ]
         )
         self.assertLessEqual({event.told_by for event in found}, {2, 3})
 
-    async def hears(self, master: int, events: Any) -> Event:
-        """The event that says who is master now."""
+    async def wait_for_master(self, master: int, events: Any) -> Event:
+        """Wait for the event that reports ``master`` as the new master."""
         while (event := await self.next_of("master_changed", events)).document["master"] != master:
             pass
         return event
 
-    def hears_plainly(self, master: int, events: blocking.Events) -> Event:
-        """The same, of the client without a reactor."""
+    def wait_for_master_blocking(self, master: int, events: blocking.Events) -> Event:
+        """Wait for the event that reports ``master`` as the new master, on a blocking client."""
         while (event := events.wait(30.0)) is not None:
             if event.document.get("master") == master:
                 return event
-        raise TimeoutError(f"nobody said that node {master} is master")
+        raise TimeoutError(f"no event reported that node {master} is master")
 
 
-class ChangingOver(ClientCase):
-    """The node in use goes."""
-
-    async def test_stopped(self) -> None:
-        """It says so, and nobody fails."""
+class FailoverTests(ClientCase):
+    async def test_no_transaction_fails_when_the_node_stops_cleanly(self) -> None:
         await self.start()
         client = await self.client(1)
         outcomes: list[Outcomes] = []
@@ -289,17 +276,15 @@ class ChangingOver(ClientCase):
         await gatherResults(loads)
         self.assertEqual([dict(each.failures) for each in outcomes if each.failures], [])
 
-    async def test_stopped_between_two_calls(self) -> None:
-        """The client without a reactor finds that out with the next call."""
+    async def test_blocking_client_fails_over_when_the_node_stopped_between_calls(self) -> None:
         await self.start()
-        plain = await self.plain(1)
-        await deferToThread(plain.put, "k", b"1")
+        blocking_client = await self.blocking_client(1)
+        await deferToThread(blocking_client.put, "k", b"1")
         await self.services[0].stopService()
-        self.assertTrue((await deferToThread(plain.put, "k", b"2")).ok)
-        self.assertIn(plain.node_id, (2, 3))
+        self.assertTrue((await deferToThread(blocking_client.put, "k", b"2")).ok)
+        self.assertIn(blocking_client.node_id, (2, 3))
 
-    async def test_closed_while_it_waits(self) -> None:
-        """Whoever waits hears that the outcome is unknown."""
+    async def test_close_fails_outstanding_calls(self) -> None:
         await self.start()
         client = await self.client(1)
         for service in self.services[1:]:
@@ -316,53 +301,48 @@ class ChangingOver(ClientCase):
             await asking
 
 
-class Refusals(ClientCase):
-    """Clients that are not taken."""
-
+class ConnectFailureTests(ClientCase):
     async def unreachable(self, *endpoints: str, **options: Any) -> set[str]:
-        """What both clients say of it."""
-        said = set()
+        """Return the Unreachable messages of the Twisted and the blocking client."""
+        messages = set()
         for call in (connect, lambda *args, **kwargs: deferToThread(blocking.connect, *args, **kwargs)):
             with self.assertRaises(Unreachable) as caught:
                 await call(*endpoints, **options)
-            said.add(str(caught.exception))
-        return said
+            messages.add(str(caught.exception))
+        return messages
 
-    async def test_the_port_of_the_nodes(self) -> None:
+    async def test_peer_port_is_named_in_the_error(self) -> None:
         await self.start()
         address = self.configs[0].listen.peer
         for text in await self.unreachable(f"tcp:{address.host}:{address.port}", timeout=0.3):
             self.assertIn("belongs to the port for nodes (listen.peer)", text)
 
-    async def test_another_cluster(self) -> None:
-        """All nodes refuse: that is final, and is said at once."""
+    async def test_wrong_cluster_id_fails_without_waiting_for_the_timeout(self) -> None:
         await self.start()
         for text in await self.unreachable(self.endpoint(1), self.endpoint(2), cluster_id="other", timeout=60.0):
             self.assertEqual(text.count("refused: this node belongs to cluster"), 2)
 
-    async def test_nobody_there(self) -> None:
-        """The reason of every address."""
+    async def test_error_gives_the_reason_for_each_address(self) -> None:
         for text in await self.unreachable(self.endpoint(1), "tcp:no.such.host.invalid:1", timeout=0.5):
             self.assertRegex(text, "[Cc]onnection refused|Connection was refused")
             self.assertIn("no.such.host.invalid", text)
         for text in await self.unreachable("tcp:255.255.255.255:1", timeout=0.2):
             self.assertRegex(text, "Permission denied|unreachable")
 
-    async def test_nobody_answers(self) -> None:
-        """A listener that never says a word."""
+    async def test_silent_listener_is_unreachable(self) -> None:
         port = reactor.listenTCP(0, Factory.forProtocol(Protocol), interface="127.0.0.1")
         self.addCleanup(port.stopListening)
         for text in await self.unreachable(f"tcp:127.0.0.1:{port.getHost().port}", timeout=0.2):
-            self.assertIn("no node takes this client", text)
+            self.assertIn("cannot connect to any node", text)
 
-    async def test_cancelled(self) -> None:
-        """Nothing is left behind, which trial checks."""
+    async def test_cancelled_connect_leaves_the_reactor_clean(self) -> None:
+        """Trial checks the reactor after each test."""
         connecting = connect("tcp:127.0.0.1:1")
         connecting.addErrback(lambda failure: None)
         connecting.cancel()
         await connecting
 
-    def test_what_cannot_be_dialled(self) -> None:
+    def test_invalid_endpoints_raise_value_error(self) -> None:
         self.assertRaises(ValueError, connect)
         self.assertRaises(ValueError, connect, "nonsense")
         self.assertRaises(ValueError, blocking.connect)
@@ -374,10 +354,10 @@ class Refusals(ClientCase):
             self.assertRaises(ValueError, host_and_port, wrong)
 
 
-class OddNode(Protocol):
-    """What accepts a client, and then does what the test wants.
+class FakeNode(Protocol):
+    """A fake node that accepts any client and otherwise sends only what the test tells it to.
 
-    :ivar got: the messages that came.
+    :ivar got: the messages received.
     """
 
     def __init__(self) -> None:
@@ -386,55 +366,52 @@ class OddNode(Protocol):
         self._decoder = FrameDecoder(family=CLIENTS)
 
     def connectionMade(self) -> None:
-        """Be ready."""
         self.tcp = self.transport
 
     def dataReceived(self, data: bytes) -> None:
-        """Say Welcome to whoever comes."""
+        """Record each message, and answer ClientHello with Welcome."""
         for message in self._decoder.feed(data):
             self.got.append(message)
             if isinstance(message, wire.ClientHello):
-                self.say(wire.Welcome(1, "c", "odd", 1, True, 2**24, 100, ()))
+                self.send(wire.Welcome(1, "c", "odd", 1, True, 2**24, 100, ()))
 
-    def say(self, message: wire.ToClient) -> None:
+    def send(self, message: wire.ToClient) -> None:
         """Send a message."""
         self.tcp.write(encode_frame(message))
 
 
-class OddCase(unittest.TestCase):
-    """A port with odd nodes."""
+class FakeNodeCase(unittest.TestCase):
+    """Base class for tests with a port that is served by fake nodes."""
 
     timeout = 60
 
     def setUp(self) -> None:
-        self.nodes: list[OddNode] = []
+        self.nodes: list[FakeNode] = []
         port = reactor.listenTCP(0, Factory.forProtocol(self.make), interface="127.0.0.1")
         self.endpoint = f"tcp:127.0.0.1:{port.getHost().port}"
         self.addCleanup(port.stopListening)
         self.addCleanup(self.until, lambda: all(node.tcp.disconnected for node in self.nodes))
 
-    def make(self) -> OddNode:
-        """A node for the next connection."""
-        self.nodes.append(OddNode())
+    def make(self) -> FakeNode:
+        """Create the fake node for a new connection."""
+        self.nodes.append(FakeNode())
         return self.nodes[-1]
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        """Wait for a condition; the test's own timeout bounds it."""
+        """Wait for a condition, limited only by the test's timeout."""
         while not condition():
             await deferLater(reactor, 0.01)
 
     def submits(self) -> list[wire.Submit]:
-        """Every Submit that came, over any connection."""
+        """Return every Submit that was received on any connection."""
         return [message for node in self.nodes for message in node.got if isinstance(message, wire.Submit)]
 
 
-class Odd(OddCase):
-    """Connections that do what connections may do; both clients go on."""
-
+class ConnectionFaultTests(FakeNodeCase):
     async def check(self, submit: Callable[..., Deferred[Outcomes]]) -> None:
-        """The connection is full, is reset, says nonsense; then all is well."""
+        """Check that a batch survives back pressure, a reset, a close and malformed data."""
         payloads = [b"%d" % k + bytes(2**20) for k in range(20)]
-        self.nodes[-1].tcp.pauseProducing()  # more than the kernel takes
+        self.nodes[-1].tcp.pauseProducing()  # the payloads exceed the kernel's buffers
         waiting = submit("kv", payloads, timeout=30.0)
         await deferLater(reactor, 0.1)
         self.nodes[-1].tcp.resumeProducing()
@@ -447,65 +424,61 @@ class Odd(OddCase):
             await self.until(lambda times=times: sum(len(each.payloads) for each in self.submits()) == 20 * times)
         for message in self.nodes[-1].got:
             if isinstance(message, wire.Submit):
-                self.nodes[-1].say(wire.Committed(message.batch, 0, 9, message.first, (b"r",) * len(message.payloads)))
+                self.nodes[-1].send(wire.Committed(message.batch, 0, 9, message.first, (b"r",) * len(message.payloads)))
         outcomes = await waiting
-        self.assertEqual([each.index for each in outcomes], list(range(1, 21)))  # all under their first names
+        self.assertEqual([each.index for each in outcomes], list(range(1, 21)))  # the numbers did not change
         self.assertEqual({message.first for message in self.submits()}, set(range(1, 21)))
 
-    async def test_twisted(self) -> None:
+    async def test_twisted_client_survives_connection_faults(self) -> None:
         client = await connect(self.endpoint)
         await self.check(client.submit_many)
         await client.close()
 
-    async def test_blocking(self) -> None:
+    async def test_blocking_client_survives_connection_faults(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
         await self.check(lambda *args, **kwargs: deferToThread(client.submit_many, *args, **kwargs))
         await deferToThread(client.close)
 
-    async def test_no_answer(self) -> None:
-        """To a question, and to the wish to follow events."""
+    async def test_unanswered_query_and_rejected_subscription_raise_errors(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
         with self.assertRaises(NoQuorum):
             await deferToThread(client.get, "k", timeout=0.1)
         events = await deferToThread(client.events)
         waiting = deferToThread(next, events)
-        await self.refuse_to_tell()
+        await self.reject_subscription()
         with self.assertRaises(Overloaded):
             await waiting
         await deferToThread(client.close)
         self.nodes.clear()
         other = await connect(self.endpoint)
-        told = ensureDeferred(other.events().__anext__())
-        await self.refuse_to_tell()
+        subscription = ensureDeferred(other.events().__anext__())
+        await self.reject_subscription()
         with self.assertRaises(Overloaded):
-            await told
+            await subscription
         await other.close()
 
-    async def refuse_to_tell(self) -> None:
-        """Wait until somebody wants to follow, and tell one event at most."""
+    async def reject_subscription(self) -> None:
+        """Wait for a subscription, and reject it with Overloaded."""
 
         def follows() -> list[wire.Follow]:
             return [message for message in self.nodes[-1].got if isinstance(message, wire.Follow)]
 
         await self.until(lambda: bool(self.nodes and follows()))
-        self.nodes[-1].say(wire.QueryFailed(follows()[-1].query, FailureKind.OVERLOADED, "too many"))
+        self.nodes[-1].send(wire.QueryFailed(follows()[-1].query, FailureKind.OVERLOADED, "too many"))
 
-    async def test_reset_between_two_calls(self) -> None:
-        """The client without a reactor finds that out when it writes or reads."""
+    async def test_blocking_client_reconnects_after_a_reset_between_calls(self) -> None:
         client = await deferToThread(blocking.connect, self.endpoint)
         self.nodes[-1].tcp.abortConnection()
         await self.until(lambda: self.nodes[-1].tcp.disconnected)
         waiting = deferToThread(client.submit, "kv", b"x", timeout=30.0)
         await self.until(lambda: len(self.submits()) == 1)
-        self.nodes[-1].say(wire.Committed(self.submits()[0].batch, 0, 1, 0, (b"",)))
+        self.nodes[-1].send(wire.Committed(self.submits()[0].batch, 0, 1, 0, (b"",)))
         await waiting
         await deferToThread(client.close)
 
 
-class Values(unittest.SynchronousTestCase):
-    """What users get."""
-
-    def test_outcomes(self) -> None:
+class OfflineTests(unittest.SynchronousTestCase):
+    def test_outcomes_are_indexed_in_submission_order(self) -> None:
         outcomes = Outcomes(6)
         outcomes.on_committed(DeliverCommitted(1, 3, 9, 0, (b"d", b"e")))
         outcomes.on_committed(DeliverCommitted(1, 0, 8, 5, (b"a", b"b")))
@@ -522,8 +495,7 @@ class Values(unittest.SynchronousTestCase):
         self.assertIsInstance(outcomes[-1], Overloaded)
         self.assertRaises(IndexError, outcomes.__getitem__, 6)
 
-    def test_a_reader_that_is_slow(self) -> None:
-        """The oldest events are dropped, and counted."""
+    def test_full_event_buffer_drops_and_counts_the_oldest_events(self) -> None:
         waiting = EventBuffer()
         for number in range(EVENTS_WAITING_MAX + 3):
             waiting.add(Event(1, number, 0.0, "k", {}, missed=1 if number == 1 else 0))
@@ -531,8 +503,7 @@ class Values(unittest.SynchronousTestCase):
         assert first is not None
         self.assertEqual((first.id, first.missed), (3, 4))
 
-    def test_no_reactor(self) -> None:
-        """To import it installs none."""
+    def test_importing_the_client_installs_no_reactor(self) -> None:
         code = "import sys, txvbcast.client, txvbcast.client.blocking; print('twisted.internet.reactor' in sys.modules)"
         ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
         self.assertEqual(ran.stdout, "False\n", ran.stderr)

@@ -9,7 +9,7 @@ from txvbcast.client.event_cursor import EventCursor
 from txvbcast.wire.client_messages import Following, Place
 
 
-class ProgressTests(SynchronousTestCase):
+class EventCursorTests(SynchronousTestCase):
     """A subscriber that has seen the log up to seq 49."""
 
     def is_delivered(self, resumed_at: int) -> bool:

@@ -1,4 +1,4 @@
-"""The examples of clients, as processes, against a cluster of processes."""
+"""Run the example clients as processes against a cluster of processes."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from txvbcast.config.file import load
 
 @extended
 class ExampleTests(ClusterCase):
-    """What docs/development/python-client.md promises of examples/."""
+    """The examples behave as docs/development/python-client.md describes."""
 
     def check_cluster(self) -> None:
-        """Nothing but what the examples print is looked at."""
+        """Skip the cluster checks, because only the examples' output matters here."""
 
     def run_example(self, name: str) -> list[str]:
-        """The lines that it prints."""
+        """Run an example, and return its output lines."""
         arguments = [str(self.cluster.directory / "certs" / "admin.pem")]
         for node in self.cluster.nodes.values():
             address = load(node.config).listen.client
@@ -33,18 +33,18 @@ class ExampleTests(ClusterCase):
         self.assertEqual(ran.returncode, 0, ran.stderr)
         return ran.stdout.splitlines()
 
-    def test_both(self) -> None:
+    def test_blocking_and_twisted_examples_print_the_expected_output(self) -> None:
         cluster = self.start()
-        said = self.run_example("client.py")
-        self.assertTrue(said[0].startswith("node 1 of cluster "), said)
+        output = self.run_example("client.py")
+        self.assertTrue(output[0].startswith("node 1 of cluster "), output)
         stocked = "stocked: ['stock/apples', 'stock/pears', 'stock/plums']"
-        self.assertEqual(said[1:3], ["apples: 5", stocked])
-        self.assertIn("failed: no resource manager is named 'no such manager'", said[3])
+        self.assertEqual(output[1:3], ["apples: 5", stocked])
+        self.assertIn("failed: no resource manager is named 'no such manager'", output[3])
         self.assertEqual(self.run_example("client.py")[1], "apples: 10")
         cluster[1].stop()
-        said = self.run_example("client_twisted.py")
-        told = [line for line in said if not line.startswith("event:")]
-        self.assertRegex(told[0], "^committed at [0-9]+$")
-        self.assertEqual(told[1], "1000 of 1000 committed; none failed")
-        self.assertIn("keys: 1000 greeting: KeyValue(value=b'hello'", told[2])
-        self.assertRegex(told[3], "^master: [23]$")
+        output = self.run_example("client_twisted.py")
+        results = [line for line in output if not line.startswith("event:")]
+        self.assertRegex(results[0], "^committed at [0-9]+$")
+        self.assertEqual(results[1], "1000 of 1000 committed; none failed")
+        self.assertIn("keys: 1000 greeting: KeyValue(value=b'hello'", results[2])
+        self.assertRegex(results[3], "^master: [23]$")

@@ -1,4 +1,4 @@
-"""Watches, transactions on several keys, leases and locks: of every client, on nodes in this process."""
+"""Tests of watches, multi-key transactions, leases and locks with every client, against in-process nodes."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from twisted.trial.unittest import SynchronousTestCase
 
 from tests.client.test_client import ClientCase
 from txvbcast.client import BadRequest, ClientClosed, HistoryCompacted, recipes, steps
-from txvbcast.client.keepalive import AGAIN_S, LeaseKeepAlive, full_time_s
+from txvbcast.client.keepalive import RETRY_DELAY_S, LeaseKeepAlive, check_ttl
 from txvbcast.client.kv_results import FoundKeys, KeyInfo, Watching
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown
 from txvbcast.wire.client_messages import AskChanges, Changes
@@ -21,28 +21,25 @@ from txvbcast.wire.kv_operations import CommandResult, Compact, OpResponse, enco
 
 
 async def awaited(method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """A call of the Twisted client."""
+    """Call a method of the Twisted client, and await its result if necessary."""
     result = method(*args, **kwargs)
     return await result if hasattr(result, "__await__") else result
 
 
-class Calls(ClientCase):
-    """Every call, of all clients."""
-
+class MethodTests(ClientCase):
     async def all(self, check: Callable[[Any, Callable[..., Any]], Any]) -> None:
-        """Have ``check`` look at each; ``call`` makes a call of the client, and gives its result."""
+        """Run ``check`` with each kind of client and a function that invokes that client's methods."""
         await self.start()
         client = await self.client(1)
         await check(client, awaited)
-        for made in ((await self.plain(1), deferToThread), await self.on_asyncio(1)):
+        for made in ((await self.blocking_client(1), deferToThread), await self.asyncio_client(1)):
             await client.txn(then=[steps.delete_prefix("")])
             await check(*made)
 
-    async def test_transactions(self) -> None:
+    async def test_txn_runs_the_selected_branch_and_returns_its_reads(self) -> None:
         await self.all(self.check_transactions)
 
     async def check_transactions(self, client: Any, call: Callable[..., Any]) -> None:
-        """One way or the other, with what was read on the way."""
         take = ([steps.when("leader", version=0)], [steps.put("leader", "n1"), steps.get("leader")])
         done = await call(client.txn, *take, [steps.get("leader"), steps.get("x")])
         state = KeyInfo("leader", b"n1", done.seq, done.revision, done.revision, 1, 0)
@@ -65,27 +62,25 @@ class Calls(ClientCase):
         with self.assertRaises(BadRequest):
             await call(client.txn, then=[steps.get("a")], rm="register")
 
-    async def test_reading_is_no_entry(self) -> None:
+    async def test_read_only_txn_is_linearizable_and_adds_no_log_entry(self) -> None:
         await self.all(self.check_reading)
 
     async def check_reading(self, client: Any, call: Callable[..., Any]) -> None:
-        """A transaction that only reads sees what was written before, whichever node is asked, and writes nothing."""
         writer = await self.client(3)
         for number in range(5):
             written = await writer.put("r", f"{number}")
-            looked = [steps.when("r", value=f"{number}")], [steps.get("r"), steps.items("r")], [steps.get("s")]
-            done = await call(client.txn, *looked)
+            reads = [steps.when("r", value=f"{number}")], [steps.get("r"), steps.items("r")], [steps.get("s")]
+            done = await call(client.txn, *reads)
             (state, found) = done.results
             self.assertEqual((done.succeeded, done.seq, state.value), (True, written.version, b"%d" % number))
             self.assertEqual(found, FoundKeys((state,), False))
         self.assertEqual((await call(client.txn, [steps.when("r", version=0)])).succeeded, False)
         self.assertEqual((await writer.put("r", "")).version, written.version + 1)
 
-    async def test_watches(self) -> None:
+    async def test_watch_from_now_or_after_a_listing_misses_nothing(self) -> None:
         await self.all(self.check_watches)
 
     async def check_watches(self, client: Any, call: Callable[..., Any]) -> None:
-        """From now on, and from behind a list; nothing is missing."""
         await call(client.put, "w/1", b"1")
         listed = await call(client.items, "w/")
         self.assertEqual((len(listed), listed.applied > 0), (1, True))
@@ -106,41 +101,38 @@ class Calls(ClientCase):
         self.assertEqual((caught.exception.asked, caught.exception.oldest), (1, entries[-1].seq))
 
     async def next_of(self, watch: Any, call: Callable[..., Any]) -> Any:
-        """The next entry."""
+        """Return the watch's next entry."""
         return await call(getattr(watch, "wait", None) or watch.__anext__)
 
-    async def test_leases(self) -> None:
+    async def test_revoking_a_lease_deletes_its_keys(self) -> None:
         await self.all(self.check_leases)
 
     async def check_leases(self, client: Any, call: Callable[..., Any]) -> None:
-        """A key goes with its lease."""
         lease = await call(client.lease, 5)
         await call(client.txn, then=[steps.put("k", b"", lease.id)])
+        await call(lease.keep_alive)
         await call(lease.keep)
         await call(lease.revoke)
         self.assertIsNone(await call(client.get, "k"))
-        for gone in (lease.keep, lease.revoke):
+        for gone in (lease.keep_alive, lease.keep, lease.revoke):
             with self.assertRaises(Aborted):
                 await call(gone)
         with self.assertRaises(BadRequest):
             await call(client.lease, 5, rm="register")
 
 
-class Held(ClientCase):
-    """What goes on by itself: leases that are kept, locks."""
-
+class LeaseAndLockTests(ClientCase):
     def outlived(self, lease: int) -> bool:
-        """Whether a lease of a second was renewed later than it would have run out."""
+        """Return whether a one-second lease was renewed after its first TTL would have expired."""
         term = self.services[0]._running.node.leases._term
         begun_s = self.begun_s.setdefault(lease, term.renewed_s[lease])
         return bool(term.renewed_s[lease] > begun_s + 1.3)
 
-    async def test_kept(self) -> None:
-        """A lease outlives its time in a block, and ends with it."""
+    async def test_lease_is_renewed_inside_its_block_and_revoked_afterwards(self) -> None:
         await self.start()
         self.begun_s: dict[int, float] = {}
         held = self.services[0]._components.kv_managers[0].lease_times
-        client, plain = await self.client(1), await self.plain(2)
+        client, blocking_client = await self.client(1), await self.blocking_client(2)
         async with await client.lease(1) as lease:
             await self.until(lambda: self.outlived(lease.id))
             self.assertEqual((lease.lost, list(held())), ("", [lease.id]))
@@ -148,7 +140,7 @@ class Held(ClientCase):
         over = threading.Event()
 
         def hold() -> str:
-            with plain.lease(1) as lease:
+            with blocking_client.lease(1) as lease:
                 over.wait()
             return lease.lost
 
@@ -158,10 +150,9 @@ class Held(ClientCase):
         self.assertEqual(await holding, "")
         await self.until(lambda: not held())
 
-    async def test_locks(self) -> None:
-        """One after the other, with tokens that rise; who does not want to wait is told who has it."""
+    async def test_lock_is_exclusive_and_its_tokens_increase(self) -> None:
         await self.start()
-        client, plain, other = await self.client(1), await self.plain(2), await self.client(3)
+        client, blocking_client, other = await self.client(1), await self.blocking_client(2), await self.client(3)
         tokens = []
         async with client.lock("l") as lock:
             tokens.append(lock.token)
@@ -172,7 +163,7 @@ class Held(ClientCase):
             self.assertEqual([item.key for item in await client.items("l/")], [lock.key])
 
             def take() -> int:
-                with plain.lock("l") as lock:
+                with blocking_client.lock("l") as lock:
                     return int(lock.token)
 
             waiting = deferToThread(take)
@@ -183,18 +174,16 @@ class Held(ClientCase):
             tokens.append(lock.token)
         self.assertEqual(tokens, sorted(set(tokens)))
 
-    async def test_lost(self) -> None:
-        """The holder can see it."""
+    async def test_holder_sees_that_its_lock_was_lost(self) -> None:
         await self.start()
         client = await self.client(1)
         async with client.lock("l", ttl=1) as lock:
             assert lock._lease is not None
             await lock._lease.revoke()
             await self.until(lambda: bool(lock.lost))
-            self.assertIn("has ended", lock.lost)
+            self.assertIn("has expired or was revoked", lock.lost)
 
-    async def test_lost_while_waiting(self) -> None:
-        """Whoever waits finds out that it has no place any more, though the holder stays; nothing is left behind."""
+    async def test_waiter_fails_when_its_key_is_deleted(self) -> None:
         await self.start()
         client, other = await self.client(1), await self.client(2)
         async with client.lock("l") as lock:
@@ -203,10 +192,9 @@ class Held(ClientCase):
             await client.txn(then=[steps.delete(key.key) for key in await client.items("l/") if key.key != lock.key])
             with self.assertRaises(Aborted) as caught:
                 await waiting
-            self.assertIn("the lock 'l' was not got", caught.exception.reason)
+            self.assertIn("cannot acquire lock 'l'", caught.exception.reason)
 
-    async def test_holder_that_writes_its_key(self) -> None:
-        """Whoever waits looks once for each change, and not without end."""
+    async def test_waiter_checks_once_per_change_of_the_holders_key(self) -> None:
         await self.start()
         client, other = await self.client(1), await self.client(2)
         asked: list[Any] = []
@@ -222,24 +210,20 @@ class Held(ClientCase):
             self.assertLess(len(asked), 12)
         await (await waiting).__aexit__()
 
-    async def test_polling(self) -> None:
-        """The blocking client hears what there is, also for whoever has no time to wait."""
+    async def test_blocking_wait_with_zero_timeout_returns_available_changes_and_events(self) -> None:
         await self.start()
-        plain, writer = await self.plain(1), await self.client(1)
-        watch, events = await deferToThread(plain.watch), await deferToThread(plain.events, 0)
+        blocking_client, writer = await self.blocking_client(1), await self.client(1)
+        watch, events = await deferToThread(blocking_client.watch), await deferToThread(blocking_client.events, 0)
         await writer.put("k", "v")
         entry = await deferToThread(watch.wait, 0)
         self.assertEqual((entry.keys[0].key, await deferToThread(watch.wait, 0)), ("k", None))
-        heard: Any = None
-        while heard is None:
-            heard = await deferToThread(events.wait, 0)
+        event: Any = None
+        while event is None:
+            event = await deferToThread(events.wait, 0)
 
 
-class ChangingOver(ClientCase):
-    """The node in use stops."""
-
-    async def test_watch(self) -> None:
-        """It goes on at another node: nothing is missing, and nothing comes twice."""
+class WatchTests(ClientCase):
+    async def test_watch_delivers_each_change_once_across_a_failover(self) -> None:
         await self.start()
         client, writer = await self.client(1, 2, 3), await self.client(3)
         watch = client.watch("k")
@@ -260,7 +244,7 @@ class ChangingOver(ClientCase):
         await client.close()
         await following
 
-    async def test_watch_beyond_the_end_of_the_log_raises_changes_lost(self) -> None:
+    async def test_watch_beyond_the_end_of_the_log_raises_history_compacted(self) -> None:
         await self.start()
         client = await self.client(2)
         since = (await client.put("k", b"v")).version + 1000
@@ -269,51 +253,44 @@ class ChangingOver(ClientCase):
         self.assertEqual(caught.exception.asked, since)
 
 
-class Apart(SynchronousTestCase):
-    """What needs no cluster."""
-
-    def test_early(self) -> None:
-        """While a member may run an earlier program, the store does not understand it, and says what to do."""
+class OfflineTests(SynchronousTestCase):
+    def test_txn_below_the_required_feature_level_is_aborted_with_a_remedy(self) -> None:
         flow = recipes.transact("kv", (), [steps.delete("a")], (), 5.0)
         next(flow)
         with self.assertRaises(Aborted) as caught:
             flow.send(Committed(7, 0, encode_result(False, 0, 0, "the payload is not an operation")))
         self.assertIn("start every node with the version that this one has", caught.exception.reason)
 
-    def test_reads_that_nobody_can_tell(self) -> None:
-        """The transaction is committed all the same."""
+    def test_committed_txn_whose_reads_cannot_be_fetched_is_outcome_unknown(self) -> None:
         done = OpResponse(0, 2, steps=(OpResponse(0, 2, succeeded=True, steps=(OpResponse(0, 2), OpResponse(0, 2))),))
-        for error in (NoQuorum("no node has answered in time"), ClientClosed("the client is closed")):
+        for error in (NoQuorum("no node responded in time"), ClientClosed("the client is closed")):
             flow = recipes.transact("kv", (), [steps.get("a"), steps.delete("a")], (), 5.0, "mine")
             next(flow)
             asked = flow.send(Committed(7, 0, encode_outcome(CommandResult(2, done=done))))
             self.assertIsInstance(asked, recipes.QueryStep)
             with self.assertRaises(OutcomeUnknown) as caught:
                 flow.throw(error)
-            self.assertIn("committed as entry 7, but what it has read is not known", caught.exception.reason)
+            self.assertIn("committed as entry 7, but its reads could not be fetched", caught.exception.reason)
             self.assertEqual(caught.exception.request_id, "mine")
 
-    def test_keeping(self) -> None:
-        """A lease is lost when nobody could say in its time, unless this program stood still meanwhile."""
-        keeping = LeaseKeepAlive(9.0, 100.0)
-        self.assertEqual([keeping.pause_s(now_s) for now_s in (100.0, 102.0, 110.0)], [3.0, 1.0, 0.0])
-        keeping.on_failed(103.0, "no")
-        self.assertEqual((keeping.pause_s(103.0), keeping.lost), (AGAIN_S, ""))
-        keeping.on_kept(130.0)
-        keeping.on_failed(139.0, "no")
-        self.assertEqual((keeping.pause_s(139.0), keeping.lost), (AGAIN_S, ""))
-        keeping.on_failed(139.1, "no")
-        self.assertEqual(keeping.lost, "no node has kept it for 9s: no")
+    def test_lease_is_lost_only_when_a_renewal_sent_after_its_ttl_fails(self) -> None:
+        keep_alive = LeaseKeepAlive(9.0, 100.0)
+        self.assertEqual([keep_alive.pause_s(now_s) for now_s in (100.0, 102.0, 110.0)], [3.0, 1.0, 0.0])
+        keep_alive.on_failed(103.0, "no")
+        self.assertEqual((keep_alive.pause_s(103.0), keep_alive.lost), (RETRY_DELAY_S, ""))
+        keep_alive.on_kept(130.0)
+        keep_alive.on_failed(139.0, "no")
+        self.assertEqual((keep_alive.pause_s(139.0), keep_alive.lost), (RETRY_DELAY_S, ""))
+        keep_alive.on_failed(139.1, "no")
+        self.assertEqual(keep_alive.lost, "the lease could not be renewed for 9s: no")
 
-    def test_lost(self) -> None:
-        """It goes on from what is known, if somebody wants that."""
+    def test_compacted_watch_resumes_at_the_oldest_entry(self) -> None:
         watching = Watching("kv", "", 3)
         with self.assertRaises(HistoryCompacted):
             watching.add(Changes(1, 90, lost=True))
         self.assertEqual(watching.question.first, 90)
 
-    def test_conditions(self) -> None:
-        """What makes no sense is refused at once."""
+    def test_invalid_conditions_operations_ttls_and_names_are_rejected(self) -> None:
         for wrong in (
             lambda: steps.when("a"),
             lambda: steps.when("a", version=1, lease=2),
@@ -325,16 +302,19 @@ class Apart(SynchronousTestCase):
         ):
             self.assertRaises(ValueError, wrong)
         for ttl in (0, -1, 1 << 60):
-            self.assertRaises(ValueError, full_time_s, ttl)
+            self.assertRaises(ValueError, check_ttl, ttl)
         for name in ("", "x" * 496):
             self.assertRaises(ValueError, recipes.lock_name, name)
         self.assertRaises(TypeError, steps.put, b"a", b"")
         self.assertRaises(TypeError, steps.put, "a", 5)
         for wrong, expected in (
-            ({"then": steps.get("a")}, "then must be a list of what put(), get(), items()"),
-            ({"then": [steps.when("a", version=1)]}, "then must be a list of what put()"),
-            ({"conditions": [steps.get("a")]}, "conditions must be a list of what when() of txvbcast.client.steps"),
-            ({"otherwise": [steps.get("a")] * 129}, "otherwise must be at most 128, got 129"),
+            ({"then": steps.get("a")}, "then must be a list built with put(), get(), items()"),
+            ({"then": [steps.when("a", version=1)]}, "then must be a list built with put()"),
+            (
+                {"conditions": [steps.get("a")]},
+                "conditions must be a list built with when() from txvbcast.client.steps",
+            ),
+            ({"otherwise": [steps.get("a")] * 129}, "otherwise must have at most 128 items, got 129"),
         ):
             flow = recipes.transact("kv", **{"conditions": (), "then": (), "otherwise": (), **wrong}, timeout_s=5.0)
             with self.assertRaises((TypeError, ValueError)) as caught:

@@ -1,4 +1,4 @@
-"""Clients of every kind, of nodes that take them with TLS alone; and what each says when something is wrong."""
+"""Tests of all clients over TLS, and of their error messages when TLS or authentication fails."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ Connect = Callable[..., Awaitable[Any]]
 
 
 class Admin(Users):
-    """The token is that of a user whom every cluster has."""
+    """A user table in which the test token belongs to ``admin``, a user that every cluster has."""
 
     def by_token(self, token: str) -> AuthContext:
         return attrs.evolve(super().by_token(token), user="admin")
 
 
 class TlsCase(ClientCase):
-    """A closed cluster of one node: what others add is tested elsewhere."""
+    """Base class for tests with a single-node TLS-only cluster."""
 
     insecure = False
 
@@ -47,7 +47,7 @@ class TlsCase(ClientCase):
         self.patch(api_servers, "Authenticator", lambda access, clock: Authenticator(Admin(), clock))
 
     async def connections(self) -> dict[str, Connect]:
-        """``connect`` of each kind of client; each client is closed with the test."""
+        """Return a connect function for each kind of client. The clients are closed when the test ends."""
         thread = LoopThread()
         self.addCleanup(deferToThread, thread.stop)
         endpoint = self.endpoint(1)
@@ -57,33 +57,31 @@ class TlsCase(ClientCase):
             self.addCleanup(client.close)
             return client.put, client.get
 
-        async def plain(**options: Any) -> Any:
+        async def blocking_client(**options: Any) -> Any:
             client = await deferToThread(blocking.connect, endpoint, **options)
             self.addCleanup(client.close)
             return lambda *args: deferToThread(client.put, *args), lambda *args: deferToThread(client.get, *args)
 
-        async def on_asyncio(**options: Any) -> Any:
+        async def asyncio_client(**options: Any) -> Any:
             client: aio.Client = await thread.call(aio.connect, endpoint, **options)
             self.addCleanup(thread.call, client.close)
             return lambda *args: thread.call(client.put, *args), lambda *args: thread.call(client.get, *args)
 
-        return {"twisted": twisted, "blocking": plain, "asyncio": on_asyncio}
+        return {"twisted": twisted, "blocking": blocking_client, "asyncio": asyncio_client}
 
     async def refused(self, wanted: str, **options: Any) -> None:
-        """Each kind of client says that, on one line."""
+        """Check that every kind of client fails to connect with a one-line message that contains ``wanted``."""
         for name, connecting in (await self.connections()).items():
             with self.assertRaises(Unreachable) as caught:
-                await connecting(**options)  # at once, and not after its timeout
-            said = str(caught.exception)
-            self.assertIn(wanted, said, name)
-            self.assertTrue(said.isprintable(), name)
+                await connecting(**options)  # fails immediately, without waiting for the timeout
+            message = str(caught.exception)
+            self.assertIn(wanted, message, name)
+            self.assertTrue(message.isprintable(), name)
 
 
-class Closed(TlsCase):
-    """Nodes that take nobody without TLS."""
-
-    async def test_all_clients(self) -> None:
-        """With a certificate, and with a token; large values are cut into many records."""
+class TlsOnlyTests(TlsCase):
+    async def test_all_clients_work_with_a_certificate_or_a_token(self) -> None:
+        """The value is large enough to span many TLS records."""
         await self.start()
         value = bytes(range(256)) * 5000
         for name, connecting in (await self.connections()).items():
@@ -92,26 +90,24 @@ class Closed(TlsCase):
                 await put(name, value)
                 self.assertEqual((await get(name)).value, value)
 
-    async def test_without_tls(self) -> None:
+    async def test_plaintext_client_is_rejected(self) -> None:
         await self.start()
-        await self.refused("refused: this port takes clients with TLS alone: give connect() the argument tls=")
+        await self.refused("refused: this port requires TLS; pass tls= to connect()")
 
-    async def test_nobody(self) -> None:
-        """Who says nothing of himself, or has a wrong token."""
+    async def test_client_without_identity_or_with_a_wrong_token_is_rejected(self) -> None:
         await self.start()
-        await self.refused("refused: the client does not say who it is", tls=program(self.there, None))
+        await self.refused("refused: authentication required: configure the client", tls=program(self.there, None))
         await self.refused("refused: nobody has this token", tls=program(self.there, None, "wrong"))
 
-    async def test_another_authority(self) -> None:
-        """The client does not believe the node; and the node does not believe the client."""
+    async def test_untrusted_ca_is_rejected_by_either_side(self) -> None:
         await self.start()
         other = directory(Path(self.mktemp()), self.configs[0].cluster_id)
         await self.refused("certificate is not of an authority that this end believes", tls=program(other))
         other.ca.write_bytes(other.ca.read_bytes() + self.there.ca.read_bytes())
         await self.refused("the other end does not believe this end's authority", tls=program(other))
 
-    async def test_another_cluster(self) -> None:
-        """One authority may have several; a program's own certificate says which one it wants."""
+    async def test_node_of_another_cluster_is_rejected(self) -> None:
+        """A CA may sign for several clusters. The client's own certificate says which one it expects."""
         await self.start()
         other = directory(Path(self.mktemp()), "f" * 32)
         files = other.files("admin")
@@ -120,10 +116,8 @@ class Closed(TlsCase):
         await self.refused(f"the other end is node 1 of cluster {self.configs[0].cluster_id}", tls=program(other))
 
 
-class Expired(TlsCase):
-    """A node whose certificate is too old."""
-
-    async def test_expired(self) -> None:
+class ExpiredCertificateTests(TlsCase):
+    async def test_node_with_an_expired_certificate_is_rejected(self) -> None:
         then = NOW - datetime.timedelta(days=3000)
         old = Path(self.mktemp())
         old.mkdir()
@@ -141,12 +135,10 @@ class Expired(TlsCase):
         await self.refused("the other end's certificate has expired", tls=Credentials(there.ca))
 
 
-class Open(TlsCase):
-    """Nodes that take both."""
-
+class InsecureWithTlsTests(TlsCase):
     insecure = True
 
-    async def test_both(self) -> None:
+    async def test_plaintext_and_tls_clients_are_both_accepted(self) -> None:
         await self.start()
         for connecting in (await self.connections()).values():
             for options in ({}, {"tls": program(self.there)}):
@@ -155,19 +147,16 @@ class Open(TlsCase):
                 self.assertEqual((await get("k")).value, b"v")
 
 
-class NoTls(ClientCase):
-    """Nodes that know no TLS."""
-
+class NoTlsTests(ClientCase):
     refused = TlsCase.refused
     connections = TlsCase.connections
 
-    async def test_tls_to_a_plain_port(self) -> None:
+    async def test_tls_client_reports_a_plaintext_port(self) -> None:
         await self.start()
         there = directory(Path(self.mktemp()), self.configs[0].cluster_id)
         await self.refused("the other end does not speak TLS", tls=program(there))
 
-    def test_arguments(self) -> None:
-        """What cannot be used is refused at once, and says why."""
+    def test_invalid_credentials_are_rejected_with_a_reason(self) -> None:
         there = directory(Path(self.mktemp()), self.configs[0].cluster_id)
         for connecting in (connect, blocking.connect):
             with self.assertRaises(TypeError):

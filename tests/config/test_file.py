@@ -1,4 +1,4 @@
-"""The configuration file of a node: what is accepted, and what is said about the rest."""
+"""Tests of the configuration file: which files are accepted, and the errors for the others."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ inactivity: {margin: 2, max: 2h, at_once: 2}
 quorum: {planned_floor: 2, last_man_standing: yes}
 master: {handback: false, handback_delay: 0s}
 queue: {max_bytes: 64MiB, max_age: 1.5h}
-snapshot_every: 32MiB
+state_every: 32MiB
 resource_managers:
   - name: orders
     plugin: ledger
@@ -98,26 +98,24 @@ PEER3 = "peer: 127.0.0.1:8430"
 
 
 def added(line: str) -> str:
-    """LEAST with one more line, its 13th."""
+    """Return LEAST with ``line`` appended as line 13."""
     return f"{LEAST}{line}\n"
 
 
 def hook(keys: str) -> str:
-    """LEAST with one hook, on its 13th line."""
+    """Return LEAST with one hook on line 13."""
     return added(f"hooks: [{{{keys}, command: [a]}}]")
 
 
 def changed(old: str, new: str) -> str:
-    """LEAST with one line replaced."""
+    """Return LEAST with the first occurrence of ``old`` replaced."""
     if old not in LEAST:
         raise ValueError(f"{old!r} is not there to be replaced")
     return LEAST.replace(old, new, 1)
 
 
 class AcceptedTests(unittest.TestCase):
-    """What a good file means."""
-
-    def test_least(self) -> None:
+    def test_minimal_file_gets_the_defaults(self) -> None:
         config = parse(LEAST, "conf/node.yaml")
         self.assertEqual((config.node_id, config.node_name, config.cluster_name), (1, "node1", "rack"))
         self.assertEqual([member.id for member in config.members], [1, 2, 3])
@@ -128,7 +126,7 @@ class AcceptedTests(unittest.TestCase):
         self.assertEqual((config.queue, config.adapters, config.vms), (QueueConfig(), (), ()))
         self.assertTrue(config.insecure)
 
-    def test_full(self) -> None:
+    def test_every_key_of_a_full_file_is_read(self) -> None:
         config = parse(FULL, "/etc/vbcast/node.yaml")
         protocol = config.protocol
         self.assertEqual((config.node_id, config.node_name, config.vms), (2, "second", ("web", "db")))
@@ -168,15 +166,14 @@ class AcceptedTests(unittest.TestCase):
         events = ("node_inactive", "node_normal")
         self.assertEqual(config.hooks, (HookConfig(events, ("bin/pause", "5"), 60.0, 2, Path("/etc/vbcast")),))
 
-    def test_hooks(self) -> None:
-        """One kind of event or all of them, about one member or any."""
+    def test_hook_matches_one_or_all_events_and_one_or_all_members(self) -> None:
         text = "hooks: [{event: '*', command: [a]}, {event: node_failed, member: 3, command: [b, ' c ']}]\n"
         one, other = parse(LEAST + text, "/x/node.yaml").hooks
         self.assertEqual(one, HookConfig(("*",), ("a",), 30.0, None, Path("/x")))
         self.assertEqual(other, HookConfig(("node_failed",), ("b", " c "), 30.0, 3, Path("/x")))
 
-    def test_long_name(self) -> None:
-        """Whether a name is too long is for the file system to say, when the node starts."""
+    def test_overlong_path_is_accepted(self) -> None:
+        """The file system decides whether a name is too long, when the node starts."""
         text = LEAST.replace("data_dir: node1", f"data_dir: /var/{'x' * 400}")
         self.assertEqual(len(parse(text, "node.yaml").data_dir.name), 400)
 
@@ -184,43 +181,41 @@ class AcceptedTests(unittest.TestCase):
         for key in ("snapshot_every", "state_every"):
             self.assertEqual(parse(added(f"{key}: 1MiB"), "node.yaml").protocol.state_bytes, 1 << 20)
 
-    def test_presets(self) -> None:
+    def test_heartbeat_presets_are_applied(self) -> None:
         for preset, expected in HEARTBEAT_PRESETS.items():
             config = parse(f"{LEAST}heartbeat: {{preset: {preset}}}\n", "node.yaml")
             self.assertEqual(config.protocol.heartbeat, expected)
 
-    def test_timeout_of_just_three_intervals(self) -> None:
+    def test_timeout_of_exactly_three_intervals_is_accepted(self) -> None:
         config = parse(f"{LEAST}heartbeat: {{interval: 100ms, timeout: 300ms}}\n", "node.yaml")
         self.assertEqual(config.protocol.heartbeat.timeout_s, 0.3)
 
-    def test_interval_alone(self) -> None:
-        """A timeout that is not given is that of the preset, or four intervals if these are longer."""
+    def test_default_timeout_is_at_least_four_intervals(self) -> None:
         for interval, timeout_s in (("100ms", 0.4), ("200ms", 0.8)):
             config = parse(f"{LEAST}heartbeat: {{interval: {interval}}}\n", "node.yaml")
             self.assertEqual(config.protocol.heartbeat.timeout_s, timeout_s)
 
-    def test_flights_alone(self) -> None:
-        """A limit for payloads that is not given fits those for flights."""
+    def test_default_payload_limit_is_capped_at_flight_bytes(self) -> None:
         for text, payload in (("1MiB", 1 << 20), ("4MiB", 2 << 20)):
             config = parse(f"{LEAST}limits: {{flight_bytes: {text}}}\n", "node.yaml")
             self.assertEqual(config.protocol.limits.payload, payload)
 
-    def test_no_resource_managers(self) -> None:
+    def test_empty_resource_manager_list_is_kept(self) -> None:
         self.assertEqual(parse(f"{LEAST}resource_managers: []\n", "node.yaml").resource_managers, ())
 
-    def test_file_as_windows_writes_it(self) -> None:
+    def test_bom_and_crlf_are_accepted(self) -> None:
         path = Path(self.mktemp())
         path.write_bytes(b"\xef\xbb\xbf" + LEAST.replace("\n", "\r\n").encode())
         self.assertEqual(load(path), parse(LEAST, str(path)))
 
-    def test_file_in_a_folder_with_a_space(self) -> None:
+    def test_directory_name_may_contain_a_space(self) -> None:
         folder = Path(self.mktemp()) / "my cluster"
         folder.mkdir(parents=True)
         (folder / "node.yaml").write_text(LEAST)
         self.assertEqual(load(folder / "node.yaml").data_dir, folder.absolute() / "node1")
 
 
-# Each wrong file, the line that is to be named (None: none is), and what is to be said.
+# Each invalid file, with the line that its error should name (or None) and a part of the expected message.
 REFUSED: dict[str, tuple[str, int | None, str]] = {
     # keys
     "unknown key": (added("heartbeats: {}"), 13, "heartbeats: unknown key, did you mean 'heartbeat'?"),
@@ -232,27 +227,39 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "key of the top level": (changed("{id: 1}", "{id: 1, data_dir: x}"), 2, "move it to the top level, without"),
     "missing key": (changed("data_dir: node1\n", ""), 1, "the key 'data_dir' is missing: expected the path of a"),
     "missing inner key": (changed("  http: 127.0.0.1:8412\n", ""), 3, "listen: the key 'http' is missing: expected"),
-    "missing member key": (changed("name: node3, ", ""), 10, "members[2]: the key 'name' is missing: expected a text"),
+    "missing member key": (
+        changed("name: node3, ", ""),
+        10,
+        "members[2]: the key 'name' is missing: expected a string",
+    ),
     "duplicate key": (added("insecure: true"), 13, "insecure: is given twice, first on line 12"),
     "duplicate inner key": (changed("  http:", "  peer: a:1\n  http:"), 6, "listen.peer: is given twice, first on"),
-    "key that is a number": (added("7: x"), 13, "a key must be a text, got the number '7'"),
-    "key that is a list": (added("[a]: x"), 13, "a key must be a text, got a list"),
-    "merge key": (added("<<: {a: b}"), 13, "a key must be a text, got a value of the type merge"),
+    "key that is a number": (added("7: x"), 13, "a key must be a string, got the number '7'"),
+    "key that is a list": (added("[a]: x"), 13, "a key must be a string, got a list"),
+    "merge key": (added("<<: {a: b}"), 13, "a key must be a string, got a value of the type merge"),
     # types
-    "text for a number": (changed("{id: 1}", "{id: one}"), 2, "node.id: expected a whole number, got the text 'one'"),
-    "quoted number": (changed("{id: 1}", '{id: "1"}'), 2, "expected a whole number, got the text '1': remove the quo"),
+    "text for a number": (changed("{id: 1}", "{id: one}"), 2, "node.id: expected a whole number, got the string 'one'"),
+    "quoted number": (
+        changed("{id: 1}", '{id: "1"}'),
+        2,
+        "expected a whole number, got the string '1': remove the quo",
+    ),
     "fraction": (changed("{id: 1}", "{id: 1.5}"), 2, "node.id: expected a whole number, got the number '1.5'"),
     "octal": (changed("{id: 1}", "{id: 010}"), 2, "node.id: expected a whole number in plain digits, got '010'"),
     "endless number": (changed("{id: 1}", "{id: " + "9" * 5000 + "}"), 2, "expected a whole number in plain digits"),
-    "number for a text": (changed("name: rack", "name: 7"), 1, "cluster.name: expected a text, got the number '7':"),
-    "truth for a text": (changed("name: rack", "name: no"), 1, 'got the truth value \'no\': put it into quotes, as in'),
-    "date for a text": (changed("name: rack", "name: 2026-01-01"), 1, "expected a text, got the date '2026-01-01'"),
-    "nothing for a text": (changed("name: rack", "name: "), 1, "cluster.name: expected a text, got nothing"),
-    "list for a text": (changed("name: rack", "name: [a]"), 1, "cluster.name: expected a text, got a list"),
-    "number tag on a mapping": (changed("name: rack", "name: !!int {a: b}"), 1, "expected a text, got a mapping"),
+    "number for a text": (changed("name: rack", "name: 7"), 1, "cluster.name: expected a string, got the number '7':"),
+    "truth for a text": (changed("name: rack", "name: no"), 1, 'got the boolean \'no\': quote it, as in'),
+    "date for a text": (changed("name: rack", "name: 2026-01-01"), 1, "expected a string, got the date '2026-01-01'"),
+    "nothing for a text": (changed("name: rack", "name: "), 1, "cluster.name: expected a string, got nothing"),
+    "list for a text": (changed("name: rack", "name: [a]"), 1, "cluster.name: expected a string, got a list"),
+    "number tag on a mapping": (changed("name: rack", "name: !!int {a: b}"), 1, "expected a string, got a mapping"),
     "unknown tag": (changed("name: rack", "name: !python/x y"), 1, "got a value of the type !python/x, 'y'"),
-    "NUL in a text": (changed("name: rack", 'name: "a\\0b"'), 1, "cluster.name: expected a text, got one with an"),
-    "surrogate in a text": (changed("name: rack", 'name: "\\uD800"'), 1, "cluster.name: expected a text, got one with"),
+    "NUL in a text": (changed("name: rack", 'name: "a\\0b"'), 1, "cluster.name: expected a string, got one with an"),
+    "surrogate in a text": (
+        changed("name: rack", 'name: "\\uD800"'),
+        1,
+        "cluster.name: expected a string, got one with",
+    ),
     "text for a truth value": (changed("insecure: true", 'insecure: "true"'), 12, "expected true or false, got the"),
     "wrong truth value": (changed("insecure: true", "insecure: !!bool maybe"), 12, "expected true or false, got"),
     "text for a mapping": (added("heartbeat: 5s"), 13, "heartbeat: expected a mapping with the keys preset, interval"),
@@ -269,19 +276,7 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "list for a duration": (added("queue: {max_age: []}"), 13, "queue.max_age: expected a duration with its unit,"),
     "decimal size": (added("queue: {max_bytes: 5MB}"), 13, "queue.max_bytes: '5MB' has the unknown unit 'MB': write"),
     "unknown size": (added("queue: {max_bytes: 5x}"), 13, "'5x' has the unknown unit 'x': expected a size, such as"),
-    "zero snapshot interval": (added("snapshot_every: 0"), 13, "snapshot_every: expected at least 1, got 0"),
-    "zero under the old name": (added("state_every: 0"), 13, "state_every: expected at least 1, got 0"),
-    "old name after the new": (
-        added("snapshot_every: 1MiB\nstate_every: 1MiB"),
-        14,
-        "state_every: is the same setting as snapshot_every on line 13: keep only snapshot_every",
-    ),
-    "new name after the old": (
-        added("state_every: 1MiB\nsnapshot_every: 2MiB"),
-        14,
-        "snapshot_every: is the same setting as state_every on line 13: keep only snapshot_every",
-    ),
-    "old name in a section": (added("queue: {state_every: 1}"), 13, "unknown key here: move it to the top level"),
+    "states all the time": (added("state_every: 0"), 13, "state_every: expected at least 1, got 0"),
     "half a byte": (added("queue: {max_bytes: 1.5}"), 13, "queue.max_bytes: '1.5' is not a whole number of bytes"),
     "negative size": (added("queue: {max_bytes: -1}"), 13, "queue.max_bytes: '-1' is negative"),
     "endless size": (added("queue: {max_bytes: 5000TiB}"), 13, "queue.max_bytes: '5000TiB' is more than 1024TiB"),
@@ -292,13 +287,13 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "port 0": (changed(HTTP, "http: a:0"), 6, "listen.http: expected a port from 1 to 65535, got 0"),
     "port too high": (changed(HTTP, "http: a:65536"), 6, "listen.http: expected a port from 1 to 65535"),
     "port in words": (changed(HTTP, "http: a:b"), 6, "listen.http: the port in 'a:b' is not a number"),
-    "bare IPv6": (changed(HTTP, 'http: "::1:8412"'), 6, "listen.http: an IPv6 address must stand in br"),
+    "bare IPv6": (changed(HTTP, 'http: "::1:8412"'), 6, "listen.http: an IPv6 address must be in br"),
     "too many ports": (changed(HTTP, "http: 192.0.2.1:8412:80"), 6, "listen.http: expected HOST:PORT, such as"),
     "IPv6 without a port": (changed(HTTP, 'http: "[::1]"'), 6, "listen.http: expected HOST:PORT, such as"),
     "endpoint of Twisted": (
         changed(HTTP, "http: tcp:8412:interface=192.0.2.1"),
         6,
-        "expected HOST:PORT alone, got 'tcp:8412:interface=192.0.2.1'",
+        "expected HOST:PORT without a scheme, got 'tcp:8412:interface=192.0.2.1'",
     ),
     "URL with a path": (changed(HTTP, "http: http://x:8412/v1/status"), 6, "/v1/status': write x:8412"),
     "star for a host": (changed(HTTP, 'http: "*:8412"'), 6, "'*' is not a host; 0.0.0.0 listens on all addresses"),
@@ -317,50 +312,62 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     # members
     "id 0": (changed("id: 2", "id: 0"), 9, "members[1].id: expected a number from 1 to 65535, got 0"),
     "id too high": (changed("id: 2", "id: 65536"), 9, "members[1].id: expected a number from 1 to 65535, got 65536"),
-    "repeated id": (changed("id: 3", "id: 2"), 10, "members[2].id: 2 is taken already by members[1].id"),
-    "repeated name": (changed("node3", "node2"), 10, "members[2].name: 'node2' is taken already by members[1].name"),
-    "repeated address": (changed("8430", "8420"), 10, "members[2].peer: the address is taken already by"),
-    "not a member": (changed("{id: 1}", "{id: 4}"), 2, "node.id: 4 is not among the ids of members (1, 2, 3)"),
-    "no members": (re.sub(r"members:\n(  -.*\n)+", "members: []\n", LEAST), 2, "node.id: 1 is not among the ids of"),
-    "other own name": (changed("{id: 1}", "{id: 1, name: a}"), 2, "node.name: 'a', but members calls node 1 'node1'"),
+    "repeated id": (changed("id: 3", "id: 2"), 10, "members[2].id: 2 is already used by members[1].id"),
+    "repeated name": (changed("node3", "node2"), 10, "members[2].name: 'node2' is already used by members[1].name"),
+    "repeated address": (changed("8430", "8420"), 10, "members[2].peer: the address is already used by"),
+    "not a member": (changed("{id: 1}", "{id: 4}"), 2, "node.id: 4 is not among the member IDs (1, 2, 3)"),
+    "no members": (
+        re.sub(r"members:\n(  -.*\n)+", "members: []\n", LEAST),
+        2,
+        "node.id: 1 is not among the member IDs",
+    ),
+    "other own name": (
+        changed("{id: 1}", "{id: 1, name: a}"),
+        2,
+        "node.name: is 'a', but members lists node 1 as 'node1'",
+    ),
     "empty name": (changed("node3", '""'), 10, "members[2].name: expected 1 to 64 printable characters, without"),
     "long name": (changed("rack", "r" * 65), 1, "cluster.name: expected 1 to 64 printable characters"),
     "unprintable name": (changed("rack", '"a\\tb"'), 1, "cluster.name: expected 1 to 64 printable characters"),
     "padded name": (changed("{id: 1}", '{id: 1, vms: ["a "]}'), 2, "node.vms[0]: expected 1 to 64 printable"),
-    "repeated machine": (changed("{id: 1}", "{id: 1, vms: [a, a]}"), 2, "node.vms[1]: 'a' is taken already by"),
+    "repeated machine": (changed("{id: 1}", "{id: 1, vms: [a, a]}"), 2, "node.vms[1]: 'a' is already used by"),
     # the rest
-    "home folder": (changed("data_dir: node1", "data_dir: ~/x"), 11, "data_dir: expected the path of a folder,"),
-    "empty folder": (changed("data_dir: node1", 'data_dir: ""'), 11, "data_dir: expected the path of a folder,"),
+    "home folder": (changed("data_dir: node1", "data_dir: ~/x"), 11, "data_dir: expected the path of a directory,"),
+    "empty folder": (changed("data_dir: node1", 'data_dir: ""'), 11, "data_dir: expected the path of a directory,"),
     "security without a key": (added("security: {ca: x, cert: y}"), 13, "security: the key 'key' is missing: expected"),
     "security of one file": (added("security: x"), 13, "security: expected a mapping with the keys ca, cert, key, got"),
     "security in a home folder": (added("security: {ca: ~/x, cert: y, key: z}"), 13, "security.ca: expected the path"),
-    "security in a variable": (added("security: {ca: x, cert: y, key: $z}"), 13, "security.key: $z is not replaced by"),
-    "no protection": (changed("insecure: true\n", ""), 1, "security: who may connect to this node must be said: write"),
-    "insecure false": (changed("insecure: true", "insecure: false"), 1, "security: who may connect to this node must"),
+    "security in a variable": (added("security: {ca: x, cert: y, key: $z}"), 13, "security.key: $z is not expanded in"),
+    "no protection": (changed("insecure: true\n", ""), 1, "security: access control must be configured: write"),
+    "insecure false": (changed("insecure: true", "insecure: false"), 1, "security: access control must be configured"),
     "timeout too short": (LEAST + "heartbeat:\n  interval: 100ms\n  timeout: 299ms\n", 15, "heartbeat.timeout: 299ms"),
     "interval too long": (added("heartbeat: {interval: 3s, timeout: 8s}"), 13, "heartbeat.timeout: 8s is less than"),
     "interval 0": (added("heartbeat: {interval: 0s}"), 13, "heartbeat.interval: expected at least 1ms, got 0s"),
     "unknown preset": (added("heartbeat: {preset: moon}"), 13, "heartbeat.preset: expected one of lan, wan, test, got"),
     "margin below 1": (added("inactivity: {margin: 0.9}"), 13, "inactivity.margin: expected a factor from 1 to 100,"),
-    "floor 0": (added("quorum: {planned_floor: 0}"), 13, "quorum.planned_floor: expected from 1 to the number of mem"),
-    "floor too high": (added("quorum: {planned_floor: 4}"), 13, "to the number of members, 3, got 4"),
+    "floor 0": (added("quorum: {planned_floor: 0}"), 13, "quorum.planned_floor: expected 1 to 3 (the number of mem"),
+    "floor too high": (added("quorum: {planned_floor: 4}"), 13, "to 3 (the number of members), got 4"),
     "no pending": (added("limits: {pending: 0}"), 13, "limits.pending: expected at least 1, got 0"),
     "large flight": (added("limits: {flight_bytes: 17MiB}"), 13, "limits.flight_bytes: expected at most 16MiB, got"),
     "no time to wait": (added("limits: {wait: 0s}"), 13, "limits.wait: expected at least 1ms, got 0s"),
     "no clients": (added("limits: {clients: 0}"), 13, "limits.clients: expected at least 1, got 0"),
     "many flights": (added("limits: {flights: 257}"), 13, "limits.flights: expected at most 256, got 257"),
-    "large payload": (added("limits: {payload: 3MiB}"), 13, "limits.payload: 3MiB does not fit a flight: expected at"),
+    "large payload": (
+        added("limits: {payload: 3MiB}"),
+        13,
+        "limits.payload: 3MiB does not fit in a flight: expected at",
+    ),
     "unknown kind": (added("estimates: {migrate: 5s}"), 13, "estimates.migrate: unknown kind of change, did you mean"),
     "estimate too long": (added("estimates: {freeze: 2h}"), 13, "estimates.freeze: expected more than 0s and at most"),
     "repeated manager": (
         LEAST + "resource_managers:\n  - {name: a, plugin: kv}\n  - {name: a, plugin: kv}\n",
         15,
-        "resource_managers[1].name: 'a' is taken already by resource_managers[0].name",
+        "resource_managers[1].name: 'a' is already used by resource_managers[0].name",
     ),
     "odd option": (
         LEAST + "resource_managers:\n  - name: a\n    plugin: kv\n    options:\n      since: 2026-01-01\n",
         17,
-        "resource_managers[0].options.since: expected a text, got the date '2026-01-01'",
+        "resource_managers[0].options.since: expected a string, got the date '2026-01-01'",
     ),
     "options that are a list": (
         added("resource_managers: [{name: a, plugin: kv, options: []}]"),
@@ -372,13 +379,13 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "unknown event": (added("hooks:\n- command: [a]\n  event: gone"), 15, "hooks[0].event: expected one of node_inact"),
     "unknown event of several": (hook("event: [node_failed, x]"), 13, "hooks[0].event[1]: expected one of node_in"),
     "no event": (hook("event: []"), 13, "hooks[0].event: expected one of node_inactive, node_catching_up, node_nor"),
-    "all events without quotes": (hook("event: *"), 13, "put a value that begins with * into quotes"),
+    "all events without quotes": (hook("event: *"), 13, "quote a value that begins with *"),
     "hook without an event": (hook("timeout: 1s"), 13, "hooks[0]: the key 'event' is missing: expected one of node_in"),
     "hook without a command": (added("hooks: [{event: '*'}]"), 13, "hooks[0]: the key 'command' is missing: expected"),
     "command for a shell": (
         added("hooks: [{event: '*', command: a | b}]"),
         13,
-        "hooks[0].command: expected a list, each item a text, got the text 'a | b'",
+        "hooks[0].command: expected a list, each item a string, got the string 'a | b'",
     ),
     "empty command": (
         added("hooks: [{event: '*', command: []}]"),
@@ -388,17 +395,17 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "number in a command": (
         added("hooks: [{event: '*', command: [sleep, 5]}]"),
         13,
-        "hooks[0].command[1]: expected a text, got the number '5': put it into quotes, as in \"5\"",
+        "hooks[0].command[1]: expected a string, got the number '5': quote it, as in \"5\"",
     ),
     "no time for a command": (hook("event: '*', timeout: 0s"), 13, "hooks[0].timeout: expected at least 100ms, got 0s"),
     "name for a member": (hook("event: '*', member: node1"), 13, "hooks[0].member: expected the id of a member, or"),
     "too many hooks": (
         added("hooks: [" + "{event: mastership, command: [a]}, " * 17 + "]"),
         13,
-        "hooks: expected at most 16, got 17: a command can be a script that runs several",
+        "hooks: expected at most 16, got 17: use a script to run several commands from one hook",
     ),
     # the file itself
-    "empty": ("", None, "node.yaml: is empty; 'vbcast init' writes a configuration"),
+    "empty": ("", None, "node.yaml: is empty; create a configuration with 'vbcast init'"),
     "only comments": ("# nothing\n", None, "node.yaml: is empty"),
     "a list": ("- a\n", 1, "expected a mapping with the keys cluster, node, listen"),
     "a word": ("\nhello\n", 2, "expected a mapping with the keys cluster, node, listen"),
@@ -419,48 +426,52 @@ REFUSED: dict[str, tuple[str, int | None, str]] = {
     "Twisted's address": (
         LEAST.replace("client: 1", "client: tcp:1"),
         5,
-        "listen.client: expected HOST:PORT alone, got 'tcp:127.0.0.1:8411': write 127.0.0.1:8411",
+        "listen.client: expected HOST:PORT without a scheme, got 'tcp:127.0.0.1:8411': write 127.0.0.1:8411",
     ),
     "URL": (LEAST.replace("http: 127.0.0.1:8412", "http: http://x:8412/"), 6, "'http://x:8412/': write x:8412"),
     "variable in a path": (
         LEAST.replace("data_dir: ", "data_dir: $HOME/"),
         11,
-        "data_dir: $HOME is not replaced by its value here: write the path out",
+        "data_dir: $HOME is not expanded in this file: write the full path",
     ),
-    "command in a path": (changed("data_dir: node1", "data_dir: $(pwd)/x"), 11, "$(pwd) is not replaced by its value"),
-    "URL for a path": (changed("data_dir: node1", "data_dir: file:///x"), 11, "expected the path of a folder"),
+    "command in a path": (changed("data_dir: node1", "data_dir: $(pwd)/x"), 11, "$(pwd) is not expanded in this file"),
+    "URL for a path": (changed("data_dir: node1", "data_dir: file:///x"), 11, "expected the path of a directory"),
     "invisible end of a path": (changed("data_dir: node1", "data_dir: node1\u200b"), 11, "ZERO WIDTH SPACE (U+200B)"),
-    "curly quotes in a name": (changed("rack", "\u201crack\u201d"), 1, "the curly quotes would be a part of"),
+    "curly quotes in a name": (changed("rack", "\u201crack\u201d"), 1, "the curly quotes would become part of"),
     "key without a space": (changed("data_dir: node1", "data_dir:node1"), 11, "a key ends with a colon and a space"),
     "uneven indent": (changed("  http:", "    http:"), 6, "indent each key like the others of its section"),
-    "text with a colon": (added("log:\n  file: a: b"), 14, "put a value with a colon into quotes"),
-    "bare star": (changed(HTTP, "http: *:8412"), 6, "put a value that begins with * into quotes"),
+    "text with a colon": (added("log:\n  file: a: b"), 14, "quote a value that contains a colon"),
+    "bare star": (changed(HTTP, "http: *:8412"), 6, "quote a value that begins with *"),
     "not UTF-8": ("\0".join(LEAST), 1, "save the file as UTF-8"),
-    "variable in the log's path": (LEAST + "log: {file: '${HOME}/x'}\n", 13, "log.file: ${HOME} is not replaced"),
+    "variable in the log's path": (LEAST + "log: {file: '${HOME}/x'}\n", 13, "log.file: ${HOME} is not expanded"),
     "log level": (LEAST + "log: {level: loud}\n", 13, "expected one of debug, info, warn, error, got 'loud'"),
     "log format": (LEAST + "log:\n  format: xml\n", 14, "log.format: expected one of text, json, got 'xml'"),
     "log level of a part": (LEAST + "log:\n  levels:\n    net: loud\n", 15, "log.levels.net: expected one of debug"),
-    "part of the log": (LEAST + "log: {levels: {nets: info}}\n", 13, "log.levels.nets: unknown part of the program"),
-    "log twice": (LEAST + "log:\n  file: a\n  to: stderr\n", 15, "log.to: stderr, but log.file names a file: leave"),
+    "part of the log": (LEAST + "log: {levels: {nets: info}}\n", 13, "log.levels.nets: unknown log component"),
+    "log twice": (LEAST + "log:\n  file: a\n  to: stderr\n", 15, "log.to: is stderr, but log.file is also set: remove"),
     "log file": (LEAST + "log: {file: ~/x}\n", 13, "log.file: expected the path of a file, absolute or relative to"),
     "tab": (LEAST + "heartbeat:\n\tinterval: 1s\n", 14, "is not valid YAML: while scanning for the next token"),
-    "tab, the hint": (LEAST + "heartbeat:\n\tinterval: 1s\n", 14, "indented by spaces, and this line has a tab"),
+    "tab, the hint": (LEAST + "heartbeat:\n\tinterval: 1s\n", 14, "indented with spaces, but this line has a tab"),
     "unclosed": (LEAST + "heartbeat: {interval: 1s\n", 14, "is not valid YAML: while parsing a flow mapping"),
-    "unquoted IPv6": (changed("127.0.0.1:8412", "[::1]:8412"), 6, 'put an IPv6 address into quotes, as in'),
+    "unquoted IPv6": (changed("127.0.0.1:8412", "[::1]:8412"), 6, 'quote an IPv6 address, as in'),
     "two documents": (LEAST + "---\na: b\n", 13, "one file holds one node's configuration, so remove the '---'"),
     "alias": (LEAST + "queue: &q {}\nlimits: *q\n", 14, "an alias (*name) is not supported, write it out"),
     "deep": (LEAST + "queue: " + "[" * 5000 + "\n", 13, f"nested deeper than {DEPTH_MAX} levels"),
     "escape beyond Unicode": (changed("rack", '"\\U00110000"'), 1, "is not valid YAML: an escape is beyond U+10FFFF"),
     "escape beyond any": (changed("rack", '"\\UFFFFFFFF"'), 1, "is not valid YAML: an escape is beyond U+10FFFF"),
-    "endless version": (f"%YAML {'9' * 5000}.1\n---\n{LEAST}", 1, "or a version number is endless"),
+    "endless version": (f"%YAML {'9' * 5000}.1\n---\n{LEAST}", 1, "or a version number is too long"),
     "line break in a key": (added('"a\\nb": 1'), 13, r"'a\nb': unknown key: expected one of cluster, node"),
     "endless key": (added("? " + "k" * 5000 + "\n: 1"), 13, "k...': unknown key: expected one of cluster, node"),
     "line break in a tag": (changed("rack", "!a%0Ab x"), 1, r"got a value of the type '!a\nb', 'x'"),
     "endless anchor": (added(f"x: [&{'a' * 5000} 1, &{'a' * 5000} 2]"), 13, "found duplicate anchor 'aaaa"),
     "endless port": (changed(HTTP, "http: a:" + "9" * 5000), 6, "listen.http: expected HOST:PORT, such as 192.0.2.1"),
-    "interface with a space": (changed(HTTP, 'http: "[fe80::1%a b]:1"'), 6, "has no name of a network interface after"),
+    "interface with a space": (
+        changed(HTTP, 'http: "[fe80::1%a b]:1"'),
+        6,
+        "has no valid network interface name after",
+    ),
     "surrogate in a path": (changed("data_dir: node1", r'data_dir: "\ud800"'), 11, "an escape that is not"),
-    "NUL in a path": (changed("data_dir: node1", r'data_dir: "\0"'), 11, "an escape that is not a character"),
+    "NUL in a path": (changed("data_dir: node1", r'data_dir: "\0"'), 11, "an escape that is not a valid character"),
     "control character": (LEAST + "# \x07\n", 13, "the character 0x7 is not allowed in YAML"),
 }  # fmt: skip
 
@@ -479,17 +490,27 @@ class CorruptionCheckIntervalTests(unittest.TestCase):
 
 
 class RefusedTests(unittest.TestCase):
-    """What is said about a file that cannot be used; a method for each row of REFUSED is added below."""
+    """Errors for invalid files. A test method for each row of REFUSED is added below."""
 
-    def check(self, text: str, line: int | None, said: str) -> None:
+    def check(self, text: str, line: int | None, expected_text: str) -> None:
         error = self.assertRaises(ConfigError, parse, text, "conf/node.yaml")
         lines = str(error).splitlines()
         self.assertEqual(len(lines), 1, str(error))
-        self.assertIn(said, lines[0])
-        place = "conf/node.yaml: " if line is None else f"conf/node.yaml:{line}: "
-        self.assertTrue(lines[0].startswith(place), f"{lines[0]!r} should start with {place!r}")
+        self.assertIn(expected_text, lines[0])
+        prefix = "conf/node.yaml: " if line is None else f"conf/node.yaml:{line}: "
+        self.assertTrue(lines[0].startswith(prefix), f"{lines[0]!r} should start with {prefix!r}")
 
-    def test_all_at_once(self) -> None:
+    def test_snapshot_interval_is_reported_under_the_name_in_the_file(self) -> None:
+        for key in ("snapshot_every", "state_every"):
+            self.check(added(f"{key}: 0"), 13, f"{key}: expected at least 1, got 0")
+            self.check(added(f"queue: {{{key}: 1}}"), 13, f"queue.{key}: unknown key here: move it to the top level")
+
+    def test_both_names_of_the_snapshot_interval_are_rejected_together(self) -> None:
+        for first, second in (("snapshot_every", "state_every"), ("state_every", "snapshot_every")):
+            expected = f"{second}: is the same setting as {first} on line 13: keep only snapshot_every"
+            self.check(added(f"{first}: 1MiB\n{second}: 1MiB"), 14, expected)
+
+    def test_all_schema_problems_are_reported_together(self) -> None:
         text = changed("{id: 1}", "{id: x}").replace("insecure: true", "insecure: maybe") + "color: red\n"
         error = self.assertRaises(ConfigError, parse, text, "n.yaml")
         self.assertEqual(
@@ -497,19 +518,18 @@ class RefusedTests(unittest.TestCase):
             [["n.yaml:2", "node.id"], ["n.yaml:12", "insecure"], ["n.yaml:13", "color"]],
         )
 
-    def test_all_that_does_not_fit_at_once(self) -> None:
+    def test_all_validation_problems_are_reported_together(self) -> None:
         text = changed("{id: 1}", "{id: 9}").replace("127.0.0.1:8412", "127.0.0.1:8411").replace("node3", "node2")
         error = self.assertRaises(ConfigError, parse, text, "n.yaml")
         self.assertEqual([line.split(":")[1] for line in str(error).splitlines()], ["2", "6", "10"])
 
-    def test_many(self) -> None:
+    def test_number_of_listed_problems_is_limited(self) -> None:
         text = LEAST + "".join(f"unknown{number}: 1\n" for number in range(100))
         lines = str(self.assertRaises(ConfigError, parse, text, "n.yaml")).splitlines()
         self.assertEqual(len(lines), PROBLEMS_TOLD_MAX + 1)
         self.assertEqual(lines[-1], "n.yaml: and 80 more problems")
 
-    def test_nothing_is_endless(self) -> None:
-        """However long a value is, what is said about it fits a screen, and names one line a problem."""
+    def test_each_problem_is_one_short_printable_line_however_long_the_value(self) -> None:
         long = "x" * 5000
         crowd = "".join(f"  - {{id: {n}, name: n{n}, peer: a{n}:1}}\n" for n in range(10, 999))
         for text in (
@@ -527,8 +547,7 @@ class RefusedTests(unittest.TestCase):
 
     @examples(200)
     @given(st.data())
-    def test_damaged(self, data: st.DataObject) -> None:
-        """Whatever is cut out of a good file or put into it, it is accepted or refused, and nothing else."""
+    def test_mutated_file_is_accepted_or_raises_config_error(self, data: st.DataObject) -> None:
         start = data.draw(st.integers(0, len(FULL)))
         end = data.draw(st.integers(start, min(len(FULL), start + 20)))
         text = FULL[:start] + data.draw(st.text(max_size=5) | st.sampled_from("{}[]:-&*!|>'\"%@\t,?#\n")) + FULL[end:]
@@ -544,51 +563,49 @@ def _add_refused() -> None:
         def test(self: RefusedTests, row: tuple[str, int | None, str] = row) -> None:
             self.check(*row)
 
-        setattr(RefusedTests, f"test_{re.sub(r'[^a-zA-Z0-9]+', '_', name)}", test)
+        setattr(RefusedTests, f"test_rejects_{re.sub(r'[^a-zA-Z0-9]+', '_', name)}", test)
 
 
 _add_refused()
 
 
 class UnreadableTests(unittest.TestCase):
-    """Files that cannot even be parsed."""
+    def check(self, path: Path, expected_text: str) -> None:
+        self.assertIn(expected_text, str(self.assertRaises(ConfigError, load, path)))
 
-    def check(self, path: Path, said: str) -> None:
-        self.assertIn(said, str(self.assertRaises(ConfigError, load, path)))
-
-    def test_missing(self) -> None:
+    def test_missing_file_is_reported(self) -> None:
         self.check(Path("nowhere/node.yaml"), "nowhere/node.yaml: cannot be read: No such file or directory")
 
-    def test_folder(self) -> None:
+    def test_directory_is_reported_with_an_example_file(self) -> None:
         path = Path(self.mktemp())
         path.mkdir()
-        self.check(path, f"{path}: is a directory: name the YAML file of one node, such as {path}/node1.yaml")
+        self.check(path, f"{path}: is a directory: give one node's YAML file, such as {path}/node1.yaml")
 
-    def test_below_a_file(self) -> None:
+    def test_path_below_a_file_is_reported(self) -> None:
         path = Path(self.mktemp())
         path.write_text(LEAST)
         self.check(path / "node.yaml", "cannot be read: Not a directory")
 
-    def test_not_utf8(self) -> None:
+    def test_invalid_utf8_is_reported_with_its_line(self) -> None:
         path = Path(self.mktemp())
         path.write_bytes(LEAST.encode() + "# Köln\n".encode("latin-1"))
-        self.check(path, f"{path}:13: is not UTF-8, which has no place for the byte 0xf6 here")
+        self.check(path, f"{path}:13: is not UTF-8: the byte 0xf6 is invalid here")
 
-    def test_half_of_utf16(self) -> None:
+    def test_truncated_utf16_is_reported(self) -> None:
         path = Path(self.mktemp())
         path.write_bytes(LEAST.encode("utf-16")[:-1])
         self.check(path, "is not UTF-8")
 
-    def test_too_long(self) -> None:
+    def test_oversized_file_is_rejected(self) -> None:
         path = Path(self.mktemp())
         path.write_text(LEAST + "#" * FILE_BYTES_MAX)
-        self.check(path, f"is longer than {FILE_BYTES_MAX} bytes")
+        self.check(path, f"is larger than {FILE_BYTES_MAX} bytes")
 
 
 class ReadableTests(unittest.TestCase):
-    """What people's editors make of a file that is right."""
+    """Valid files in the forms that various editors save."""
 
-    def test_encodings(self) -> None:
+    def test_encoding_and_line_endings_do_not_matter(self) -> None:
         folder = Path(self.mktemp())
         folder.mkdir()
         path = folder / "node1.yaml"
@@ -603,7 +620,7 @@ class ReadableTests(unittest.TestCase):
             path.write_bytes(mark + text.encode(encoding))
             self.assertEqual(load(path), expected)
 
-    def test_folder_that_is_called_so(self) -> None:
+    def test_existing_directory_may_be_named_like_a_variable(self) -> None:
         folder = Path(self.mktemp()).absolute()
         (folder / "$HOME").mkdir(parents=True)
         made = parse(LEAST.replace("data_dir: node1", "data_dir: $HOME"), str(folder / "node1.yaml"))
@@ -611,37 +628,36 @@ class ReadableTests(unittest.TestCase):
 
 
 class ValidateTests(unittest.TestCase):
-    """A tree made in Python meets the same rules."""
+    """A configuration built in Python is subject to the same rules as a file."""
 
     def setUp(self) -> None:
         self.config = parse(LEAST, "node.yaml")
 
-    def check(self, said: str, **fields: Any) -> None:
+    def check(self, expected_text: str, **fields: Any) -> None:
         error = self.assertRaises(ConfigError, validation.validate, attrs.evolve(self.config, **fields))
-        self.assertIn(said, str(error).splitlines())
+        self.assertIn(expected_text, str(error).splitlines())
 
-    def test_good(self) -> None:
+    def test_valid_config_passes(self) -> None:
         validation.validate(self.config)
 
-    def test_address(self) -> None:
+    def test_invalid_port_is_rejected(self) -> None:
         listen = attrs.evolve(self.config.listen, http=Address("a", 0))
         self.check("listen.http: expected a port from 1 to 65535, got 0", listen=listen)
 
-    def test_endless(self) -> None:
+    def test_infinite_duration_is_rejected(self) -> None:
         self.check("queue.max_age: expected at least 1s, got infms", queue=QueueConfig(max_age_s=float("inf")))
 
-    def test_estimate(self) -> None:
+    def test_estimate_for_an_unknown_kind_is_rejected(self) -> None:
         protocol = attrs.evolve(self.config.protocol, estimates_s={"nap": 1.0})
         error = self.assertRaises(ConfigError, validation.validate, attrs.evolve(self.config, protocol=protocol))
         self.assertIn("estimates.nap: unknown kind of change 'nap': expected one of migrate_out", str(error))
 
-    def test_adapter(self) -> None:
+    def test_adapter_with_an_unknown_kind_is_rejected(self) -> None:
         adapter = PluginConfig(name="a", plugin="a", kinds=("nap",))
         error = self.assertRaises(ConfigError, validation.validate, attrs.evolve(self.config, adapters=(adapter,)))
         self.assertIn("adapters[0].kinds[0]: unknown kind of change 'nap'", str(error))
 
-    def test_hook(self) -> None:
-        """The limit of a file's problems is none of these: each is told."""
+    def test_every_problem_of_invalid_hooks_is_reported(self) -> None:
         hooks = (HookConfig(("nap",), ("a",)), HookConfig((), ()))
         error = self.assertRaises(ConfigError, validation.validate, attrs.evolve(self.config, hooks=hooks))
         first, second, third = str(error).splitlines()
@@ -649,20 +665,17 @@ class ValidateTests(unittest.TestCase):
         self.assertTrue(first.endswith(", got 'nap'") and second.endswith(", got none"), error)
         self.assertEqual(third, "hooks[1].command: expected a program and its arguments, got no program")
 
-    def test_flights_fit_frames(self) -> None:
+    def test_largest_flight_fits_in_half_a_frame(self) -> None:
         self.assertLessEqual(2 * validation.FLIGHT_BYTES_MAX, FRAME_BYTES_MAX)
 
 
 class AddressTests(unittest.TestCase):
-    """HOST:PORT."""
-
-    def test_good(self) -> None:
+    def test_valid_addresses_round_trip(self) -> None:
         for text in ("a:1", "a-b.c_d.example:65535", "127.0.0.1:80", "[::1]:80", "[fe80::1%eth0]:80", "example.org.:1"):
             self.assertEqual(str(parse_address(text)), text)
 
-    def test_reached_by(self) -> None:
-        """Where a wildcard was told, the host under which the machine is known; what is not an address is none."""
-        for told, host, reached in (
+    def test_reached_by_replaces_wildcards_and_rejects_non_addresses(self) -> None:
+        for advertised, host, reached in (
             ("10.0.0.1:8411", "192.0.2.7", "10.0.0.1:8411"),
             ("0.0.0.0:8411", "192.0.2.7", "192.0.2.7:8411"),
             ("[::]:8411", "::ffff:192.0.2.7", "192.0.2.7:8411"),
@@ -671,18 +684,16 @@ class AddressTests(unittest.TestCase):
             ("0.0.0.0:0", "192.0.2.7", ""),
             ("\x1b[2J:1", "192.0.2.7", ""),
         ):
-            self.assertEqual(reached_by(told, host), reached)
+            self.assertEqual(reached_by(advertised, host), reached)
 
-    def test_same_place(self) -> None:
+    def test_two_spellings_of_one_address_are_duplicates(self) -> None:
         text = changed("127.0.0.1:8420", "Example.ORG:1").replace("127.0.0.1:8430", "example.org.:1")
         error = self.assertRaises(ConfigError, parse, text, "n.yaml")
-        self.assertIn("members[2].peer: the address is taken already by members[1].peer", str(error))
+        self.assertIn("members[2].peer: the address is already used by members[1].peer", str(error))
 
 
 class UnitsTests(unittest.TestCase):
-    """Durations and sizes."""
-
-    def test_durations(self) -> None:
+    def test_valid_durations_are_parsed(self) -> None:
         for text, duration_s in (
             ("250ms", 0.25),
             ("5s", 5.0),
@@ -696,11 +707,11 @@ class UnitsTests(unittest.TestCase):
         ):
             self.assertEqual(parse_duration(text), duration_s)
 
-    def test_sizes(self) -> None:
+    def test_valid_sizes_are_parsed(self) -> None:
         for text, size_bytes in (("64KiB", 65536), ("1MiB", 1 << 20), ("0.5GiB", 1 << 29), ("17", 17), ("17B", 17)):
             self.assertEqual(parse_size(text), size_bytes)
 
-    def test_wrong(self) -> None:
+    def test_malformed_durations_and_sizes_are_rejected(self) -> None:
         for text in (
             "",
             " ",
@@ -724,10 +735,10 @@ class UnitsTests(unittest.TestCase):
 
     @examples()
     @given(st.integers(0, 365 * 86400 * 1000))
-    def test_durations_come_back(self, duration_ms: int) -> None:
+    def test_durations_round_trip(self, duration_ms: int) -> None:
         self.assertEqual(parse_duration(format_duration(duration_ms / 1000)), duration_ms / 1000)
 
     @examples()
     @given(st.integers(0, 1 << 50))
-    def test_sizes_come_back(self, size_bytes: int) -> None:
+    def test_sizes_round_trip(self, size_bytes: int) -> None:
         self.assertEqual(parse_size(format_size(size_bytes)), size_bytes)

@@ -1,4 +1,4 @@
-"""What a node takes over of a configuration that it has read again."""
+"""Tests of which settings a reload applies."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from txvbcast.config import Config, HookConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
 from txvbcast.config.file import parse
-from txvbcast.config.reloading import AT_ONCE, AT_START, differences, taken_over
+from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, taken_over
 
 LEAST = """\
 cluster: {name: rack, id: 6f1e}
@@ -20,7 +20,7 @@ data_dir: node1
 insecure: true
 """
 
-#: Parts of the tree that are looked into, and what no key of the file says.
+#: The nested settings that are checked field by field, and the attributes that have no YAML key.
 WITHIN = {"protocol": ProtocolConfig, "protocol.limits": LimitsConfig, "log": LogConfig}
 NOT_IN_THE_FILE = {"file", "protocol.queue"}
 
@@ -30,14 +30,14 @@ class ReloadingTests(unittest.SynchronousTestCase):
         self.before = parse(LEAST, "node1.yaml")
 
     def test_every_setting_is_in_one_table(self) -> None:
-        places = {field.name for field in attrs.fields(Config)}
+        paths = {field.name for field in attrs.fields(Config)}
         for name, kind in WITHIN.items():
-            places |= {f"{name}.{field.name}" for field in attrs.fields(kind)}
+            paths |= {f"{name}.{field.name}" for field in attrs.fields(kind)}
         self.assertEqual(
-            sorted([*AT_ONCE.values(), *AT_START.values()]), sorted(places - NOT_IN_THE_FILE - WITHIN.keys())
+            sorted([*RELOADABLE.values(), *RESTART_REQUIRED.values()]), sorted(paths - NOT_IN_THE_FILE - WITHIN.keys())
         )
 
-    def test_taken_over(self) -> None:
+    def test_only_reloadable_settings_are_applied(self) -> None:
         fresh = parse(f"{LEAST}estimates: {{freeze: 9s}}\nlimits: {{pending: 7, clients: 9}}\n", "node1.yaml")
         fresh = attrs.evolve(fresh, hooks=(HookConfig(("*",), ("true",)),))
         config = taken_over(self.before, fresh)
@@ -51,8 +51,8 @@ class ReloadingTests(unittest.SynchronousTestCase):
         for fresh in (new, old):
             self.assertEqual(differences(taken_over(self.before, fresh), fresh), ("snapshot_every",))
 
-    def test_security_for_the_first_time(self) -> None:
-        """A node that has begun without TLS would be open to nobody."""
+    def test_adding_tls_credentials_needs_a_restart(self) -> None:
+        """A node that started without TLS would otherwise reject every connection."""
         files = SecurityConfig(Path("ca"), Path("cert"), Path("key"))
         fresh = attrs.evolve(self.before, insecure=False, security=files)
         self.assertEqual(taken_over(self.before, fresh), self.before)

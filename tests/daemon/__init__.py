@@ -1,1 +1,1 @@
-"""Tests of the process of a node."""
+"""Tests of ``txvbcast.daemon``."""

@@ -1,4 +1,4 @@
-"""The log of a node in a real systemd-journald, which runs in namespaces of its own."""
+"""Test a node's log against a real systemd-journald, which runs in its own namespaces."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from txvbcast.cli.init_files import write_cluster
 
 JOURNALD = Path("/lib/systemd/systemd-journald")
 
-#: Runs a command as systemd runs a service, and prints what the journal has of it.
+#: A script that runs a command like a systemd service and prints its journal entries.
 SERVICE = """
 mount -t tmpfs tmpfs /run
 mount -t tmpfs tmpfs /etc/systemd
@@ -34,10 +34,9 @@ journalctl --directory=/run/log/journal --identifier=node --output=json
 
 @extended
 class JournalTests(unittest.SynchronousTestCase):
-    """A node whose data directory is none: it logs, tells what is wrong, and ends."""
+    """A node with an invalid data directory, which logs the error and exits."""
 
-    def test_priorities(self) -> None:
-        """Each line has that of its level, and nothing of it is left in the text."""
+    def test_journal_gets_each_lines_priority_without_the_prefix(self) -> None:
         folder = Path(self.mktemp()).absolute()
         (config,) = write_cluster(folder, 1, ["127.0.0.1"], 8400, "test", insecure=True)
         shutil.rmtree(folder / "node1")

@@ -1,5 +1,4 @@
-"""How events are written: the text that Twisted would write, objects of JSON, and never more than one line of somebody
-else's words."""
+"""Tests of the text and JSON log formats, including the escaping of user-supplied text."""
 
 from __future__ import annotations
 
@@ -19,15 +18,13 @@ from txvbcast.daemon.log_lines import Format, as_json, as_text, is_journal, with
 from txvbcast.daemon.logs import Level
 from txvbcast.errors import ConfigError
 
-#: What somebody might call his things: a line that looks like one of ours, colours, other line ends.
+#: A hostile name, with a forged log line, terminal escapes and unusual line endings.
 ODD = "a\n2026-11-22T14:02:44+0000 [txvbcast#critical] b\r\x1b[31m\x9b2J\u2028\u202e\x00{c}"
 
 
-class LinesTests(unittest.SynchronousTestCase):
-    """One event, both ways."""
-
+class FormatTests(unittest.SynchronousTestCase):
     def events(self, *calls: Any) -> list[dict[str, Any]]:
-        """What a logger makes of such calls."""
+        """Pass a logger to each of ``calls``, and return the events that they emit."""
         found: list[dict[str, Any]] = []
         log = Logger("txvbcast.node.driver", observer=found.append)  # type: ignore[arg-type]
         for call in calls:
@@ -40,8 +37,7 @@ class LinesTests(unittest.SynchronousTestCase):
         except ValueError:
             return Failure()
 
-    def test_as_twisted(self) -> None:
-        """Text is what it was before there were other ways."""
+    def test_text_format_matches_twisteds(self) -> None:
         events = self.events(
             lambda log: log.info("node {node_id} (ü) of {cluster!r}", node_id=1, cluster="a"),
             lambda log: log.warn("100 %"),
@@ -54,8 +50,7 @@ class LinesTests(unittest.SynchronousTestCase):
             textFileLogObserver(file)(event)
         self.assertEqual("".join(map(as_text, events)), file.getvalue())
 
-    def test_odd_names(self) -> None:
-        """They stay text, on the line that speaks of them."""
+    def test_control_characters_in_names_are_escaped(self) -> None:
         (event,) = self.events(lambda log: log.info("{record[name]} and {name}", record={"name": ODD}, name=ODD))
         text = as_text(event)
         self.assertTrue(text[:-1].isprintable())
@@ -65,23 +60,20 @@ class LinesTests(unittest.SynchronousTestCase):
         document = json.loads(line)
         self.assertEqual((document["name"], document["record"]), (ODD, {"name": ODD}))
 
-    def test_odd_failure(self) -> None:
-        """A traceback goes on in further lines, none of which can be taken for the first of another event."""
+    def test_traceback_lines_cannot_be_mistaken_for_new_events(self) -> None:
         (event,) = self.events(lambda log: log.failure("it failed", self.failure(ODD)))
         first, *others = as_text(event)[:-1].split("\n")
         self.assertTrue(first.endswith("[txvbcast.node.driver#critical] it failed"))
         self.assertTrue(all(line[0] == "\t" and line[1:].isprintable() for line in others))
         self.assertIn(ODD, json.loads(as_json(event))["traceback"])
 
-    def test_problems(self) -> None:
-        """Those of a configuration have a line each."""
+    def test_config_error_has_one_line_per_problem(self) -> None:
         error = ConfigError("f:3: one\nf:4: two \x1b")
         (event,) = self.events(lambda log: log.error("as before: {error}", error=error))
         self.assertTrue(as_text(event).endswith("] as before: f:3: one\n\tf:4: two \\x1b\n"))
         self.assertEqual(json.loads(as_json(event))["message"], "as before: f:3: one\nf:4: two \\x1b")
 
-    def test_json(self) -> None:
-        """The facts of an event by name; what are none for JSON is in the message alone."""
+    def test_json_has_the_serializable_fields_of_the_event(self) -> None:
         facts = {"absence": "1.2.3", "s": float("inf"), "count": 3, "is_new": True, "event": {"id": 7, "x": {1}}}
         (event,) = self.events(lambda log: log.warn("{thing} {count}", thing=b"b", time="no", **facts))
         event["log_time"] = 1795357044.9204
@@ -99,30 +91,27 @@ class LinesTests(unittest.SynchronousTestCase):
             },
         )
 
-    def test_names(self) -> None:
-        """Of absences, elections and flights: on each line that is about one, once."""
+    def test_correlation_ids_are_appended_unless_already_in_the_message(self) -> None:
         events = self.events(
             lambda log: log.info("node 1 is back", absence="1.2.3", count=3),
             lambda log: log.info("node 1 is back", absence=""),
             lambda log: log.info("flight {flight} is given up", flight="1.1.7"),
             lambda log: log.info("mastership", epoch="2.1"),
         )
-        said = [as_text(event)[:-1].partition("] ")[2] for event in events]
+        messages = [as_text(event)[:-1].partition("] ")[2] for event in events]
         wanted = [
             "node 1 is back [absence 1.2.3]",
             "node 1 is back",
             "flight 1.1.7 is given up",
             "mastership [epoch 2.1]",
         ]
-        self.assertEqual(said, wanted)
+        self.assertEqual(messages, wanted)
 
-    def test_nothing(self) -> None:
-        """An event without text is no line."""
+    def test_event_without_text_writes_nothing(self) -> None:
         (event,) = self.events(lambda log: log.info("", count=1))
         self.assertEqual((as_text(event), as_json(event)), ("", ""))
 
-    def test_priorities(self) -> None:
-        """Each line has that of its event, as syslog(3) numbers them."""
+    def test_each_line_starts_with_its_syslog_priority(self) -> None:
         events = self.events(*(lambda log, level=level: log.emit(level, "x") for level in LogLevel.iterconstants()))
         writes: tuple[Format, ...] = (as_text, as_json)
         for write in writes:
@@ -134,10 +123,8 @@ class LinesTests(unittest.SynchronousTestCase):
 
 
 class JournalTests(unittest.SynchronousTestCase):
-    """Where what is written goes."""
-
-    def test_streams(self) -> None:
-        """Only the one that systemd has named counts: a program may have been given another one."""
+    def test_only_the_stream_that_systemd_names_is_the_journal(self) -> None:
+        """A process may inherit the variable while its output is redirected elsewhere."""
         one, other = os.pipe()
         with os.fdopen(one), os.fdopen(other, "w") as stream:
             found = os.fstat(other)

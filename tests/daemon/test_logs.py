@@ -1,4 +1,4 @@
-"""The log file of a node, which others rename, truncate and remove."""
+"""Tests of the level filter, and of the log file under external renaming, truncation and removal."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 from unittest import mock
 
-from twisted.logger import Logger, LogLevel
+from twisted.logger import LogEvent, Logger, LogLevel
 from twisted.trial import unittest
 
 from txvbcast.daemon import logs
@@ -15,8 +15,6 @@ from txvbcast.daemon.logs import Level, LogFile
 
 
 class LogFileTests(unittest.TestCase):
-    """What is in which file afterwards."""
-
     def setUp(self) -> None:
         self.folder = Path(self.mktemp())
         self.folder.mkdir()
@@ -26,27 +24,27 @@ class LogFileTests(unittest.TestCase):
     def texts(self) -> dict[str, str]:
         return {path.name: path.read_text() for path in sorted(self.folder.iterdir())}
 
-    def test_appends(self) -> None:
+    def test_two_writers_append_to_the_same_file(self) -> None:
         self.file.write("one\n")
         other = LogFile(self.path)
         other.write("two ü \udcff\n")
         self.file.write("three\n")
         self.assertEqual(self.texts(), {"node1.log": "one\ntwo ü \\udcff\nthree\n"})
 
-    def test_truncated(self) -> None:
+    def test_truncated_file_is_written_from_its_start(self) -> None:
         self.file.write("one\n")
         os.truncate(self.path, 0)
         self.file.write("two\n")
         self.assertEqual(self.texts(), {"node1.log": "two\n"})
 
-    def test_renamed(self) -> None:
+    def test_renamed_file_is_recreated(self) -> None:
         self.file.write("one\n")
         self.path.rename(self.folder / "old")
         self.file.write("two\n")
         self.assertEqual(self.texts(), {"node1.log": "two\n", "old": "one\n"})
 
-    def test_renamed_and_made(self) -> None:
-        """As by logrotate with ``create 640``."""
+    def test_replacement_file_is_used_with_its_own_mode(self) -> None:
+        """This is what logrotate does with ``create 640``."""
         self.path.rename(self.folder / "old")
         self.path.touch()
         self.path.chmod(0o640)
@@ -54,43 +52,42 @@ class LogFileTests(unittest.TestCase):
         self.assertEqual(self.texts(), {"node1.log": "two\n", "old": ""})
         self.assertEqual(self.path.stat().st_mode & 0o777, 0o640)
 
-    def test_removed(self) -> None:
+    def test_removed_file_is_recreated_with_the_same_mode(self) -> None:
         self.path.chmod(0o604)
         self.path.unlink()
         self.file.write("two\n")
         self.assertEqual(self.texts(), {"node1.log": "two\n"})
         self.assertEqual(self.path.stat().st_mode & 0o777, 0o604)
 
-    def test_no_new_file(self) -> None:
-        """It goes on in the old one, and says so there once."""
+    def test_failure_to_recreate_is_logged_once_in_the_old_file(self) -> None:
         away = self.folder.with_name(f"{self.folder.name}-away")
         self.folder.rename(away)
         self.file.write("one\n")
         self.file.write("two\n")
-        told, *rest = (away / "node1.log").read_text().splitlines()
-        self.assertIn("The log goes on in this file, because there can be no new", told)
+        logged, *rest = (away / "node1.log").read_text().splitlines()
+        self.assertIn(f"Cannot create a new {self.file.path} (No such file or directory); still logging", logged)
         self.assertEqual(rest, ["one", "two"])
 
-    def test_rotated(self) -> None:
+    def test_rotation_shifts_the_numbered_files(self) -> None:
         for text in ("one\n", "two\n", "three\n"):
             self.file.write(text)
             self.file.rotate()
         expected = {"node1.log": "", "node1.log.1": "three\n", "node1.log.2": "two\n", "node1.log.3": "one\n"}
         self.assertEqual(self.texts(), expected)
 
-    def test_rotated_after_a_rename(self) -> None:
+    def test_rotation_after_a_rename_only_reopens(self) -> None:
         self.file.write("one\n")
         self.path.rename(self.folder / "old")
         self.file.rotate()
         self.assertEqual(self.texts(), {"node1.log": "", "old": "one\n"})
 
-    def test_full(self) -> None:
+    def test_file_is_rotated_at_the_size_limit(self) -> None:
         with mock.patch.object(logs, "FILE_BYTES_MAX", 8):
             for text in ("1234\n", "5678\n", "9\n"):
                 self.file.write(text)
         self.assertEqual(self.texts(), {"node1.log": "9\n", "node1.log.1": "1234\n5678\n"})
 
-    def test_truncated_is_not_full(self) -> None:
+    def test_truncation_resets_the_size(self) -> None:
         with mock.patch.object(logs, "FILE_BYTES_MAX", 8):
             for text in ("1234\n", "5678\n"):
                 self.file.write(text)
@@ -98,19 +95,18 @@ class LogFileTests(unittest.TestCase):
             self.file.write("9\n")
         self.assertEqual(self.texts(), {"node1.log": "9\n"})
 
-    def test_no_room(self) -> None:
-        """A full disk under the log is not a concern of whoever logs."""
+    def test_lines_dropped_on_a_full_disk_are_counted_without_raising(self) -> None:
         self.file.write("one\n")
         with mock.patch("os.write", side_effect=OSError(errno.ENOSPC, "No space left on device")):
             self.file.write("two\n")
             self.file.write("three\n")
         self.file.write("four\n")
         self.file.write("five\n")
-        told = "Lines that could not be written are missing here: 2"
-        self.assertEqual(self.texts(), {"node1.log": f"one\n\n{told}\nfour\nfive\n"})
+        logged = "Log lines dropped because of write errors: 2"
+        self.assertEqual(self.texts(), {"node1.log": f"one\n\n{logged}\nfour\nfive\n"})
 
-    def test_link(self) -> None:
-        """What the name leads to is not for this process to rename, as with /dev/stdout."""
+    def test_symlink_is_not_rotated(self) -> None:
+        """A path such as /dev/stdout must not be renamed."""
         link = self.folder / "link"
         link.symlink_to(self.path.name)
         file = LogFile(link)
@@ -121,8 +117,6 @@ class LogFileTests(unittest.TestCase):
 
 
 class LevelTests(unittest.TestCase):
-    """Which lines are written."""
-
     def written(self, level: str) -> list[str]:
         path = Path(self.mktemp())
         log = Logger(observer=Level(level).observer(LogFile(path)))
@@ -130,18 +124,17 @@ class LevelTests(unittest.TestCase):
             log.emit(each, "{name}", name=each.name)
         return [line.split()[-1] for line in path.read_text().splitlines()]
 
-    def test_levels(self) -> None:
+    def test_events_below_the_level_are_dropped(self) -> None:
         names = ["debug", "info", "warn", "error", "critical"]
         for count, level in enumerate(names[:4]):
             self.assertEqual(self.written(level), names[count:])
 
-    def test_parts(self) -> None:
-        """Some have a level of their own, which can change at any time."""
+    def test_component_levels_override_the_default_and_can_change(self) -> None:
         found: list[str] = []
         level = Level("warn", {"net": "debug", "core": "error"})
         observer = level.only(lambda event: found.append(event["log_namespace"]))  # type: ignore[arg-type]
 
-        def told() -> list[str]:
+        def logged() -> list[str]:
             found.clear()
             for name in ("txvbcast.net.link_manager", "txvbcast.core", "txvbcast.network", "twisted.web"):
                 Logger(name, observer=observer).info("x")
@@ -149,7 +142,42 @@ class LevelTests(unittest.TestCase):
             return found
 
         self.assertEqual(
-            told(), ["txvbcast.net.link_manager", "txvbcast.net.link_manager", "txvbcast.network", "twisted.web"]
+            logged(), ["txvbcast.net.link_manager", "txvbcast.net.link_manager", "txvbcast.network", "twisted.web"]
         )
         level.change("error", {"core": "warn"})
-        self.assertEqual(told(), ["txvbcast.core"])
+        self.assertEqual(logged(), ["txvbcast.core"])
+
+
+class RoutineEventTests(unittest.SynchronousTestCase):
+    """Twisted's routine start and stop messages count as debug events."""
+
+    def legacy(self, text: str, level: LogLevel = LogLevel.info) -> LogEvent:
+        """Build an event as ``twisted.python.log.msg`` does."""
+        return {"log_namespace": "log_legacy", "log_level": level, "log_format": "{log_text}", "log_text": text}
+
+    def levels(self, minimum: str, events: list[LogEvent]) -> list[str]:
+        """Return the levels with which ``events`` pass the filter."""
+        passed: list[LogEvent] = []
+        observer = Level(minimum).only(passed.append)  # type: ignore[arg-type]
+        for event in events:
+            observer(event)
+        return [event["log_level"].name for event in passed]
+
+    def test_routine_events_appear_only_at_debug_level(self) -> None:
+        events = [
+            self.legacy("_LinkFactory starting on 25010"),
+            self.legacy("ApiSite starting on '\\x00vbcast-http-127.0.0.1:25012'"),
+            self.legacy("(TCP Port 20011 Closed)"),
+        ]
+        log = Logger("txvbcast.net.link_manager", observer=events.append)  # type: ignore[arg-type]
+        log.info("Starting factory {factory!r}", factory=object())
+        log.info("Main loop terminated.")
+        self.assertEqual(self.levels("info", events), [])
+        self.assertEqual(self.levels("debug", events), ["debug"] * 5)
+        self.assertEqual({event["log_level"] for event in events}, {LogLevel.info}, "other observers are unaffected")
+
+    def test_warnings_errors_and_plugin_events_keep_their_level(self) -> None:
+        events = [self.legacy("(TCP Port 20011 Closed)", LogLevel.error), self.legacy("Backup starting on 3")]
+        Logger("twisted.internet.tcp", observer=events.append).warn("Main loop terminated.")  # type: ignore[arg-type]
+        Logger("seats", observer=events.append).info("SeatFactory starting on 80")  # type: ignore[arg-type]
+        self.assertEqual(self.levels("info", events), ["error", "info", "warn", "info"])

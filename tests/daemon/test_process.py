@@ -1,4 +1,4 @@
-"""A node's process as its operator and its supervisor see it: signals, exit status, log, systemd."""
+"""Tests of a node's process as operators and supervisors see it: signals, exit status, logging and systemd."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ from txvbcast.daemon.systemd import Supervisor
 from txvbcast.security.cert_dir import CertDirectory
 from txvbcast.security.identity import NodeIdentity
 
-#: How long anything may take before a test gives up.
+#: The longest time that a test waits for anything.
 TIMEOUT_S = 60.0
 
-#: Runs a daemon, adopts it when twistd has let go of it, has it do what stdin says, and prints its exit status.
+#: A script that starts a daemon, adopts it as a subreaper, terminates it when stdin closes, and prints its exit status.
 ADOPTER = """
 import ctypes, os, subprocess, sys
 assert ctypes.CDLL(None).prctl(36, 1, 0, 0, 0) == 0  # PR_SET_CHILD_SUBREAPER
@@ -79,7 +79,7 @@ class ProcessTests(unittest.TestCase):
 
     @contextlib.contextmanager
     def running(self, *words: str, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
-        """A node in the foreground, which writes what it prints into a file."""
+        """Run a node in the foreground, with its output redirected to a file."""
         environment = {**os.environ, "PYTHONPATH": str(ROOT), **environment}
         with (self.directory / "printed").open("ab") as printed:
             process = subprocess.Popen(self.command("-n", *words), stdout=printed, stderr=printed, env=environment)
@@ -98,47 +98,60 @@ class ProcessTests(unittest.TestCase):
         except CommandError:
             return False
 
-    def test_stopped_in_the_foreground(self) -> None:
+    def test_sigterm_stops_a_foreground_node_with_status_zero(self) -> None:
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
         self.assertIn("node 1 has stopped", self.printed())
 
+    def test_twisteds_routine_lines_appear_only_at_debug_level(self) -> None:
+        routine = re.compile(r"starting on|Port .* Closed|(Starting|Stopping) (factory|protocol|reactor)|Main loop")
+        config, environment = self.config.read_text(), {**os.environ, "PYTHONPATH": str(ROOT)}
+        twist = [sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(self.config)]
+        for command, level in ((self.command("-n"), "info"), (twist, "info"), (twist, "debug")):
+            self.config.write_text(f"{config}\nlog: {{level: {level}}}\n")
+            with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
+                try:
+                    wait("the node serves", self.serves)
+                finally:
+                    process.terminate()
+                output, _ = process.communicate(timeout=TIMEOUT_S)
+            self.assertIn("#info] SIGTERM", output)
+            self.assertEqual(bool(routine.search(output)), level == "debug", output)
+
     @extended
-    def test_stopped_with_hooks(self) -> None:
-        """They are run for every event up to the last, and leave nothing behind."""
-        told, endless = self.directory / "told", self.directory / "endless"
+    def test_hooks_run_for_every_event_and_are_killed_at_shutdown(self) -> None:
+        reported, endless = self.directory / "told", self.directory / "endless"
         self.configure(
             "hooks:\n"
-            f"  - {{event: '*', command: [sh, -c, 'echo \"$VBCAST_EVENT\" >>\"{told}\"']}}\n"
+            f"  - {{event: '*', command: [sh, -c, 'echo \"$VBCAST_EVENT\" >>\"{reported}\"']}}\n"
             f"  - {{event: mastership, command: [sh, -c, 'echo $$ >\"{endless}\"; sleep 1000; exit']}}\n"
         )
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             wait("a command runs", lambda: endless.exists() and endless.read_text())
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
         self.assertRaises(ProcessLookupError, os.killpg, int(endless.read_text()), 0)
         logged = re.findall(rf"(?m)^\S+ \[[^]]*\] ({'|'.join(EVENT_KINDS)})\b", self.printed())
-        self.assertEqual(told.read_text().split(), logged)
+        self.assertEqual(reported.read_text().split(), logged)
 
-    def test_stopped_while_it_starts(self) -> None:
+    def test_sigterm_during_startup_stops_the_node_cleanly(self) -> None:
         with self.running() as process:
-            wait("it has begun", lambda: "starts: incarnation" in self.printed())
+            wait("the node has started", lambda: "starts: incarnation" in self.printed())
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
         self.assertIn("node 1 has stopped", self.printed())
 
-    def test_stopped_daemon(self) -> None:
+    def test_sigterm_stops_a_daemon_and_removes_its_pid_file(self) -> None:
         words = [sys.executable, "-c", ADOPTER, str(self.directory / "node1.pid"), *self.command()]
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         adopted = subprocess.run(words, input="", capture_output=True, text=True, env=environment, timeout=TIMEOUT_S)
         self.assertEqual((adopted.stdout.split(), adopted.stderr), (["0", "0"], ""))
         self.assertFalse((self.directory / "node1.pid").exists())
 
-    def test_daemon_after_a_crash(self) -> None:
-        """Its process id is another program's by now, or was not written; while the node runs, it is not started."""
+    def test_stale_pid_file_is_replaced_but_a_running_node_blocks_a_second_start(self) -> None:
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         pid_file = self.directory / "node1.pid"
         for left in (str(os.getpid()), ""):
@@ -147,11 +160,11 @@ class ProcessTests(unittest.TestCase):
             process = int(pid_file.read_text())
             again = subprocess.run(self.command(), capture_output=True, text=True, env=environment, timeout=TIMEOUT_S)
             os.kill(process, signal.SIGTERM)
-            wait("it has ended", lambda: not pid_file.exists())
+            wait("the daemon has exited", lambda: not pid_file.exists())
             self.assertEqual((again.returncode, f"running, PID {process}" in again.stderr), (1, True))
 
-    def test_daemon_without_its_port(self) -> None:
-        """The terminal hears the reason, though the port is only asked for when the daemon has left it."""
+    def test_daemon_reports_a_port_in_use_to_the_terminal(self) -> None:
+        """The port is bound only after the daemon has detached from the terminal."""
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", self.base_port + 12))
             taken.listen()
@@ -165,11 +178,10 @@ class ProcessTests(unittest.TestCase):
         self.assertIn("listen.http: cannot listen at", self.log.read_text())
 
     def lines(self) -> list[dict[str, Any]]:
-        """What was printed, if it is JSON."""
+        """Parse the node's output as JSON lines."""
         return [json.loads(line) for line in self.printed().splitlines()]
 
-    def test_levels_while_it_runs(self) -> None:
-        """A flight can be followed from a reload on, and to another one."""
+    def test_flight_logging_can_be_switched_on_and_off_by_reload(self) -> None:
         before = self.config.read_text()
 
         def flights() -> set[str]:
@@ -178,37 +190,35 @@ class ProcessTests(unittest.TestCase):
 
         self.configure("log: {format: json, to: stderr}")
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             self.assertEqual(flights(), set())
             self.config.write_text(f"{before}log: {{format: json, to: stderr, levels: {{core: debug}}}}\n")
             process.send_signal(signal.SIGHUP)
-            wait("each step is told", lambda: flights() == {"is", "at"})
+            wait("each step is logged", lambda: flights() == {"is", "at"})
             names = Counter(line["flight"] for line in self.lines() if "flight" in line)
             self.assertEqual(set(names.values()), {2}, names)
             self.config.write_text(before)
             process.send_signal(signal.SIGHUP)
-            wait("it was read again", lambda: "log.levels; at the next start: log.format, log.to" in self.printed())
+            wait("the reload is logged", lambda: "log.levels; at the next start: log.format, log.to" in self.printed())
             count = len(self.lines())
             flights()
             self.assertEqual(len(self.lines()), count)
 
-    def test_journal(self) -> None:
-        """Each line has its priority where systemd reads it."""
+    def test_lines_have_priority_prefixes_when_output_goes_to_the_journal(self) -> None:
         (self.directory / "printed").touch()
         found = (self.directory / "printed").stat()
-        self.configure("limits: {clients: 100000}")  # more than there may be, of which the log warns
+        self.configure("limits: {clients: 100000}")  # too many, so that the node logs a warning
         with self.running(JOURNAL_STREAM=f"{found.st_dev}:{found.st_ino}"):
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
         lines = self.printed().splitlines()
         self.assertEqual({line[:3] for line in lines}, {"<4>", "<6>"})
         self.assertEqual([line[:3] for line in lines if "#warn]" in line], ["<4>"])
 
-    def test_hang_up(self) -> None:
-        """Whoever has moved the log says so by SIGHUP, and finds a new one."""
+    def test_sighup_reopens_the_log_and_sigusr1_rotates_it(self) -> None:
         self.configure("log:\n  file: own.log")
         log = self.directory / "own.log"
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             log.rename(self.directory / "old.log")
             process.send_signal(signal.SIGHUP)
             wait("there is a new log", log.exists)
@@ -216,105 +226,103 @@ class ProcessTests(unittest.TestCase):
             wait("the new one was rotated", (self.directory / "own.log.1").exists)
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
-        self.assertIn("SIGHUP: the log goes on in", (self.directory / "own.log.1").read_text())
+        self.assertIn("SIGHUP: logging to", (self.directory / "own.log.1").read_text())
         self.assertIn("node 1 has stopped", log.read_text())
         self.assertEqual(self.printed(), "")
 
-    def test_reloaded(self) -> None:
-        """What can change does, the rest is named, and a mistake changes nothing."""
+    def test_reload_applies_reloadable_settings_lists_the_rest_and_ignores_an_invalid_file(self) -> None:
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             text = self.config.read_text()
             self.configure("log: {level: warn}\nleases: {hold_max: 2m}\nhooks: [{event: '*', command: ['true']}]")
-            told = self.api.send("POST", "/v1/reload").to_json()
-            self.assertEqual(told, {"changed": ["hooks", "log.level"], "waiting": ["leases"]})
+            reported = self.api.send("POST", "/v1/reload").to_json()
+            self.assertEqual(reported, {"changed": ["hooks", "log.level"], "waiting": ["leases"]})
             self.assertEqual(self.api.get("/v1/status").objects("hooks")[0]["program"], "true")
             self.configure("nonsense: 1")
             failed = self.assertRaises(CommandError, self.api.send, "POST", "/v1/reload")
             self.assertEqual(failed.kind, "aborted")
             self.assertIn("nonsense", failed.message)
             self.assertEqual(len(self.api.get("/v1/status").objects("hooks")), 1)
-            self.assertNotIn("was read again", self.printed())  # which is no warning
+            self.assertNotIn("was read again", self.printed())  # that line is below the warn level
             self.config.write_text(text)
             process.send_signal(signal.SIGHUP)
-            wait("it says so", lambda: "changed: hooks, log.level; at the next start: nothing" in self.printed())
+            wait(
+                "the signal is logged",
+                lambda: "changed: hooks, log.level; at the next start: nothing" in self.printed(),
+            )
 
-    def test_hang_up_with_a_certificate(self) -> None:
-        """It is read again; one that cannot be used changes nothing."""
+    def test_sighup_reloads_the_certificate_and_ignores_an_invalid_one(self) -> None:
         cluster_id, now = load(self.config).cluster_id, datetime.datetime.now(datetime.UTC)
         there, node = CertDirectory(self.directory), NodeIdentity(cluster_id, 1)
         there.found("test", cluster_id, now)
         there.add_node(node, now, [])
         self.configure("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}")
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             end = there.renew("node1", now, datetime.timedelta(days=90)).not_valid_after_utc.isoformat()
             self.assertNotEqual(self.valid_until(), end)
             process.send_signal(signal.SIGHUP)
-            wait("it has the new one", lambda: self.valid_until() == end)
+            wait("the new certificate is in use", lambda: self.valid_until() == end)
             there.files("node1").certificate.write_text("")
             process.send_signal(signal.SIGHUP)
-            wait("it says what is wrong", lambda: "the configuration from before stays: " in self.printed())
+            wait("the error is logged", lambda: "keeping the previous configuration: " in self.printed())
             self.assertEqual(self.valid_until(), end)
 
     def valid_until(self) -> str:
         document: Any = self.api.get("/v1/status").to_json()["security"]
         return document["valid_until"]
 
-    def test_hang_up_without_a_file(self) -> None:
+    def test_sighup_without_a_log_file_keeps_the_node_running(self) -> None:
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             process.send_signal(signal.SIGHUP)
-            wait("it says so", lambda: "there is no log file to open anew" in self.printed())
+            wait("the signal is logged", lambda: "no log file to reopen" in self.printed())
             self.assertTrue(self.serves())
 
-    def test_end_of_the_terminal(self) -> None:
-        """A node that logs to a terminal ends with it, in order."""
+    def test_node_shuts_down_cleanly_when_its_terminal_closes(self) -> None:
         environment = {**os.environ, "PYTHONPATH": str(ROOT)}
         process, terminal = pty.fork()
         if process == 0:
             os.execve(sys.executable, self.command("-n"), environment)
-        wait("it serves", self.serves)
+        wait("the node serves", self.serves)
         os.close(terminal)
         self.assertEqual(os.waitstatus_to_exitcode(os.waitpid(process, 0)[1]), 0)
 
-    def test_level(self) -> None:
+    def test_warn_level_hides_info_lines(self) -> None:
         self.configure("log:\n  level: warn")
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             process.terminate()
             process.wait(TIMEOUT_S)
         self.assertNotIn("#info", self.printed())
 
-    def test_the_command_line_names_the_log(self) -> None:
+    def test_logfile_option_overrides_the_configuration(self) -> None:
         self.configure("log:\n  file: own.log")
         with self.running("--logfile", str(self.log)):
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
         self.assertIn("#info", self.log.read_text())
         self.assertFalse((self.directory / "own.log").exists())
 
-    def test_log_that_cannot_be_written(self) -> None:
+    def test_unwritable_log_file_exits_with_status_one(self) -> None:
         self.configure("log:\n  file: node1/none/own.log")
         with self.running() as process:
             self.assertEqual(process.wait(TIMEOUT_S), 1)
-        self.assertRegex(
-            self.printed(), r"^vbcast: the log cannot be written to .*/own\.log: No such file or directory$"
-        )
+        self.assertRegex(self.printed(), r"^vbcast: cannot write the log to .*/own\.log: No such file or directory$")
 
     def fill_disk(self, process: subprocess.Popen[bytes]) -> Path:
-        """Let the node of ``process`` find no more room on its disk; what takes that is in the file that this gives."""
+        """Fill the node's disk until it waits for free space. Return the file that takes up the space."""
         filler = self.directory / "node1" / "filler"
         with contextlib.suppress(OSError), filler.open("wb", buffering=0) as file:
             while file.write(bytes(1 << 16)):
                 pass
-        while "goes on by itself when there is room" not in self.printed():
+        while "waiting for free space: this node restarts" not in self.printed():
             self.assertIsNone(process.poll())
             with contextlib.suppress(CommandError):
                 self.api.send("PUT", "/v1/kv/filler", body=os.urandom(1 << 18), wait_s=1.0)
         return filler
 
     def small_disk(self) -> None:
-        """Give the node one of 32 MiB."""
+        """Mount a 32 MiB file system on the node's data directory."""
         directory = self.directory / "node1"
         mount = ["mount", "-t", "tmpfs", "-o", "size=32m,mode=700", "tmpfs", str(directory)]
         if subprocess.run(mount, capture_output=True, check=False).returncode != 0:
@@ -323,60 +331,58 @@ class ProcessTests(unittest.TestCase):
         (directory / "bootstrap-permit").touch()  # the mount hides the one that was there
 
     @extended
-    def test_full_disk(self) -> None:
-        """The process stays, and goes on with what it had as soon as there is room."""
+    def test_node_restarts_with_its_data_once_a_full_disk_has_free_space(self) -> None:
         self.small_disk()
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             self.api.send("PUT", "/v1/kv/kept", body=b"value")
             filler = self.fill_disk(process)
             self.assertRegex(self.printed(), "node 1 stops: .*/segments/.*: No space left on device; make room")
             self.assertFalse(self.serves())
             filler.unlink()
-            wait("it serves again", self.serves)
+            wait("the node serves again", self.serves)
             self.assertEqual(self.api.get("/v1/kv/kept").content, b"value")
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
 
     @extended
-    def test_stopped_while_the_disk_is_full(self) -> None:
+    def test_sigterm_while_the_disk_is_full_exits_with_status_zero(self) -> None:
         self.small_disk()
         with self.running() as process:
-            wait("it serves", self.serves)
+            wait("the node serves", self.serves)
             self.fill_disk(process)
             process.terminate()
             self.assertEqual(process.wait(TIMEOUT_S), 0)
 
-    def test_systemd(self) -> None:
-        """It hears that the node serves, that it lives, and that it stops."""
-        # a socket's path is short
+    def test_systemd_is_notified_of_readiness_liveness_pauses_and_shutdown(self) -> None:
+        # Socket paths have a short length limit.
         address = f"@txvbcast-{os.getpid()}"
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
             systemd.bind(f"\0{address[1:]}")
             systemd.settimeout(TIMEOUT_S)
             with self.running(NOTIFY_SOCKET=address, WATCHDOG_USEC="200000") as process:
-                heard = []
-                while "READY=1" not in heard or heard[-2:] != ["WATCHDOG=1"] * 2:
-                    heard.append(systemd.recv(100).decode())
-                wait("it is normal", self.serves)
+                received = []
+                while "READY=1" not in received or received[-2:] != ["WATCHDOG=1"] * 2:
+                    received.append(systemd.recv(100).decode())
+                wait("the node is normal", self.serves)
                 body = {"kind": "freeze", "expected_ms": 4000, "wait_ms": 1000}
                 self.api.send("POST", "/v1/inactive", body=body, wait_s=1.0)
-                while not heard[-1].startswith("WATCHDOG_USEC="):
-                    heard.append(systemd.recv(100).decode())
-                self.assertEqual(heard.pop(), "WATCHDOG_USEC=6600000")  # 0.2 s + 4 s x 1.5 + 0.4 s
+                while not received[-1].startswith("WATCHDOG_USEC="):
+                    received.append(systemd.recv(100).decode())
+                self.assertEqual(received.pop(), "WATCHDOG_USEC=6600000")  # 0.2 s + 4 s x 1.5 + 0.4 s
                 process.terminate()
-                while heard[-1] != "STOPPING=1":
-                    heard.append(systemd.recv(100).decode())
+                while received[-1] != "STOPPING=1":
+                    received.append(systemd.recv(100).decode())
                 self.assertEqual(process.wait(TIMEOUT_S), 0)
-        self.assertEqual(set(heard), {"READY=1", "WATCHDOG=1", "STOPPING=1"})
+        self.assertEqual(set(received), {"READY=1", "WATCHDOG=1", "STOPPING=1"})
 
 
 class SupervisorTests(unittest.TestCase):
-    """sd_notify(3), without a process around it."""
+    """The sd_notify(3) client, without a node process."""
 
     def setUp(self) -> None:
         self.clock = Clock()
-        self.path = f"/tmp/txvbcast-{os.getpid()}.notify"  # a socket's path is short
+        self.path = f"/tmp/txvbcast-{os.getpid()}.notify"  # socket paths have a short length limit
         self.systemd = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         self.addCleanup(self.systemd.close)
         self.systemd.bind(self.path)
@@ -386,53 +392,50 @@ class SupervisorTests(unittest.TestCase):
     def supervisor(self, **environment: str) -> Supervisor:
         return Supervisor(self.clock, {"NOTIFY_SOCKET": self.path, **environment})
 
-    def heard(self) -> list[bytes]:
+    def received(self) -> list[bytes]:
         words = []
         with contextlib.suppress(BlockingIOError):
             while True:
                 words.append(self.systemd.recv(100))
         return words
 
-    def test_watchdog(self) -> None:
-        """It is fed by the reactor alone: while that stands, systemd hears nothing."""
+    def test_watchdog_is_fed_only_by_the_reactors_timer(self) -> None:
         self.supervisor(WATCHDOG_USEC="10000000", WATCHDOG_PID=str(os.getpid())).feed()
-        self.assertEqual(self.heard(), [b"WATCHDOG=1"])
+        self.assertEqual(self.received(), [b"WATCHDOG=1"])
         self.clock.advance(4.9)
-        self.assertEqual(self.heard(), [])
+        self.assertEqual(self.received(), [])
         self.clock.advance(0.1)
-        self.assertEqual(self.heard(), [b"WATCHDOG=1"])
+        self.assertEqual(self.received(), [b"WATCHDOG=1"])
 
-    def test_pause(self) -> None:
-        """systemd does not end a process that is away as announced."""
+    def test_expected_pause_extends_the_watchdog_timeout(self) -> None:
         supervisor = self.supervisor(WATCHDOG_USEC="10000000")
         supervisor.expect_pause(5.0)
-        self.assertEqual(self.heard(), [])
+        self.assertEqual(self.received(), [])
         supervisor.feed()
         supervisor.expect_pause(5.0)
         supervisor.expect_pause(0.0)
-        self.assertEqual(self.heard(), [b"WATCHDOG=1", b"WATCHDOG_USEC=15000000", b"WATCHDOG_USEC=10000000"])
+        self.assertEqual(self.received(), [b"WATCHDOG=1", b"WATCHDOG_USEC=15000000", b"WATCHDOG_USEC=10000000"])
 
-    def test_no_watchdog(self) -> None:
+    def test_watchdog_is_not_fed_when_unset_invalid_or_for_another_process(self) -> None:
         for environment in ({}, {"WATCHDOG_USEC": "10000000", "WATCHDOG_PID": "1"}, {"WATCHDOG_USEC": "soon"}):
             self.supervisor(**environment).feed()
-        self.assertEqual((self.heard(), self.clock.getDelayedCalls()), ([], []))
+        self.assertEqual((self.received(), self.clock.getDelayedCalls()), ([], []))
 
-    def test_no_systemd(self) -> None:
+    def test_nothing_is_scheduled_without_systemd(self) -> None:
         supervisor = Supervisor(self.clock, {"WATCHDOG_USEC": "10000000"})
         supervisor.feed()
-        supervisor.tell("READY=1")
+        supervisor.notify("READY=1")
         self.assertEqual(self.clock.getDelayedCalls(), [])
 
-    def test_no_room(self) -> None:
-        """What a busy systemd has no room for is said again."""
+    def test_notification_is_retried_when_the_socket_is_full(self) -> None:
         supervisor = self.supervisor()
         with mock.patch("socket.socket.sendto", side_effect=BlockingIOError):
-            supervisor.tell("READY=1")
-        self.assertEqual(self.heard(), [])
+            supervisor.notify("READY=1")
+        self.assertEqual(self.received(), [])
         self.clock.advance(1)
-        self.assertEqual(self.heard(), [b"READY=1"])
+        self.assertEqual(self.received(), [b"READY=1"])
 
-    def test_gone(self) -> None:
+    def test_notification_is_not_retried_when_the_socket_is_gone(self) -> None:
         supervisor = Supervisor(self.clock, {"NOTIFY_SOCKET": f"{self.path}.none"})
-        supervisor.tell("READY=1")
+        supervisor.notify("READY=1")
         self.assertEqual(self.clock.getDelayedCalls(), [])

@@ -1,4 +1,4 @@
-"""The last lines of a log in memory."""
+"""Tests of the in-memory copy of recent log lines."""
 
 from __future__ import annotations
 
@@ -12,18 +12,15 @@ from txvbcast.daemon.recent_lines import RecentLines
 
 
 class RecentLinesTests(unittest.SynchronousTestCase):
-    """What is kept, and what is not."""
-
     def setUp(self) -> None:
         self.recent = RecentLines()
         self.log = Logger("txvbcast.node.test", observer=LogPublisher(self.recent))
 
-    def test_kept(self) -> None:
+    def test_line_is_retained_in_text_format(self) -> None:
         self.log.info("node {node_id} starts", node_id=3)
         self.assertRegex(self.recent.text(), r"^\d{4}-.* \[txvbcast.node.test#info\] node 3 starts\n$")
 
-    def test_bounded(self) -> None:
-        """The oldest lines go."""
+    def test_oldest_lines_are_dropped_at_the_limit(self) -> None:
         self.patch(recent_lines, "CHARS_MAX", 1000)
         for number in range(100):
             self.log.info("line {number}", number=number)
@@ -32,8 +29,8 @@ class RecentLinesTests(unittest.SynchronousTestCase):
         self.assertGreater(len(text), 900)
         self.assertTrue(text.endswith("line 99\n"))
 
-    def test_errors(self) -> None:
-        """Where something failed is told, and not what it said: that may have somebody's data in it."""
+    def test_failure_keeps_its_traceback_but_not_its_message(self) -> None:
+        """The message may contain user data."""
         try:
             raise ValueError("unspeakable")
         except ValueError:
@@ -44,12 +41,11 @@ class RecentLinesTests(unittest.SynchronousTestCase):
         self.assertTrue(text.endswith("\tValueError\n"), text)
         self.assertNotIn("unspeakable", text)
 
-    def test_resource_managers(self) -> None:
+    def test_text_from_resource_managers_is_redacted(self) -> None:
         self.log.error("resource manager {rm} cannot: {reason}", rm="seats", reason="unspeakable")
-        self.assertIn("resource manager seats cannot: (left out)", self.recent.text())
+        self.assertIn("resource manager seats cannot: (redacted)", self.recent.text())
 
-    def test_plugins_of_users(self) -> None:
-        """Their lines are their own."""
+    def test_events_from_users_plugins_are_not_retained(self) -> None:
         Logger("seats", observer=LogPublisher(self.recent)).info("unspeakable")
         self.recent({"log_time": time.time(), "log_format": "unspeakable"})
         self.assertEqual(self.recent.text(), "")

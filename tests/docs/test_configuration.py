@@ -22,12 +22,12 @@ insecure: true
 
 
 def known_keys() -> set[str]:
-    """Every key of a configuration, as errors tell of them."""
+    """Return every configuration key, as listed in the loader's error messages."""
     known = set()
-    for name in _told("[]", ""):
-        told = _told(f"{name}: null", name)
+    for name in _listed_keys("[]", ""):
+        listed = _listed_keys(f"{name}: null", name)
         items = "[]" if "each item" in _error(f"{name}: null", name) else ""
-        known |= {f"{name}{items}.{inner}" for inner in told} or {name}
+        known |= {f"{name}{items}.{inner}" for inner in listed} or {name}
     return known
 
 
@@ -40,26 +40,22 @@ def _error(text: str, key: str) -> str:
     raise AssertionError(f"nothing is wrong with {text!r}")
 
 
-def _told(text: str, key: str) -> list[str]:
+def _listed_keys(text: str, key: str) -> list[str]:
     found = re.search(r"a mapping with the keys (.*), got", _error(text, key))
     return found[1].split(", ") if found else []
 
 
 class ConfigurationTests(unittest.TestCase):
-    """``docs/reference/configuration.md``."""
-
     def setUp(self) -> None:
         self.table = rows((DOCS / "reference/configuration.md").read_text(), "## Keys")
 
-    def test_keys(self) -> None:
-        """Every key is told of, and no other."""
-        told = {row[0] for row in self.table}
+    def test_reference_lists_exactly_the_known_keys(self) -> None:
+        listed = {row[0] for row in self.table}
         known = known_keys()
         self.assertIn("members[].peer", known)
-        self.assertEqual(told - {"estimates.KIND"}, known - {"estimates"})
+        self.assertEqual(listed - {"estimates.KIND"}, known - {"estimates"})
 
-    def test_defaults(self) -> None:
-        """To write a default changes nothing."""
+    def test_writing_the_documented_defaults_changes_nothing(self) -> None:
         sections: dict[str, list[str]] = {}
         for key, _, default, _ in self.table:
             name, _, inner = key.partition(".")
@@ -74,5 +70,4 @@ class ConfigurationTests(unittest.TestCase):
         self.assertEqual(self.read(text), self.read(LEAST))
 
     def read(self, text: str) -> Config:
-        """A configuration."""
         return parse(text, "f")

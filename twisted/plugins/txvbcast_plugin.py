@@ -1,5 +1,8 @@
-"""Tells twistd of ``vbcast``. Imports nothing of txvbcast: a broken module would hide the command without a word."""
+"""Register the ``vbcast`` command with twistd.
+
+This imports nothing from txvbcast, because an import error would silently hide the command.
+"""
 
 from twisted.application.service import ServiceMaker
 
-vbcast = ServiceMaker("txvbcast", "txvbcast.tap", "A node of a txvbcast cluster.", "vbcast")
+vbcast = ServiceMaker("txvbcast", "txvbcast.tap", "Run a node of a txvbcast cluster.", "vbcast")

@@ -1,6 +1,6 @@
-"""Clients of a cluster, over its client port: ``connect`` for programs with Twisted, ``blocking`` for others.
+"""Clients for the native protocol: ``connect`` for Twisted, ``aio`` for asyncio, and ``blocking`` for other code.
 
-Importing this installs no reactor.
+Importing this package does not install a reactor.
 """
 
 from txvbcast.client.effects import Event

@@ -1,4 +1,4 @@
-"""The client for programs that run asyncio's event loop.  It needs no reactor."""
+"""The client for asyncio applications. It does not need a Twisted reactor."""
 
 from __future__ import annotations
 
@@ -30,18 +30,19 @@ async def connect(
     program: str = "",
     tls: ClientCredentials | None = None,
 ) -> Client:
-    """Connect to a cluster.
+    """Connect to a cluster, and return the client.
 
-    :param endpoints: of one node or more, the best one first, each ``tcp:HOST:PORT`` (an IPv6 host in brackets or
-        with its colons quoted); the nodes tell of the others.
-    :param silence_timeout: how long a node may be silent while something is unanswered, in seconds; by default as long
-        as the nodes wait for each other.
-    :param cluster_id: refuse nodes of another cluster.
-    :param timeout: for how long to try, in seconds.
-    :param tls: speak TLS, and show these.
-    :raises Unreachable: no node takes this client.
-    :raises TypeError: an argument has another type.
-    :raises ValueError: no endpoint, or one of another kind; a time that is not positive.
+    :param endpoints: one or more nodes in order of preference, each as ``tcp:HOST:PORT`` (an IPv6 host in brackets or
+        with escaped colons). The client discovers the other nodes from them.
+    :param silence_timeout: seconds that a node may stay silent while a request is outstanding. Defaults to the timeout
+        that the nodes use for each other.
+    :param cluster_id: if given, nodes of any other cluster are rejected.
+    :param timeout: seconds to keep trying.
+    :param program: a name for this client application, which the nodes use in their logs.
+    :param tls: credentials with which to connect over TLS.
+    :raises Unreachable: no node accepted this client.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: there is no endpoint, an endpoint is not TCP, or a duration is not positive.
     """
     wait_s = arguments.seconds("timeout", timeout)
     session = new_session(
@@ -66,37 +67,34 @@ class _Link(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """The loop's: the connection stands."""
         self.transport = cast(asyncio.Transport, transport)
         self._client.on_opened(self._number, self)
 
     def data_received(self, data: bytes) -> None:
-        """The loop's: bytes, cut anyhow."""
         self._client.on_data(self._number, self._decoder, data)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """The loop's: the connection is gone."""
         if isinstance(exc, ssl.SSLError):
             self._client.on_tls_failed(self._number, exc)
         else:
             self._client.on_lost(self._number, f"connection lost: {exc or 'the node closed it'}")
 
     def send(self, message: wire.ToNode) -> None:
-        """Write a message, at once."""
+        """Write a message without buffering it."""
         if self.transport is not None:
             self.transport.write(encode_frame(message))
 
-    def hang_up(self) -> None:
-        """Close the connection."""
+    def disconnect(self) -> None:
+        """Abort the connection."""
         if self.transport is not None:
             self.transport.abort()
 
 
 class Client(LoopClient):
-    """A client of a cluster; :func:`connect` makes it.
+    """An asyncio client of a cluster, created by :func:`connect`.
 
-    ``submit`` and ``submit_many`` give Futures, and have begun; the other calls are coroutines.  To cancel one is to
-    stop listening, not to undo.  ``async with`` closes the client at the end.
+    ``submit`` and ``submit_many`` start immediately and return Futures; the other requests are coroutines. Cancelling a
+    call stops waiting for it, but does not undo it. ``async with`` closes the client on exit.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, session: Session, tls: ClientCredentials | None = None) -> None:
@@ -107,7 +105,7 @@ class Client(LoopClient):
         forks.watch(self)
 
     def on_forked(self) -> None:
-        """This is the child: the event loop is the parent's, so this client is closed here."""
+        """Close this client in a forked child, because the event loop belongs to the parent."""
         self._closed = True
         for link in self._links.values():
             assert isinstance(link, _Link)
@@ -117,11 +115,11 @@ class Client(LoopClient):
         self._links.clear()
 
     async def start(self, timeout_s: float) -> Client:
-        """Connect.
+        """Connect to the cluster. :func:`connect` calls this.
 
-        :raises Unreachable: no node takes this client.
+        :raises Unreachable: no node accepted this client in time.
         """
-        self._connecting = self._promise(self._hang_up_all)
+        self._connecting = self._promise(self._close_all)
         connecting = self._connecting
         cancel = self._call_later(timeout_s, lambda: self._cannot_connect(self._session.problems()))
         self._enter()
@@ -138,9 +136,9 @@ class Client(LoopClient):
         await self.close()
 
     async def close(self) -> None:
-        """Hang up; whoever waits hears that the outcome is unknown."""
+        """Close all connections. Transactions that were sent but have no result fail with OutcomeUnknown."""
         self._check_thread()
-        self._hang_up_all()
+        self._close_all()
         await asyncio.sleep(0)
 
     def submit(
@@ -151,15 +149,18 @@ class Client(LoopClient):
         timeout: float = 5.0,
         request_id: str | None = None,
     ) -> asyncio.Future[Committed]:
-        """Have every node perform a transaction, or none.
+        """Submit a transaction. Either every member applies it or none does.
 
-        What is submitted within one turn of the loop leaves in one message.
+        Transactions submitted in the same event loop iteration are sent in one message.
 
+        :param rm: the name of the resource manager that applies the transaction.
+        :param mode: ``broadcast``, or ``2pc`` or ``3pc`` to let the members vote first.
         :param timeout: in seconds.
-        :param request_id: a name under which it takes effect once, whichever client submits it how often.
-        :return: fails with Aborted, OutcomeUnknown (whose ``request_id`` names it), Overloaded, NoQuorum or BadRequest.
-        :raises TypeError: an argument has another type, such as a payload that is a str.
-        :raises ValueError: no such mode, a timeout that is not positive; as BadRequest: too long a payload.
+        :param request_id: an ID under which the transaction is applied only once, however often any client submits it.
+        :return: a Future for the :class:`~txvbcast.errors.Committed` result. It fails with Aborted, OutcomeUnknown
+            (whose ``request_id`` identifies the transaction), Overloaded, NoQuorum or BadRequest.
+        :raises TypeError: an argument has the wrong type, such as a str payload.
+        :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).
         """
         committed: asyncio.Future[Committed] = self._submit_one(rm, payload, mode, timeout, request_id)
         return committed
@@ -172,15 +173,18 @@ class Client(LoopClient):
         timeout: float = 5.0,
         request_ids: Sequence[str] | None = None,
     ) -> asyncio.Future[Outcomes]:
-        """The same for many, each on its own; done once all are answered, and fails only if the client is closed.
+        """Submit several independent transactions. The other arguments are as for :meth:`submit`.
 
-        :raises TypeError: an argument has another type.
-        :raises ValueError: nothing to submit, no such mode, a timeout that is not positive, a payload above the limit.
+        :param request_ids: one request ID for each payload.
+        :return: a Future that is done when each transaction has an outcome. It fails only if the client is closed.
+        :raises TypeError: an argument has the wrong type.
+        :raises ValueError: there are no payloads, the mode is unknown, the timeout is not positive, or a payload is too
+            large.
         """
         outcomes: asyncio.Future[Outcomes] = self._submit_together(rm, payloads, mode, timeout, request_ids)
         return outcomes
 
-    # --- what the loop gives ---------------------------------------------------------------------------
+    # --- event loop integration ------------------------------------------------------------------------
 
     def _promise(self, on_cancel: Callable[[], None] = lambda: None) -> asyncio.Future[Any]:
         promise: asyncio.Future[Any] = self._loop.create_future()
@@ -200,7 +204,7 @@ class Client(LoopClient):
 
     def _check_thread(self) -> None:
         if asyncio.get_running_loop() is not self._loop:
-            raise RuntimeError("this client belongs to another event loop: connect one in each")
+            raise RuntimeError("this client belongs to another event loop: connect a separate client in each loop")
 
     def _sleep(self, delay_s: float) -> Coroutine[Any, Any, None]:
         return asyncio.sleep(delay_s)
@@ -226,24 +230,24 @@ class Client(LoopClient):
                 self.on_lost(number, error.strerror or str(error))
 
     def on_opened(self, number: int, link: _Link) -> None:
-        """A connection stands."""
+        """Handle an established connection. Applications do not need to call this."""
         if self._dials.pop(number, None) is None:
-            link.hang_up()  # it was given up just before
+            link.disconnect()  # the attempt was just cancelled
             return
         if self._tls is not None and link.transport is not None:
             try:
                 self._tls.check(link.transport.get_extra_info("ssl_object"))
             except ssl.SSLError as error:
-                link.hang_up()
+                link.disconnect()
                 self.on_tls_failed(number, error)
                 return
         self._links[number] = link
-        self._carry_out(self._session.opened(self._now_s(), number))
+        self._run_effects(self._session.opened(self._now_s(), number))
 
-    def _hang_up(self, effect: effects.Close) -> None:
+    def _close_link(self, effect: effects.Close) -> None:
         dial = self._dials.pop(effect.link, None)
         if dial is not None:
             dial.cancel()
         link = self._links.pop(effect.link, None)
         if link is not None:
-            link.hang_up()
+            link.disconnect()

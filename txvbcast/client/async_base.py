@@ -1,6 +1,6 @@
-"""What the clients for event loops have in common: Twisted's, and asyncio's.
+"""The base class of the Twisted and asyncio clients.
 
-Both drive a session in the thread of their loop.  What a call gives is a **promise**: a Deferred, or a Future.
+Both drive a session in their event loop's thread. Here, "promise" means a Deferred or a Future.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from txvbcast.client import effects
 from txvbcast.client.async_kv import AsyncKvCalls
 from txvbcast.client.effects import Event
 from txvbcast.client.failures import CallFailure, ClientClosed, Unreachable
-from txvbcast.client.query import Question
+from txvbcast.client.query import QueryMessage
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CLOSED, SessionDriver
@@ -27,7 +27,7 @@ from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.messages import Mode
 
-#: Fires a promise with an answer, or an exception, unless its user has cancelled it.
+#: A function that completes a promise with a result or an exception, unless the promise was cancelled.
 Answer = Callable[[Any, object], None]
 
 
@@ -35,17 +35,17 @@ class AsyncLink(Protocol):
     """One connection to a node."""
 
     def send(self, message: wire.ToNode) -> None:
-        """Write a message, at once: what is submitted one by one has been gathered before."""
+        """Write a message without buffering it. Individual submissions have already been coalesced."""
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection."""
 
 
 @attrs.define(eq=False)
-class Gathered:
-    """Transactions that were submitted one by one in one turn of the loop.
+class CoalescedSubmits:
+    """Transactions that were submitted individually in one event loop turn and are sent together.
 
-    :ivar waiting: promises, by place.
+    :ivar waiting: the promise of each transaction, in order.
     """
 
     rm: str
@@ -56,46 +56,46 @@ class Gathered:
     request_ids: list[str] = attrs.field(factory=list)
     waiting: list[Any] = attrs.field(factory=list)
 
-    def on_committed(self, told: effects.DeliverCommitted) -> None:
-        """Some are committed."""
-        place, seq, index = told.place, told.seq, told.index
-        for offset, result in enumerate(told.results):
+    def on_committed(self, effect: effects.DeliverCommitted) -> None:
+        """Complete the promises of the committed transactions."""
+        place, seq, index = effect.place, effect.seq, effect.index
+        for offset, result in enumerate(effect.results):
             self.answer(self.waiting[place + offset], Committed(seq, index + offset, result))
 
-    def on_failed(self, told: effects.DeliverFailed) -> None:
-        """Some failed."""
-        names: Sequence[str | None] = told.request_ids or (None,) * len(told.places)
-        for place, name in zip(told.places, names, strict=True):
-            self.answer(self.waiting[place], told.failure.error(name))
+    def on_failed(self, effect: effects.DeliverFailed) -> None:
+        """Fail the promises of the failed transactions."""
+        ids: Sequence[str | None] = effect.request_ids or (None,) * len(effect.places)
+        for place, name in zip(effect.places, ids, strict=True):
+            self.answer(self.waiting[place], effect.failure.error(name))
 
 
 @attrs.define(eq=False)
-class Many:
-    """Transactions that were submitted together."""
+class BatchCall:
+    """An outstanding ``submit_many`` call."""
 
     outcomes: Outcomes
     promise: Any
     answer: Answer
 
-    def on_committed(self, told: effects.DeliverCommitted) -> None:
-        """Some are committed."""
-        self.outcomes.on_committed(told)
-        self._look()
+    def on_committed(self, effect: effects.DeliverCommitted) -> None:
+        """Record committed transactions, and complete the call if they were the last."""
+        self.outcomes.on_committed(effect)
+        self._complete_if_done()
 
-    def on_failed(self, told: effects.DeliverFailed) -> None:
-        """Some failed."""
-        self.outcomes.on_failed(told)
-        self._look()
+    def on_failed(self, effect: effects.DeliverFailed) -> None:
+        """Record failed transactions, and complete the call if they were the last."""
+        self.outcomes.on_failed(effect)
+        self._complete_if_done()
 
-    def _look(self) -> None:
+    def _complete_if_done(self) -> None:
         if self.outcomes.complete:
             self.answer(self.promise, self.outcomes)
 
 
 class Events:
-    """Events as they come, for ``async for``; the client's ``events`` makes it.
+    """An asynchronous iterator over cluster events, created by the client's ``events`` method.
 
-    Ends when the client is closed.
+    It ends when the client is closed.
     """
 
     def __init__(self, on_close: Callable[[], None], promise: Callable[[], Any], answer: Answer) -> None:
@@ -106,17 +106,17 @@ class Events:
         self._next: Any = None
 
     def close(self) -> None:
-        """Follow no longer.  To leave the loop does not do it."""
+        """Cancel the subscription. Leaving an ``async for`` loop does not cancel it."""
         self._on_close()
         self.end(ClientClosed(CLOSED))
 
     def add(self, event: Event) -> None:
-        """The client's: one more."""
+        """Queue an event for the application. Called by the client."""
         self._waiting.add(event)
         self._wake()
 
     def end(self, error: SubmissionError) -> None:
-        """The client's: there will be no more."""
+        """End the subscription with ``error``. Called by the client."""
         self._waiting.error = self._waiting.error or error
         self._wake()
 
@@ -140,87 +140,86 @@ class Events:
             await self._next
 
 
-def _nothing() -> None:
-    """There is nothing to cancel."""
+def _nothing() -> None: ...
 
 
 class LoopClient(SessionDriver, AsyncKvCalls):
-    """A client that an event loop drives.
+    """A client that is driven by an event loop.
 
-    :param now_s: the loop's clock.
+    :param now_s: the event loop's clock.
     """
 
     def __init__(self, session: Session, now_s: Callable[[], float]) -> None:
         self._links: dict[int, AsyncLink] = {}
         self._cancel_timer: Callable[[], None] = _nothing
         self._cancel_turn: Callable[[], None] | None = None
-        self._gathering: dict[tuple[str, Mode, float, bool], Gathered] = {}
-        self._submissions: dict[int, Gathered | Many] = {}
+        self._coalescing: dict[tuple[str, Mode, float, bool], CoalescedSubmits] = {}
+        self._submissions: dict[int, CoalescedSubmits | BatchCall] = {}
         self._unanswered: dict[int, int] = {}
         self._queries: dict[int, Any] = {}
-        self._followers: dict[int, Events] = {}
+        self._subscribers: dict[int, Events] = {}
         self._connecting: Any = None
-        carry_out: dict[type, Callable[[Any], None]] = {
+        handlers: dict[type, Callable[[Any], None]] = {
             effects.Dial: self._dial,
-            effects.Close: self._hang_up,
+            effects.Close: self._close_link,
             effects.Send: lambda effect: self._links[effect.link].send(effect.message),
             effects.SetTimer: self._set_timer,
             effects.Using: self._using,
             effects.AllRefused: lambda effect: self._cannot_connect(effect.reason),
-            effects.DeliverCommitted: self._tell_committed,
-            effects.DeliverFailed: self._tell_failed,
-            effects.DeliverResponse: lambda effect: self._tell(effect.ticket, effect.answer),
-            effects.DeliverQueryFailed: self._tell_query_failed,
-            effects.DeliverEvent: self._tell_event,
+            effects.DeliverCommitted: self._deliver_committed,
+            effects.DeliverFailed: self._deliver_failed,
+            effects.DeliverResponse: lambda effect: self._deliver(effect.ticket, effect.answer),
+            effects.DeliverQueryFailed: self._deliver_query_failed,
+            effects.DeliverEvent: self._deliver_event,
         }
-        super().__init__(session, now_s, carry_out)
+        super().__init__(session, now_s, handlers)
 
-    # --- for each event loop ----------------------------------------------------------------------
+    # --- implemented for each event loop ----------------------------------------------------------
 
     @abstractmethod
     def _promise(self, on_cancel: Callable[[], None] = _nothing) -> Any:
-        """What a call gives; ``on_cancel`` is called if its user does not want it any more."""
+        """Create a promise that calls ``on_cancel`` if it is cancelled."""
 
     @abstractmethod
     def _answer(self, promise: Any, answer: object) -> None:
-        """Fire a promise with an answer, or an exception, unless its user has cancelled it."""
+        """Complete a promise with a result or an exception, unless it was cancelled."""
 
     @abstractmethod
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> Callable[[], None]:
-        """Call ``call`` in the loop's thread; what is returned cancels that, and may be called at any time."""
+        """Schedule ``call`` in the loop's thread. Return a function that cancels it and is safe to call at any time."""
 
     @abstractmethod
     def _check_thread(self) -> None:
-        """:raises RuntimeError: this is not the loop's thread."""
+        """Raise RuntimeError if called outside the event loop's thread."""
 
     @abstractmethod
     def _dial(self, effect: effects.Dial) -> None:
-        """Connect."""
+        """Start connecting to a node."""
 
     @abstractmethod
-    def _hang_up(self, effect: effects.Close) -> None:
-        """Close a connection, or stop to dial."""
+    def _close_link(self, effect: effects.Close) -> None:
+        """Close a connection, or cancel the attempt to establish it."""
 
-    # --- life -------------------------------------------------------------------------------------
+    # --- lifecycle --------------------------------------------------------------------------------
 
     def _enter(self) -> None:
-        """Something is wanted of a node; the first time in this process, connect."""
+        """Begin a call. The first call in a process starts the session."""
         if not self._started:
-            self._start_session(self._followers)
+            self._start_session(self._subscribers)
 
-    def _hang_up_all(self) -> None:
+    def _close_all(self) -> None:
         if self._closed:
             return
         self._flush()
         self._closed = True
-        self._carry_out(self._session.close(self._now_s(), CLOSED))
+        self._run_effects(self._session.close(self._now_s(), CLOSED))
         self._cancel_timer()
 
     def _cannot_connect(self, reason: str) -> None:
         connecting, self._connecting = self._connecting, None
         if connecting is not None:
-            self._hang_up_all()
-            self._answer(connecting, Unreachable(f"no node takes this client: {reason}"))
+            self._close_all()
+            self._answer(connecting, Unreachable(f"cannot connect to any node: {reason}"))
 
     def _using(self, effect: effects.Using) -> None:
         connecting, self._connecting = self._connecting, None
@@ -230,39 +229,39 @@ class LoopClient(SessionDriver, AsyncKvCalls):
     # --- transactions -----------------------------------------------------------------------------
 
     def _submit_one(self, rm: str, payload: bytes, mode: Mode | str, timeout_s: float, request_id: str | None) -> Any:
-        """What is submitted within one turn of the loop leaves in one message."""
+        """Queue a transaction to be sent with the others from this event loop turn, and return its promise."""
         self._check_thread()
         one, wait_s = arguments.data("payload", payload), arguments.seconds("the timeout", timeout_s)
-        names = () if request_id is None else (arguments.text("request_id", request_id),)
+        ids = () if request_id is None else (arguments.text("request_id", request_id),)
         key = (arguments.text("rm", rm), arguments.mode(mode), wait_s, request_id is not None)
         promise = self._promise()
         if self._closed:
             self._answer(promise, ClientClosed(CLOSED))
             return promise
-        self._session.check_lengths(len(one), names)
-        gathered = self._gathering.get(key)
-        if gathered is None:
-            gathered = self._gathering[key] = Gathered(*key[:3], self._answer)
+        self._session.check_lengths(len(one), ids)
+        coalesced = self._coalescing.get(key)
+        if coalesced is None:
+            coalesced = self._coalescing[key] = CoalescedSubmits(*key[:3], self._answer)
             if self._cancel_turn is None:
                 self._cancel_turn = self._call_later(0, self._flush)
-        gathered.payloads.append(one)
-        gathered.waiting.append(promise)
-        gathered.request_ids.extend(names)
+        coalesced.payloads.append(one)
+        coalesced.waiting.append(promise)
+        coalesced.request_ids.extend(ids)
         return promise
 
     def _flush(self) -> None:
-        """The turn is over, or something follows that must not come first: hand in what has gathered."""
+        """Submit the coalesced transactions, at the end of the turn or before a call that must not overtake them."""
         cancel_turn, self._cancel_turn = self._cancel_turn, None
         if cancel_turn is not None:
             cancel_turn()
-        gathering, self._gathering = self._gathering, {}
-        for gathered in gathering.values():
-            names = gathered.request_ids or None
+        coalescing, self._coalescing = self._coalescing, {}
+        for coalesced in coalescing.values():
+            ids = coalesced.request_ids or None
             try:
-                self._submit(gathered, gathered.rm, gathered.payloads, gathered.mode, gathered.timeout_s, names)
-            except ValueError as error:  # another node came into use in this turn, and takes less
+                self._submit(coalesced, coalesced.rm, coalesced.payloads, coalesced.mode, coalesced.timeout_s, ids)
+            except ValueError as error:  # the client failed over in this turn to a node with a lower payload limit
                 refused = CallFailure(wire.FailureKind.BAD_REQUEST, str(error))
-                gathered.on_failed(effects.DeliverFailed(0, tuple(range(len(gathered.payloads))), refused))
+                coalesced.on_failed(effects.DeliverFailed(0, tuple(range(len(coalesced.payloads))), refused))
 
     def _submit_together(
         self, rm: str, payloads: Sequence[bytes], mode: Mode | str, timeout_s: float, request_ids: Sequence[str] | None
@@ -274,13 +273,13 @@ class LoopClient(SessionDriver, AsyncKvCalls):
             self._answer(promise, ClientClosed(CLOSED))
             return promise
         data = arguments.many_data("payloads", payloads)
-        many = Many(Outcomes(len(data)), promise, self._answer)
+        many = BatchCall(Outcomes(len(data)), promise, self._answer)
         self._submit(many, rm, data, arguments.mode(mode), timeout_s, request_ids)
         return promise
 
     def _submit(
         self,
-        whom: Gathered | Many,
+        call: CoalescedSubmits | BatchCall,
         rm: str,
         payloads: Sequence[bytes],
         mode: Mode,
@@ -289,29 +288,29 @@ class LoopClient(SessionDriver, AsyncKvCalls):
     ) -> None:
         self._enter()
         ticket = next(self._tickets)
-        wanted = self._session.submit(self._now_s(), ticket, rm, payloads, mode, timeout_s, request_ids)
-        self._submissions[ticket] = whom
+        pending = self._session.submit(self._now_s(), ticket, rm, payloads, mode, timeout_s, request_ids)
+        self._submissions[ticket] = call
         self._unanswered[ticket] = len(payloads)
-        self._carry_out(wanted)
+        self._run_effects(pending)
 
-    def _tell_committed(self, effect: effects.DeliverCommitted) -> None:
-        whom = self._submissions[effect.ticket]
+    def _deliver_committed(self, effect: effects.DeliverCommitted) -> None:
+        call = self._submissions[effect.ticket]
         self._count(effect.ticket, len(effect.results))
-        whom.on_committed(effect)
+        call.on_committed(effect)
 
-    def _tell_failed(self, effect: effects.DeliverFailed) -> None:
-        whom = self._submissions[effect.ticket]
+    def _deliver_failed(self, effect: effects.DeliverFailed) -> None:
+        call = self._submissions[effect.ticket]
         self._count(effect.ticket, len(effect.places))
-        whom.on_failed(effect)
+        call.on_failed(effect)
 
     def _count(self, ticket: int, answered: int) -> None:
         self._unanswered[ticket] -= answered
         if not self._unanswered[ticket]:
             del self._unanswered[ticket], self._submissions[ticket]
 
-    # --- questions --------------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------
 
-    def _ask(self, message: Question, timeout_s: float | None) -> Any:
+    def _ask(self, message: QueryMessage, timeout_s: float | None) -> Any:
         self._check_thread()
         if self._closed:
             promise = self._promise()
@@ -319,9 +318,9 @@ class LoopClient(SessionDriver, AsyncKvCalls):
             return promise
         self._enter()
         ticket = next(self._tickets)
-        wanted = self._session.ask(self._now_s(), ticket, message, timeout_s)
+        pending = self._session.ask(self._now_s(), ticket, message, timeout_s)
         promise = self._queries[ticket] = self._promise(lambda: self._forget(ticket))
-        self._carry_out(wanted)
+        self._run_effects(pending)
         return promise
 
     def _payload_bytes_max(self) -> int:
@@ -329,48 +328,50 @@ class LoopClient(SessionDriver, AsyncKvCalls):
 
     def _forget(self, ticket: int) -> None:
         if self._queries.pop(ticket, None) is not None:
-            self._carry_out(self._session.forget(self._now_s(), ticket))
+            self._run_effects(self._session.forget(self._now_s(), ticket))
 
-    def _tell(self, ticket: int, answer: object) -> None:
+    def _deliver(self, ticket: int, answer: object) -> None:
         promise = self._queries.pop(ticket, None)
         if promise is not None:
             self._answer(promise, answer)
 
-    def _tell_query_failed(self, effect: effects.DeliverQueryFailed) -> None:
+    def _deliver_query_failed(self, effect: effects.DeliverQueryFailed) -> None:
         error = self._query_error(effect)
-        follower = self._followers.pop(effect.ticket, None)
-        if follower is not None:
-            follower.end(error)
+        subscriber = self._subscribers.pop(effect.ticket, None)
+        if subscriber is not None:
+            subscriber.end(error)
         else:
-            self._tell(effect.ticket, error)
+            self._deliver(effect.ticket, error)
 
     # --- events -----------------------------------------------------------------------------------
 
     def events(self, after: int | None = None) -> Events:
-        """What happens in the cluster, from now on; goes on by itself when the client changes over.
+        """Subscribe to cluster events. The subscription continues when the client fails over to another node.
 
-        :param after: begin with the first event that the node in use has numbered higher; 0: with all that it keeps.
+        :param after: start after this event number of the node in use; 0 replays all events that the node retains. By
+            default only new events are delivered.
+        :return: an iterator for ``async for``.
         """
         self._check_thread()
         ticket = next(self._tickets)
-        events = Events(lambda: self._unfollow(ticket), self._promise, self._answer)
+        events = Events(lambda: self._unsubscribe(ticket), self._promise, self._answer)
         if self._closed:
             events.end(ClientClosed(CLOSED))
             return events
         self._enter()
-        wanted = self._session.follow(self._now_s(), time.time(), ticket, after)
-        self._followers[ticket] = events
-        self._carry_out(wanted)
+        pending = self._session.subscribe(self._now_s(), time.time(), ticket, after)
+        self._subscribers[ticket] = events
+        self._run_effects(pending)
         return events
 
-    def _tell_event(self, effect: effects.DeliverEvent) -> None:
-        follower = self._followers.get(effect.ticket)
-        if follower is not None:  # else it was closed by whoever was told something just before
-            follower.add(effect.event)
+    def _deliver_event(self, effect: effects.DeliverEvent) -> None:
+        subscriber = self._subscribers.get(effect.ticket)
+        if subscriber is not None:  # otherwise an earlier callback has just closed it
+            subscriber.add(effect.event)
 
-    def _unfollow(self, ticket: int) -> None:
-        if self._followers.pop(ticket, None) is not None:
-            self._carry_out(self._session.forget(self._now_s(), ticket))
+    def _unsubscribe(self, ticket: int) -> None:
+        if self._subscribers.pop(ticket, None) is not None:
+            self._run_effects(self._session.forget(self._now_s(), ticket))
 
     # --- time and connections -----------------------------------------------------------------------
 
@@ -379,14 +380,14 @@ class LoopClient(SessionDriver, AsyncKvCalls):
         self._cancel_timer = self._call_later(max(0.0, effect.at_s - self._now_s()), self._due)
 
     def _due(self) -> None:
-        self._carry_out(self._session.due(self._now_s()))
+        self._run_effects(self._session.due(self._now_s()))
 
     def on_lost(self, number: int, reason: str) -> None:
-        """A connection is gone, or could not be made."""
+        """Handle a connection that was lost or could not be established. Applications do not need to call this."""
         self._links.pop(number, None)
-        self._carry_out(self._session.closed(self._now_s(), number, reason))
+        self._run_effects(self._session.closed(self._now_s(), number, reason))
 
     def on_tls_failed(self, number: int, error: BaseException) -> None:
-        """The same, because the node and this program do not agree on TLS."""
+        """Handle a connection whose TLS handshake failed. Applications do not need to call this."""
         self._links.pop(number, None)
-        self._carry_out(self._session.refused(self._now_s(), number, explain(error)))
+        self._run_effects(self._session.refused(self._now_s(), number, explain(error)))

@@ -1,4 +1,4 @@
-"""Serves a resource manager in a program with an event loop: votes and states do not hold up what follows."""
+"""Run an external resource manager on an event loop, so that slow votes and snapshot uploads do not block it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from txvbcast.client.external_manager import ExternalManagerRunner, give_state, next_work, offer_state
 from txvbcast.client.failures import ClientClosed
-from txvbcast.client.query import Question
+from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
 from txvbcast.errors import SubmissionError
 from txvbcast.interfaces import IResourceManager, Tx
@@ -16,65 +16,65 @@ from txvbcast.wire import client_messages as wire
 
 
 class AsyncExternalManager:
-    """A program's service of ``manager``.
+    """The loop that serves one external resource manager in a Twisted or asyncio client.
 
-    :param run: carries out a flow.
-    :param ask: asks a node.
-    :param begin_task: has a coroutine go on by itself.
+    :param run: executes a recipe.
+    :param ask: sends a query to a node.
+    :param begin_task: runs a coroutine in the background.
     """
 
     def __init__(
         self,
         manager: IResourceManager,
         run: Callable[[Flow[Any]], Awaitable[Any]],
-        ask: Callable[[Question, float | None], Awaitable[Any]],
+        ask: Callable[[QueryMessage, float | None], Awaitable[Any]],
         begin_task: Callable[[Coroutine[Any, Any, None]], object],
     ) -> None:
-        self._serving = ExternalManagerRunner(manager)
+        self._runner = ExternalManagerRunner(manager)
         self._run = run
         self._ask = ask
         self._begin_task = begin_task
 
     async def serve(self, payload_bytes_max: Callable[[], int]) -> None:
-        """Do what there is to do until the client is closed."""
-        serving = self._serving
+        """Fetch and process work from the node until the client is closed."""
+        runner = self._runner
         try:
             while True:
-                work: wire.Work = await self._run(next_work(serving))
-                self._vote(serving.take(work))
+                work: wire.Work = await self._run(next_work(runner))
+                self._vote(runner.take(work))
                 if work.state_above:
-                    pieces = await self._run(offer_state(serving, work.state_above, payload_bytes_max()))
-                    self._begin_task(_beside(self._run(give_state(pieces))))
+                    chunks = await self._run(offer_state(runner, work.state_above, payload_bytes_max()))
+                    self._begin_task(_ignoring_failure(self._run(give_state(chunks))))
         except ClientClosed:
             return
         finally:
-            serving.release()
+            runner.release()
 
     def _vote(self, asked: Iterable[Tx]) -> None:
-        """Have the manager vote: what it answers at once goes to the node together."""
+        """Collect the manager's votes. Those that it returns synchronously are sent in one message."""
         votes: list[wire.ProgramVote | None] = []
         for tx in asked:
-            answer = self._serving.ask(tx)
+            answer = self._runner.ask(tx)
             if isinstance(answer, Awaitable):
                 self._begin_task(self._vote_later(tx, answer))
             else:
-                votes.append(self._serving.vote(tx, answer))
+                votes.append(self._runner.vote(tx, answer))
         self._cast(votes)
 
     async def _vote_later(self, tx: Tx, answer: Awaitable[object]) -> None:
         try:
             given = await answer
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is not a Yes
-            given = self._serving.on_failed(error)
-        self._cast([self._serving.vote(tx, given)])
+        except Exception as error:  # noqa: BLE001 - any error counts as a vote against
+            given = self._runner.on_failed(error)
+        self._cast([self._runner.vote(tx, given)])
 
     def _cast(self, votes: Iterable[wire.ProgramVote | None]) -> None:
-        wanted = [vote for vote in votes if vote is not None]
-        if wanted:
-            self._begin_task(_beside(self._ask(self._serving.ballot(wanted), None)))
+        to_send = [vote for vote in votes if vote is not None]
+        if to_send:
+            self._begin_task(_ignoring_failure(self._ask(self._runner.ballot(to_send), None)))
 
 
-async def _beside(call: Awaitable[object]) -> None:
-    """Something that is given up when the client is closed."""
+async def _ignoring_failure(call: Awaitable[object]) -> None:
+    """Await a background call, and ignore its failure, which is expected when the client is closed."""
     with suppress(SubmissionError):
         await call

@@ -1,4 +1,4 @@
-"""The calls on keys and the cluster that the clients for event loops have in common: they are awaited."""
+"""The key-value and cluster methods that the Twisted and asyncio clients share."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any, TypeVar
 from txvbcast.client import recipes, results
 from txvbcast.client.async_external import AsyncExternalManager
 from txvbcast.client.failures import ClientClosed
-from txvbcast.client.keepalive import LeaseKeepAlive, full_time_s
+from txvbcast.client.keepalive import LeaseKeepAlive, check_ttl
 from txvbcast.client.kv_results import ChangedKeys, TxnResult, Watching
-from txvbcast.client.query import Question
-from txvbcast.client.recipes import Flow, KeyStep, SleepStep, SubmitStep, Wanted
+from txvbcast.client.query import QueryMessage
+from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue
-from txvbcast.client.session_driver import new_lease_id, this_program
+from txvbcast.client.session_driver import describe_holder, new_lease_id
 from txvbcast.errors import Aborted, Committed, SubmissionError
 from txvbcast.interfaces import IResourceManager
 from txvbcast.wire import arguments
@@ -28,9 +28,12 @@ T = TypeVar("T")
 
 
 class AsyncKvCalls(ABC):
-    """A client whose calls are awaited; they fail with one of the :class:`~txvbcast.errors.SubmissionError`."""
+    """The awaitable methods of a client. They fail with a subclass of :class:`~txvbcast.errors.SubmissionError`.
 
-    # --- for each event loop --------------------------------------------------------------------
+    In every method, ``timeout`` is in seconds and ``rm`` is the name of the key-value store's resource manager.
+    """
+
+    # --- implemented for each event loop --------------------------------------------------------
 
     @abstractmethod
     def submit(
@@ -41,23 +44,23 @@ class AsyncKvCalls(ABC):
         timeout: float = 5.0,
         request_id: str | None = None,
     ) -> Awaitable[Committed]:
-        """Have every node perform a transaction, or none."""
+        """Submit a transaction. Either every member applies it or none does."""
 
     @abstractmethod
-    def _ask(self, message: Question, timeout_s: float | None) -> Awaitable[Any]:
-        """Ask a node, at once; with the timeout None wait for ever."""
+    def _ask(self, message: QueryMessage, timeout_s: float | None) -> Awaitable[Any]:
+        """Send a query immediately, and return an awaitable for its response. A timeout of None means no limit."""
 
     @abstractmethod
     def _payload_bytes_max(self) -> int:
-        """The nodes' limit."""
+        """Return the largest payload that the cluster accepts."""
 
     @abstractmethod
     def _sleep(self, delay_s: float) -> Awaitable[Any]:
-        """Wait so long."""
+        """Return an awaitable that completes after ``delay_s`` seconds."""
 
     @abstractmethod
     def _begin_task(self, task: Coroutine[Any, Any, None]) -> Callable[[], object]:
-        """Have it go on by itself, until the answer is called."""
+        """Run ``task`` in the background. Return a function that cancels it."""
 
     # --- keys and values -------------------------------------------------------------------------
 
@@ -70,10 +73,11 @@ class AsyncKvCalls(ABC):
         timeout: float = 5.0,
         rm: str = "kv",
     ) -> KvResult:
-        """Set a key; with ``if_version`` only if the key has that version, 0 for "is not there".
+        """Set a key.
 
-        :param value: text is stored as UTF-8.
-        :return: whose ``ok`` is False when the version was another one.
+        :param value: a string is stored as UTF-8.
+        :param if_version: write only if the key has this version; 0 requires that the key does not exist.
+        :return: a result whose ``ok`` is False if the version did not match.
         """
         committed = await self.submit(rm, put_payload(key, value, if_version), mode, timeout)
         return decode_result(committed.result)
@@ -86,41 +90,41 @@ class AsyncKvCalls(ABC):
         timeout: float = 5.0,
         rm: str = "kv",
     ) -> KvResult:
-        """Remove a key, under the same condition."""
+        """Delete a key. ``if_version`` and the result are as for :meth:`put`."""
         committed = await self.submit(rm, delete_payload(key, if_version), mode, timeout)
         return decode_result(committed.result)
 
     async def get(
         self, key: str, consistency: str = "linearizable", timeout: float = 5.0, rm: str = "kv"
     ) -> KeyValue | None:
-        """A key's value, None if there is no such key.
+        """Return a key's value, or None if the key does not exist.
 
-        :param consistency: ``linearizable``: it sees every write that was answered before; ``local``: what the node
-            in use has performed.
+        :param consistency: ``linearizable`` sees every write that was acknowledged before the call; ``local`` sees what
+            the node in use has applied.
         """
         return results.key_value(await self._ask(results.get_keys(rm, key, consistency), timeout))
 
     async def items(
         self, prefix: str = "", consistency: str = "linearizable", timeout: float = 5.0, rm: str = "kv"
     ) -> results.Items:
-        """Keys, values and versions of all keys that start with ``prefix``, in order.
+        """Return the key, value and version of every key that starts with ``prefix``, in key order.
 
-        A long listing comes in parts, each of its own moment, and ``timeout`` is for each of them.  A watch from behind
-        the ``applied`` of the result misses nothing.
+        A long listing is fetched in pages. Each page is read at its own point in time, and ``timeout`` applies to each.
+        A watch that starts after the result's ``applied`` misses no change.
         """
         listing = results.ListingCollector(rm, prefix, consistency)
         while not listing.complete:
-            listing.add(await self._ask(listing.question, timeout))
+            listing.add(await self._ask(listing.next_query, timeout))
         return listing.items
 
-    # --- questions -------------------------------------------------------------------------------
+    # --- queries ---------------------------------------------------------------------------------
 
     async def outcome(self, request_id: str, timeout: float = 5.0) -> Committed | None:
-        """What became of a transaction, as far as the node in use knows; None is not a No."""
+        """Return a transaction's result if the node in use knows it. None does not mean that it was aborted."""
         return results.committed_or_none(await self._ask(results.ask_outcome(request_id), timeout))
 
     async def status(self, timeout: float = 5.0) -> dict[str, Any]:
-        """What the node in use says of itself and of the cluster, as ``GET /v1/status``."""
+        """Return the status of the node in use and of the cluster, like ``GET /v1/status``."""
         return results.status_document(await self._ask(wire.AskStatus(1), timeout))
 
     # --- several keys, watches, leases and locks -----------------------------------------------------
@@ -134,94 +138,101 @@ class AsyncKvCalls(ABC):
         request_id: str | None = None,
         rm: str = "kv",
     ) -> TxnResult:
-        """Do the steps ``then`` if all conditions hold, else ``otherwise``, as one change.
+        """Atomically run the operations ``then`` if all conditions hold, and ``otherwise`` if not.
 
-        :mod:`txvbcast.client.steps` makes conditions and steps.
+        :mod:`txvbcast.client.steps` builds conditions and operations.
+
+        :return: whether the conditions held, and the result of each operation that was run.
+        :raises Aborted: the transaction failed, for example because it names a lease that does not exist.
+        :raises TypeError: a condition or an operation has the wrong type.
+        :raises ValueError: there are too many conditions or operations, or one is invalid.
         """
         return await self._run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id))
 
     def watch(self, prefix: str = "", since: int | None = None, rm: str = "kv") -> Watch:
-        """What becomes of the keys that start with ``prefix``, for ``async for``; to leave the loop ends it.
+        """Return an ``async for`` iterator over changes to the keys that start with ``prefix``.
 
-        :param since: begin with that entry of the log; 0: the first that is known.  By default from now on.
+        Leaving the loop ends the watch.
+
+        :param since: the log entry to start from; 0 is the oldest one available. By default the watch starts now.
         """
         return Watch(self._ask, Watching(rm, prefix, since))
 
     async def lease(self, ttl: int = 20, timeout: float = 5.0, rm: str = "kv") -> Lease:
-        """Begin a lease that runs out when nobody has kept it for ``ttl`` seconds.
+        """Grant a lease that expires if it is not renewed for ``ttl`` seconds.
 
-        ``async with`` keeps it until the block is left, and ends it then.
+        In an ``async with`` block, a background task renews the lease, and leaving the block revokes it.
         """
-        lease = Lease(self, new_lease_id(), full_time_s(ttl), timeout, rm)
+        lease = Lease(self, new_lease_id(), check_ttl(ttl), timeout, rm)
         await self._run(recipes.grant(rm, lease.id, lease.ttl, timeout))
         return lease
 
     def lock(self, name: str, ttl: int = 20, wait: float | None = None, timeout: float = 5.0, rm: str = "kv") -> Lock:
-        """A lock, for ``async with``: nobody else has it in the block.
+        """Return a distributed lock, to be held in an ``async with`` block.
 
-        A lock alone makes nothing safe, see ``docs/development/key-value-store.md``: send its ``token`` with
-        whatever you do.
+        A lock alone does not guarantee safety: send its fencing ``token`` with every action (see
+        ``docs/development/key-value-store.md``).
 
-        :param ttl: it is free so many seconds after its holder has died.
-        :param wait: seconds to wait for it, then Aborted; by default for ever.
+        :param ttl: seconds after its holder dies until the lock is released.
+        :param wait: seconds to wait for the lock before raising Aborted. By default there is no limit.
         """
-        return Lock(self, recipes.lock_name(name), full_time_s(ttl), wait, timeout, rm)
+        return Lock(self, recipes.lock_name(name), check_ttl(ttl), wait, timeout, rm)
 
     async def serve(self, manager: IResourceManager) -> None:
-        """Have ``manager`` vote on the transactions of its name, and perform them in order, until the client is closed.
+        """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
 
-        The nodes need ``plugin: program`` for it, see ``docs/development/resource-managers.md``.  ``prepare`` may
-        give an awaitable.
+        Returns when the client is closed. The nodes must configure it with ``plugin: program`` (see
+        ``docs/development/resource-managers.md``). Its ``prepare`` may return an awaitable.
 
-        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` is not theirs.
+        :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match theirs.
         """
-        serving = AsyncExternalManager(manager, self._run, self._ask, self._begin_task)
-        await serving.serve(self._payload_bytes_max)
+        runner = AsyncExternalManager(manager, self._run, self._ask, self._begin_task)
+        await runner.serve(self._payload_bytes_max)
 
     async def _run(self, flow: Flow[T]) -> T:
-        """Carry out what a flow wants, until it is done."""
+        """Execute the requests of a recipe, and return the recipe's result."""
         answer: Any = None
         error: SubmissionError | None = None
         while True:
             try:
-                wanted = flow.send(answer) if error is None else flow.throw(error)
+                step = flow.send(answer) if error is None else flow.throw(error)
             except StopIteration as done:
                 result: T = done.value
                 return result
             answer = error = None
             try:
-                answer = await self._give(wanted)
+                answer = await self._execute(step)
             except SubmissionError as failure:
                 error = failure
 
-    def _give(self, wanted: Wanted) -> Awaitable[Any]:
-        if isinstance(wanted, SubmitStep):
-            return self.submit(wanted.rm, wanted.payload, Mode.BROADCAST, wanted.timeout_s, wanted.request_id)
-        if isinstance(wanted, SleepStep):
-            return self._sleep(wanted.delay_s)
-        return self._ask(wanted.question, wanted.timeout_s)
+    def _execute(self, step: RecipeStep) -> Awaitable[Any]:
+        if isinstance(step, SubmitStep):
+            return self.submit(step.rm, step.payload, Mode.BROADCAST, step.timeout_s, step.request_id)
+        if isinstance(step, SleepStep):
+            return self._sleep(step.delay_s)
+        return self._ask(step.message, step.timeout_s)
 
 
 class Watch:
-    """What becomes of keys, entry by entry of the log; :meth:`AwaitedCalls.watch` makes it.
+    """An asynchronous iterator over key changes, one log entry at a time, created by the client's ``watch`` method.
 
-    Nothing waits in the client: what a slow program has not read yet, the nodes keep in the history of the store.
-    Goes on by itself when the client changes over.  Ends when the client is closed.
+    The client does not read ahead: changes that a slow application has not read yet stay in the nodes' key history. The
+    watch continues after a failover, and ends when the client is closed.
     """
 
-    def __init__(self, ask: Callable[[Question, float | None], Awaitable[Any]], watching: Watching) -> None:
+    def __init__(self, ask: Callable[[QueryMessage, float | None], Awaitable[Any]], watching: Watching) -> None:
         self._ask = ask
         self._watching = watching
         is_from_now = watching.question.first is None
-        self._asked = ask(watching.question, None) if is_from_now else None  # now, not when somebody reads
+        self._asked = ask(watching.question, None) if is_from_now else None  # start now, not at the first read
 
     def __aiter__(self) -> Watch:
         return self
 
     async def __anext__(self) -> ChangedKeys:
-        """The next entry.
+        """Return the changes of the next log entry.
 
-        :raises HistoryCompacted: the history does not go back to it.
+        :raises HistoryCompacted: that entry is no longer in the key history.
         """
         while True:
             entry = self._watching.take()
@@ -235,9 +246,10 @@ class Watch:
 
 
 class Lease:
-    """A lease; :meth:`AwaitedCalls.lease` makes it.
+    """A lease, created by the client's ``lease`` method.
 
-    :ivar id: for the keys that go with it; ttl: its full time in seconds.
+    :ivar id: the lease ID, with which keys are attached to it.
+    :ivar ttl: its time to live in seconds.
     """
 
     def __init__(self, client: AsyncKvCalls, lease: int, ttl_s: int, timeout_s: float, rm: str) -> None:
@@ -246,30 +258,34 @@ class Lease:
         self._client = client
         self._timeout_s = timeout_s
         self._rm = rm
-        self._keeping = LeaseKeepAlive(ttl_s, time.monotonic())
+        self._schedule = LeaseKeepAlive(ttl_s, time.monotonic())
         self._end: Callable[[], object] = lambda: None
 
     @property
     def lost(self) -> str:
-        """Why it has ended, or may have, while it was kept; empty: it is there."""
-        return self._keeping.lost
-
-    async def keep(self) -> None:
-        """Give it its full time anew.
-
-        :raises Aborted: it has ended.
+        """The reason why automatic renewal may have lost this lease, or an empty string if no loss has been
+        detected.
         """
-        await self._client._run(recipes.keep(self._rm, self.id, self._timeout_s))
+        return self._schedule.lost
+
+    async def keep_alive(self) -> None:
+        """Renew the lease for its full TTL. ``keep`` is the former name of this method.
+
+        :raises Aborted: the lease has expired or was revoked.
+        """
+        await self._client._run(recipes.keep_alive(self._rm, self.id, self._timeout_s))
+
+    keep = keep_alive
 
     async def revoke(self) -> None:
-        """End it, and delete its keys.
+        """Revoke the lease, which deletes its keys.
 
-        :raises Aborted: it has ended.
+        :raises Aborted: the lease has already expired or been revoked.
         """
         await self._client._run(recipes.revoke(self._rm, self.id, self._timeout_s))
 
     async def __aenter__(self) -> Lease:
-        self._end = self._client._begin_task(self._keep())
+        self._end = self._client._begin_task(self._renew_periodically())
         return self
 
     async def __aexit__(self, *raised: object) -> None:
@@ -277,28 +293,28 @@ class Lease:
         try:
             await self.revoke()
         except SubmissionError:
-            return  # it is over, or runs out by itself
+            return  # the lease is already gone, or will expire
 
-    async def _keep(self) -> None:
-        keeping = self._keeping
-        while not keeping.lost:
-            await self._client._sleep(keeping.pause_s(time.monotonic()))
+    async def _renew_periodically(self) -> None:
+        schedule = self._schedule
+        while not schedule.lost:
+            await self._client._sleep(schedule.pause_s(time.monotonic()))
             asked_s = time.monotonic()
             try:
-                await self._client._run(recipes.keep(self._rm, self.id, keeping.timeout_s))
+                await self._client._run(recipes.keep_alive(self._rm, self.id, schedule.timeout_s))
             except (Aborted, ClientClosed) as error:
-                keeping.on_gone(error.reason)
+                schedule.on_gone(error.reason)
             except SubmissionError as error:
-                keeping.on_failed(asked_s, error.reason)
+                schedule.on_failed(asked_s, error.reason)
             else:
-                keeping.on_kept(asked_s)
+                schedule.on_kept(asked_s)
 
 
 class Lock:
-    """A lock; :meth:`AwaitedCalls.lock` makes it.
+    """A distributed lock, created by the client's ``lock`` method.
 
-    :ivar key: the one that stands for it in the store while it is held.
-    :ivar token: higher for each holder: the revision at which that key was created.
+    :ivar key: the key that represents the lock in the store while it is held.
+    :ivar token: the fencing token, which increases with each holder. It is the create revision of ``key``.
     """
 
     def __init__(
@@ -316,18 +332,21 @@ class Lock:
 
     @property
     def lost(self) -> str:
-        """Why somebody else may have it by now; empty: nobody has."""
+        """The reason why this lock may have been lost, or an empty string if no loss has been detected."""
         return "" if self._lease is None else self._lease.lost
 
     async def __aenter__(self) -> Lock:
-        """:raises Aborted: it is not free in time."""
+        """Acquire the lock.
+
+        :raises Aborted: the lock was not free in time.
+        """
         until_s = None if self._wait_s is None else time.monotonic() + self._wait_s
         lease = self._lease = await self._client.lease(self._ttl_s, self._timeout_s, self._rm)
         await lease.__aenter__()
-        claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, this_program())
+        claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, describe_holder())
         try:
             left_s = (lambda: None) if until_s is None else (lambda: until_s - time.monotonic())
-            self.token = await self._client._run(recipes.take(claim, self._timeout_s, left_s))
+            self.token = await self._client._run(recipes.acquire(claim, self._timeout_s, left_s))
         except BaseException:
             await lease.__aexit__()
             raise

@@ -1,9 +1,8 @@
-"""Transactions that were handed in together, and the attempts to get them answered.
+"""The state of submitted transactions, and of the attempts to commit them.
 
-A **batch** is what the user handed in at once: transactions of one resource manager and mode, with
-numbers side by side.  An **attempt** is a part of a batch as it was sent over one link.  When a
-client changes over to another node it sends what is unanswered again, under the same numbers, so
-a batch may have several attempts.
+A **batch** holds the transactions of one submit call. They share a resource manager and a mode, and are numbered
+consecutively. An **attempt** is a part of a batch that was sent over one link. After a failover, the client resends
+unanswered transactions under the same numbers, so a batch may have several attempts.
 """
 
 from __future__ import annotations
@@ -16,23 +15,26 @@ import attrs
 from txvbcast.client.failures import CallFailure
 from txvbcast.wire.messages import Mode
 
-# What becomes of a transaction, as bytes of ``Batch.states``.
-WAITS: Final = 0
+# The states of a transaction, as stored in ``Batch.states``.
+QUEUED: Final = 0
 SENT: Final = 1
 HELD: Final = 2
-TOLD: Final = 3
+REPORTED: Final = 3
 
 
 @attrs.define(eq=False)
 class Batch:
-    """What was handed in at once.
+    """The transactions of one submit call.
 
-    :ivar payloads: empty where the transaction is told; payload_bytes: of all of them.
-    :ivar first: the number of its first transaction; 0 if it has ``request_ids`` instead.
-    :ivar states: of each transaction: waits to be sent, sent over the link in use, held back (failed in doubt), told.
-    :ivar doubts: 1 for each transaction with an attempt that may commit it although nobody will ever say so.
-    :ivar failures: the latest failure of those in state "held".
-    :ivar attempts: those that are not answered in full.
+    :ivar payloads: the payload of each transaction, dropped once its outcome has been reported.
+    :ivar payload_bytes: the total size of the remaining payloads.
+    :ivar first: the number of the first transaction, or 0 if the batch has ``request_ids`` instead.
+    :ivar states: the state of each transaction: QUEUED, SENT over the link in use, HELD for a retry after it failed in
+        doubt, or REPORTED to the caller.
+    :ivar doubts: 1 for each transaction with an attempt that may commit it but will never be answered.
+    :ivar unreported: the number of transactions whose outcome has not been reported.
+    :ivar failures: the latest failure of each HELD transaction, by offset.
+    :ivar attempts: the attempts that are not fully answered.
     """
 
     ticket: int
@@ -45,12 +47,12 @@ class Batch:
     request_ids: tuple[str, ...] | None
     states: bytearray
     doubts: bytearray
-    untold: int
+    unreported: int
     failures: dict[int, CallFailure] = attrs.field(factory=dict)
     attempts: list[Attempt] = attrs.field(factory=list)
 
     def in_state(self, state: int, start: int, end: int) -> Iterator[tuple[int, int]]:
-        """The runs of transactions in this state between ``start`` and ``end``."""
+        """Yield the start and end of each range of transactions in ``state`` between ``start`` and ``end``."""
         states = self.states
         while (start := states.find(state, start, end)) >= 0:
             stop = start + 1
@@ -63,35 +65,35 @@ class Batch:
             start = stop
 
     def set_state(self, state: int, start: int, end: int) -> None:
-        """Put a run of transactions into a state."""
+        """Set the state of the transactions from ``start`` up to ``end``."""
         self.states[start:end] = bytes((state,)) * (end - start)
 
-    def drop_payloads(self, place: int, count: int) -> int:
-        """Forget those of a run that is told; how many bytes they were."""
-        if count == self.untold:
+    def drop_payloads(self, offset: int, count: int) -> int:
+        """Drop the payloads of ``count`` reported transactions starting at ``offset``, and return their total size."""
+        if count == self.unreported:
             size, self.payloads = self.payload_bytes, []
         else:
-            end = place + count
-            size = sum(map(len, self.payloads[place:end]))
-            self.payloads[place:end] = [b""] * count
+            end = offset + count
+            size = sum(map(len, self.payloads[offset:end]))
+            self.payloads[offset:end] = [b""] * count
         self.payload_bytes -= size
         return size
 
-    def may_commit(self, place: int) -> bool:
-        """Whether an attempt may yet commit it, as far as anybody knows."""
-        return bool(self.doubts[place]) or any(attempt.waits(place) for attempt in self.attempts)
+    def may_commit(self, offset: int) -> bool:
+        """Return whether some attempt may still commit the transaction at ``offset``."""
+        return bool(self.doubts[offset]) or any(attempt.waits(offset) for attempt in self.attempts)
 
     @property
-    def first_untold(self) -> int:
-        """The lowest place that is not told; there must be one."""
-        return min(place for state in (WAITS, SENT, HELD) if (place := self.states.find(state)) >= 0)
+    def first_unreported(self) -> int:
+        """The offset of the first transaction whose outcome has not been reported. There must be one."""
+        return min(offset for state in (QUEUED, SENT, HELD) if (offset := self.states.find(state)) >= 0)
 
 
 @attrs.define(eq=False)
 class Attempt:
-    """A part of a batch as it was sent over one link.
+    """A part of a batch that was sent over one link.
 
-    :ivar start: the place in its batch of its first transaction.
+    :ivar start: the batch offset of its first transaction.
     :ivar waiting: 1 for each of its transactions that the node has not answered.
     """
 
@@ -100,11 +102,11 @@ class Attempt:
     start: int
     waiting: bytearray
 
-    def waits(self, place: int) -> bool:
-        """Whether the transaction at that place of the batch is part of it and not answered."""
-        return 0 <= place - self.start < len(self.waiting) and bool(self.waiting[place - self.start])
+    def waits(self, offset: int) -> bool:
+        """Return whether this attempt is waiting for an answer to the transaction at batch offset ``offset``."""
+        return 0 <= offset - self.start < len(self.waiting) and bool(self.waiting[offset - self.start])
 
     @property
     def end(self) -> int:
-        """The place in its batch behind its last transaction."""
+        """The batch offset just after this attempt's last transaction."""
         return self.start + len(self.waiting)

@@ -17,9 +17,9 @@ from txvbcast.client.effects import Event
 from txvbcast.client.endpoints import host_and_port
 from txvbcast.client.external_manager import ExternalManagerRunner, give_state, next_work, offer_state
 from txvbcast.client.failures import ClientClosed
-from txvbcast.client.keepalive import full_time_s
+from txvbcast.client.keepalive import check_ttl
 from txvbcast.client.kv_results import TxnResult, Watching
-from txvbcast.client.recipes import Flow, KeyStep, SleepStep, SubmitStep, Wanted
+from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue, Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CONNECT_S, new_lease_id, new_session
@@ -46,7 +46,7 @@ def connect(
     patience: float | None = None,
     tls: ClientCredentials | None = None,
 ) -> Client:
-    """Connect to a cluster.
+    """Connect to a cluster, and return the client.
 
     :param endpoints: one or more nodes in order of preference, each as ``tcp:HOST:PORT`` (an IPv6 host in brackets or
         with escaped colons). The client discovers the other nodes from them.
@@ -54,7 +54,8 @@ def connect(
         that the nodes use for each other.
     :param cluster_id: if given, nodes of any other cluster are rejected.
     :param timeout: seconds to keep trying.
-    :param patience: the earlier name of ``silence_timeout``.
+    :param program: a name for this client application, which the nodes use in their logs.
+    :param patience: the former name of ``silence_timeout``.
     :param tls: credentials with which to connect over TLS.
     :raises Unreachable: no node accepted this client.
     :raises TypeError: an argument has the wrong type.
@@ -78,7 +79,8 @@ def connect(
 class Client:
     """A blocking client of a cluster, created by :func:`connect`.
 
-    A failed call raises a subclass of :class:`~txvbcast.errors.SubmissionError`.
+    A failed call raises a subclass of :class:`~txvbcast.errors.SubmissionError`. In every method, ``timeout`` is in
+    seconds and ``rm`` is the name of a resource manager.
     """
 
     def __init__(self, session: Session, tls: ClientCredentials | None = None) -> None:
@@ -134,14 +136,16 @@ class Client:
         timeout: float = 5.0,
         request_id: str | None = None,
     ) -> Committed:
-        """Submit a transaction. Either every member applies it or none does.
+        """Submit a transaction, and return its result. Either every member applies it or none does.
 
+        :param rm: the name of the resource manager that applies the transaction.
+        :param mode: ``broadcast``, or ``2pc`` or ``3pc`` to let the members vote first.
         :param timeout: in seconds.
         :param request_id: an ID under which the transaction is applied only once, however often any client submits it.
         :raises SubmissionError: Aborted, OutcomeUnknown (whose ``request_id`` identifies the transaction), Overloaded,
             NoQuorum or BadRequest.
         :raises TypeError: an argument has the wrong type, such as a str payload.
-        :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large.
+        :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).
         """
         one = arguments.data("payload", payload)
         names = None if request_id is None else [arguments.text("request_id", request_id)]
@@ -158,8 +162,11 @@ class Client:
         timeout: float = 5.0,
         request_ids: Sequence[str] | None = None,
     ) -> Outcomes:
-        """Submit several independent transactions, and return when each has an outcome.
+        """Submit several independent transactions, and return their outcomes once all are known.
 
+        The other arguments are as for :meth:`submit`.
+
+        :param request_ids: one request ID for each payload.
         :raises TypeError: an argument has the wrong type.
         :raises ValueError: there are no payloads, the mode is unknown, the timeout is not positive, or a payload is too
             large.
@@ -214,7 +221,7 @@ class Client:
         """
         listing = results.ListingCollector(rm, prefix, consistency)
         while not listing.complete:
-            listing.add(self._driver.ask(listing.question, timeout))
+            listing.add(self._driver.ask(listing.next_query, timeout))
         return listing.items
 
     # --- several keys, watches, leases and locks -----------------------------------------------------
@@ -231,6 +238,11 @@ class Client:
         """Atomically run the operations ``then`` if all conditions hold, and ``otherwise`` if not.
 
         :mod:`txvbcast.client.steps` builds conditions and operations.
+
+        :return: whether the conditions held, and the result of each operation that was run.
+        :raises Aborted: the transaction failed, for example because it names a lease that does not exist.
+        :raises TypeError: a condition or an operation has the wrong type.
+        :raises ValueError: there are too many conditions or operations, or one is invalid.
         """
         return self.run(recipes.transact(rm, conditions, then, otherwise, timeout, request_id))
 
@@ -249,7 +261,7 @@ class Client:
 
         In a ``with`` block, a background thread renews the lease, and leaving the block revokes it.
         """
-        lease = Lease(self, new_lease_id(), full_time_s(ttl), timeout, rm)
+        lease = Lease(self, new_lease_id(), check_ttl(ttl), timeout, rm)
         self.run(recipes.grant(rm, lease.id, lease.ttl, timeout))
         return lease
 
@@ -262,7 +274,7 @@ class Client:
         :param ttl: seconds after its holder dies until the lock is released.
         :param wait: seconds to wait for the lock before raising Aborted. By default there is no limit.
         """
-        return Lock(self, recipes.lock_name(name), full_time_s(ttl), wait, timeout, rm)
+        return Lock(self, recipes.lock_name(name), check_ttl(ttl), wait, timeout, rm)
 
     def serve(self, manager: IResourceManager) -> None:
         """Run ``manager`` as an external resource manager, which votes on its transactions and applies them in order.
@@ -272,22 +284,22 @@ class Client:
 
         :raises BadRequest: the nodes have no such resource manager, or the state of ``manager`` does not match theirs.
         """
-        serving = ExternalManagerRunner(manager)
+        runner = ExternalManagerRunner(manager)
         try:
             while True:
-                work = self.run(next_work(serving))
-                votes = [serving.vote(tx, serving.ask(tx)) for tx in serving.take(work)]
+                work = self.run(next_work(runner))
+                votes = [runner.vote(tx, runner.ask(tx)) for tx in runner.take(work)]
                 wanted = [vote for vote in votes if vote is not None]
                 if wanted:
-                    self._driver.ask(serving.ballot(wanted), None)
+                    self._driver.ask(runner.ballot(wanted), None)
                 if work.state_above:
                     self.run(
-                        give_state(self.run(offer_state(serving, work.state_above, self._driver.payload_bytes_max)))
+                        give_state(self.run(offer_state(runner, work.state_above, self._driver.payload_bytes_max)))
                     )
         except ClientClosed:
             return
         finally:
-            serving.release()
+            runner.release()
 
     def run(self, flow: Flow[T]) -> T:
         """Execute the requests of a recipe from :mod:`txvbcast.client.recipes`, and return the recipe's result."""
@@ -295,22 +307,22 @@ class Client:
         error: SubmissionError | None = None
         while True:
             try:
-                wanted = flow.send(answer) if error is None else flow.throw(error)
+                step = flow.send(answer) if error is None else flow.throw(error)
             except StopIteration as done:
                 result: T = done.value
                 return result
             answer = error = None
             try:
-                answer = self._execute(wanted)
+                answer = self._execute(step)
             except SubmissionError as failure:
                 error = failure
 
-    def _execute(self, wanted: Wanted) -> Any:
-        if isinstance(wanted, SubmitStep):
-            return self.submit(wanted.rm, wanted.payload, Mode.BROADCAST, wanted.timeout_s, wanted.request_id)
-        if isinstance(wanted, SleepStep):
-            return time.sleep(wanted.delay_s)
-        return self._driver.ask(wanted.question, wanted.timeout_s)
+    def _execute(self, step: RecipeStep) -> Any:
+        if isinstance(step, SubmitStep):
+            return self.submit(step.rm, step.payload, Mode.BROADCAST, step.timeout_s, step.request_id)
+        if isinstance(step, SleepStep):
+            return time.sleep(step.delay_s)
+        return self._driver.ask(step.message, step.timeout_s)
 
     # --- queries -------------------------------------------------------------------------------------
 
@@ -330,7 +342,7 @@ class Client:
         :param after: start after this event number of the node in use; 0 replays all events that the node retains. By
             default only new events are delivered.
         """
-        return Events(self, *self._driver.follow(after))
+        return Events(self, *self._driver.subscribe(after))
 
     def next_event(self, waiting: EventBuffer, timeout_s: float | None) -> Event | None:
         """Wait for a subscription's next event. Applications use :meth:`Events.wait`."""
@@ -338,7 +350,7 @@ class Client:
 
     def unfollow(self, ticket: int) -> None:
         """Cancel a subscription. Applications use :meth:`Events.close`."""
-        self._driver.unfollow(ticket)
+        self._driver.unsubscribe(ticket)
 
 
 class Events:

@@ -24,7 +24,7 @@ from txvbcast.client import effects, forks
 from txvbcast.client.effects import Event
 from txvbcast.client.endpoints import host_and_port
 from txvbcast.client.failures import ClientClosed, Unreachable
-from txvbcast.client.query import Question
+from txvbcast.client.query import QueryMessage
 from txvbcast.client.results import Outcomes
 from txvbcast.client.session import Session
 from txvbcast.client.session_driver import CLOSED, SessionDriver
@@ -86,21 +86,21 @@ class BlockingDriver(SessionDriver):
 
     def __init__(self, session: Session, tls: ClientCredentials | None = None) -> None:
         self._tls = tls
-        self._followers: dict[int, EventBuffer] = {}
-        carry_out: dict[type, Callable[[Any], None]] = {
+        self._subscribers: dict[int, EventBuffer] = {}
+        handlers: dict[type, Callable[[Any], None]] = {
             effects.Dial: self._dial,
             effects.Close: self._close_link,
             effects.Send: self._send,
             effects.SetTimer: self._set_timer,
             effects.Using: lambda effect: None,
             effects.AllRefused: self._all_refused,
-            effects.DeliverCommitted: self._tell_committed,
-            effects.DeliverFailed: self._tell_failed,
-            effects.DeliverResponse: self._tell_answer,
-            effects.DeliverQueryFailed: self._tell_query_failed,
-            effects.DeliverEvent: self._tell_event,
+            effects.DeliverCommitted: self._deliver_committed,
+            effects.DeliverFailed: self._deliver_failed,
+            effects.DeliverResponse: self._deliver_response,
+            effects.DeliverQueryFailed: self._deliver_query_failed,
+            effects.DeliverEvent: self._deliver_event,
         }
-        super().__init__(session, time.monotonic, carry_out)
+        super().__init__(session, time.monotonic, handlers)
         self._reset()
         forks.watch(self)
 
@@ -117,7 +117,7 @@ class BlockingDriver(SessionDriver):
         self._links: dict[int, _Link] = {}
         self._timer_s: float | None = None
         self._submissions: dict[int, Outcomes] = {}
-        self._questions: dict[int, _PendingQuery] = {}
+        self._queries: dict[int, _PendingQuery] = {}
         self._refused = ""
         self._busy = False
 
@@ -149,7 +149,7 @@ class BlockingDriver(SessionDriver):
             if not self._session.node_id:
                 problems = self._refused or self._session.problems()
                 self.close()
-                raise Unreachable(f"no node takes this client: {problems}")
+                raise Unreachable(f"cannot connect to any node: {problems}")
 
     def close(self) -> None:
         """Close all connections and fail the outstanding calls."""
@@ -157,7 +157,7 @@ class BlockingDriver(SessionDriver):
             if self._closed:
                 return
             self._closed = True
-            self._carry_out(self._session.close(self._now_s(), CLOSED))
+            self._run_effects(self._session.close(self._now_s(), CLOSED))
             self._wake_answered()
             if self._poller:
                 self._wake_poller()  # the polling thread releases the selector
@@ -183,68 +183,68 @@ class BlockingDriver(SessionDriver):
             self._submissions[ticket] = outcomes
             try:
                 now_s = self._catch_up()
-                wanted = self._session.submit(now_s, ticket, rm, many, arguments.mode(mode), timeout, request_ids)
-                self._carry_out(wanted)
+                pending = self._session.submit(now_s, ticket, rm, many, arguments.mode(mode), timeout, request_ids)
+                self._run_effects(pending)
                 self._wait(lambda: outcomes.complete)
             finally:
                 del self._submissions[ticket]
         return outcomes
 
-    def _tell_committed(self, effect: effects.DeliverCommitted) -> None:
+    def _deliver_committed(self, effect: effects.DeliverCommitted) -> None:
         outcomes = self._submissions.get(effect.ticket)
         if outcomes is not None:  # otherwise its call was interrupted
             outcomes.on_committed(effect)
 
-    def _tell_failed(self, effect: effects.DeliverFailed) -> None:
+    def _deliver_failed(self, effect: effects.DeliverFailed) -> None:
         outcomes = self._submissions.get(effect.ticket)
         if outcomes is not None:
             outcomes.on_failed(effect)
 
-    def ask(self, message: Question, timeout_s: float | None) -> Any:
+    def ask(self, message: QueryMessage, timeout_s: float | None) -> Any:
         """Send a query and wait for its response.
 
         :raises SubmissionError: the query failed.
         """
-        question = _PendingQuery()
+        query = _PendingQuery()
         with self._lock:
             self._enter()
             ticket = next(self._tickets)
-            self._questions[ticket] = question
+            self._queries[ticket] = query
             try:
-                self._carry_out(self._session.ask(self._catch_up(), ticket, message, timeout_s))
-                self._wait(lambda: question.answer is not None)
+                self._run_effects(self._session.ask(self._catch_up(), ticket, message, timeout_s))
+                self._wait(lambda: query.answer is not None)
             finally:
-                del self._questions[ticket]
-                if question.answer is None and not self._closed:  # the call was interrupted
-                    self._carry_out(self._session.forget(self._now_s(), ticket))
-        if isinstance(question.answer, SubmissionError):
-            raise question.answer
-        return question.answer
+                del self._queries[ticket]
+                if query.answer is None and not self._closed:  # the call was interrupted
+                    self._run_effects(self._session.forget(self._now_s(), ticket))
+        if isinstance(query.answer, SubmissionError):
+            raise query.answer
+        return query.answer
 
-    def _tell_answer(self, effect: effects.DeliverResponse) -> None:
-        question = self._questions.get(effect.ticket)
-        if question is not None:  # otherwise its call was interrupted
-            question.answer = effect.answer
+    def _deliver_response(self, effect: effects.DeliverResponse) -> None:
+        query = self._queries.get(effect.ticket)
+        if query is not None:  # otherwise its call was interrupted
+            query.answer = effect.answer
 
-    def _tell_query_failed(self, effect: effects.DeliverQueryFailed) -> None:
-        follower = self._followers.get(effect.ticket)
-        question = self._questions.get(effect.ticket)
+    def _deliver_query_failed(self, effect: effects.DeliverQueryFailed) -> None:
+        subscriber = self._subscribers.get(effect.ticket)
+        query = self._queries.get(effect.ticket)
         error = self._query_error(effect)
-        if follower is not None:
-            follower.error = error
-        elif question is not None:
-            question.answer = error
+        if subscriber is not None:
+            subscriber.error = error
+        elif query is not None:
+            query.answer = error
 
     # --- events ------------------------------------------------------------------------------------------
 
-    def follow(self, after: int | None) -> tuple[int, EventBuffer]:
+    def subscribe(self, after: int | None) -> tuple[int, EventBuffer]:
         """Subscribe to events. Return the subscription's ticket and its event queue."""
         with self._lock:
             self._enter()
             ticket = next(self._tickets)
-            wanted = self._session.follow(self._catch_up(), time.time(), ticket, after)
-            waiting = self._followers[ticket] = EventBuffer()
-            self._carry_out(wanted)
+            pending = self._session.subscribe(self._catch_up(), time.time(), ticket, after)
+            waiting = self._subscribers[ticket] = EventBuffer()
+            self._run_effects(pending)
         return ticket, waiting
 
     def next_event(self, waiting: EventBuffer, timeout_s: float | None) -> Event | None:
@@ -260,14 +260,14 @@ class BlockingDriver(SessionDriver):
                 self._wait(lambda: self._closed or waiting.ready, until_s)
             return None if self._closed else waiting.take()
 
-    def unfollow(self, ticket: int) -> None:
+    def unsubscribe(self, ticket: int) -> None:
         """Cancel a subscription."""
         with self._lock:
-            if self._followers.pop(ticket, None) is not None and not self._closed:
-                self._carry_out(self._session.forget(self._now_s(), ticket))
+            if self._subscribers.pop(ticket, None) is not None and not self._closed:
+                self._run_effects(self._session.forget(self._now_s(), ticket))
 
-    def _tell_event(self, effect: effects.DeliverEvent) -> None:
-        self._followers[effect.ticket].add(effect.event)
+    def _deliver_event(self, effect: effects.DeliverEvent) -> None:
+        self._subscribers[effect.ticket].add(effect.event)
 
     # --- session effects -------------------------------------------------------------------------------
 
@@ -280,9 +280,9 @@ class BlockingDriver(SessionDriver):
         if self._closed:
             raise ClientClosed(CLOSED)
         if self._busy:
-            raise RuntimeError("a signal handler calls this client in the middle of a call: connect another one for it")
+            raise RuntimeError("a signal handler called this client during another call: give it its own client")
         if not self._started:
-            self._start_session(self._followers)
+            self._start_session(self._subscribers)
 
     def _set_timer(self, effect: effects.SetTimer) -> None:
         self._timer_s = effect.at_s
@@ -335,7 +335,7 @@ class BlockingDriver(SessionDriver):
         self._dispatch(ready)
         if self._timer_s is not None and self._now_s() >= self._timer_s:
             self._timer_s = None
-            self._carry_out(self._session.due(self._now_s()))
+            self._run_effects(self._session.due(self._now_s()))
         self._wake_answered()
 
     def _wake_answered(self) -> None:
@@ -379,7 +379,7 @@ class BlockingDriver(SessionDriver):
         try:
             found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         except OSError as error:
-            link.problem = f"{host} is not known: {error.strerror}"
+            link.problem = f"cannot resolve {host}: {error.strerror}"
         with self._lock:
             if self._links.get(link.number) is link:
                 link.addresses.extend(found)
@@ -416,7 +416,7 @@ class BlockingDriver(SessionDriver):
         link.opened = True
         self._selector.modify(sock, selectors.EVENT_READ, link)
         if self._tls is None:
-            self._carry_out(self._session.opened(self._now_s(), link.number))
+            self._run_effects(self._session.opened(self._now_s(), link.number))
         else:
             link.tls = TlsChannel(self._tls)
             self._write(link, link.tls.take())
@@ -448,10 +448,10 @@ class BlockingDriver(SessionDriver):
         if link.number not in self._links:
             return
         if problem is not None:
-            self._carry_out(self._session.refused(self._now_s(), link.number, explain(problem)))
+            self._run_effects(self._session.refused(self._now_s(), link.number, explain(problem)))
             return
         if tls.is_open and not was_open:
-            self._carry_out(self._session.opened(self._now_s(), link.number))
+            self._run_effects(self._session.opened(self._now_s(), link.number))
         if plaintext:
             self.on_data(link.number, link.decoder, plaintext)
 
@@ -487,7 +487,7 @@ class BlockingDriver(SessionDriver):
     def _lost(self, link: _Link, reason: str) -> None:
         self._drop(link)
         self._links.pop(link.number, None)
-        self._carry_out(self._session.closed(self._now_s(), link.number, reason))
+        self._run_effects(self._session.closed(self._now_s(), link.number, reason))
 
     def _close_link(self, effect: effects.Close) -> None:
         link = self._links.pop(effect.link, None)

@@ -11,36 +11,36 @@ from txvbcast.client import recipes
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import LeaseKeepAlive
 from txvbcast.client.kv_results import ChangedKeys, Watching
-from txvbcast.client.query import Question
+from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
-from txvbcast.client.session_driver import this_program
+from txvbcast.client.session_driver import describe_holder
 from txvbcast.errors import Aborted, NoQuorum, SubmissionError
 from txvbcast.wire import arguments
 
 T = TypeVar("T")
 
-#: So long a node may take to answer whoever has no time to wait.
-ANSWER_S: Final = 0.1
+#: The minimum time that :meth:`Watch.wait` allows for the node's response.
+WAIT_S_MIN: Final = 0.1
 
 
 class BlockingHost(Protocol):
-    """The blocking client, as far as it is used here."""
+    """The methods of the blocking client that leases and locks use."""
 
     def run(self, flow: Flow[T], /) -> T:
-        """Carry out what a flow wants."""
+        """Execute a recipe and return its result."""
 
     def lease(self, ttl: int, timeout: float, rm: str, /) -> Lease:
-        """Begin a lease."""
+        """Grant a lease."""
 
 
 class Watch:
-    """What becomes of keys, entry by entry of the log; the client's ``watch`` makes it.
+    """An iterator over key changes, one log entry at a time, created by the client's ``watch`` method.
 
-    Nothing waits in the client: what a slow program has not read yet, the nodes keep in the history of the store.
-    Goes on by itself when the client changes over.  Ends when the client is closed.
+    The client does not read ahead: changes that a slow application has not read yet stay in the nodes' key history. The
+    watch continues after a failover, and ends when the client is closed.
     """
 
-    def __init__(self, ask: Callable[[Question, float | None], Any], watching: Watching) -> None:
+    def __init__(self, ask: Callable[[QueryMessage, float | None], Any], watching: Watching) -> None:
         self._ask = ask
         self._watching = watching
 
@@ -54,12 +54,12 @@ class Watch:
         return entry
 
     def wait(self, timeout: float | None = None) -> ChangedKeys | None:
-        """The next entry; None when ``timeout`` seconds are over, or there will be no more.
+        """Return the changes of the next log entry, or None on timeout or once the client is closed.
 
-        :param timeout: less than :data:`ANSWER_S` counts as that much: a node has to be asked.
-        :raises HistoryCompacted: the history does not go back to it.
+        :param timeout: in seconds. It is raised to at least :data:`WAIT_S_MIN`, because a node has to be queried.
+        :raises HistoryCompacted: that entry is no longer in the key history.
         """
-        wait_s = None if timeout is None else max(ANSWER_S, arguments.wait("timeout", timeout))
+        wait_s = None if timeout is None else max(WAIT_S_MIN, arguments.wait("timeout", timeout))
         until_s = None if wait_s is None else time.monotonic() + wait_s
         while True:
             entry = self._watching.take()
@@ -68,14 +68,15 @@ class Watch:
                 return entry
             try:
                 self._watching.add(self._ask(self._watching.question, left_s))
-            except NoQuorum:  # the time is over, or the client closed
+            except NoQuorum:  # timed out, or the client was closed
                 return None
 
 
 class Lease:
-    """A lease; the client's ``lease`` makes it.
+    """A lease, created by the client's ``lease`` method.
 
-    :ivar id: for the keys that go with it; ttl: its full time in seconds.
+    :ivar id: the lease ID, with which keys are attached to it.
+    :ivar ttl: its time to live in seconds.
     """
 
     def __init__(self, client: BlockingHost, lease: int, ttl_s: int, timeout_s: float, rm: str) -> None:
@@ -84,30 +85,34 @@ class Lease:
         self._client = client
         self._timeout_s = timeout_s
         self._rm = rm
-        self._keeping = LeaseKeepAlive(ttl_s, time.monotonic())
+        self._schedule = LeaseKeepAlive(ttl_s, time.monotonic())
         self._ended = threading.Event()
 
     @property
     def lost(self) -> str:
-        """Why it has ended, or may have, while it was kept; empty: it is there."""
-        return self._keeping.lost
-
-    def keep(self) -> None:
-        """Give it its full time anew.
-
-        :raises Aborted: it has ended.
+        """The reason why automatic renewal may have lost this lease, or an empty string if no loss has been
+        detected.
         """
-        self._client.run(recipes.keep(self._rm, self.id, self._timeout_s))
+        return self._schedule.lost
+
+    def keep_alive(self) -> None:
+        """Renew the lease for its full TTL. ``keep`` is the former name of this method.
+
+        :raises Aborted: the lease has expired or was revoked.
+        """
+        self._client.run(recipes.keep_alive(self._rm, self.id, self._timeout_s))
+
+    keep = keep_alive
 
     def revoke(self) -> None:
-        """End it, and delete its keys.
+        """Revoke the lease, which deletes its keys.
 
-        :raises Aborted: it has ended.
+        :raises Aborted: the lease has already expired or been revoked.
         """
         self._client.run(recipes.revoke(self._rm, self.id, self._timeout_s))
 
     def __enter__(self) -> Lease:
-        threading.Thread(target=self._keep, daemon=True).start()
+        threading.Thread(target=self._renew_periodically, daemon=True).start()
         return self
 
     def __exit__(self, *raised: object) -> None:
@@ -115,27 +120,27 @@ class Lease:
         try:
             self.revoke()
         except SubmissionError:
-            return  # it is over, or runs out by itself
+            return  # the lease is already gone, or will expire
 
-    def _keep(self) -> None:
-        keeping = self._keeping
-        while not keeping.lost and not self._ended.wait(keeping.pause_s(time.monotonic())):
+    def _renew_periodically(self) -> None:
+        schedule = self._schedule
+        while not schedule.lost and not self._ended.wait(schedule.pause_s(time.monotonic())):
             asked_s = time.monotonic()
             try:
-                self._client.run(recipes.keep(self._rm, self.id, keeping.timeout_s))
+                self._client.run(recipes.keep_alive(self._rm, self.id, schedule.timeout_s))
             except (Aborted, ClientClosed) as error:
-                keeping.on_gone(error.reason)
+                schedule.on_gone(error.reason)
             except SubmissionError as error:
-                keeping.on_failed(asked_s, error.reason)
+                schedule.on_failed(asked_s, error.reason)
             else:
-                keeping.on_kept(asked_s)
+                schedule.on_kept(asked_s)
 
 
 class Lock:
-    """A lock; the client's ``lock`` makes it.
+    """A distributed lock, created by the client's ``lock`` method.
 
-    :ivar key: the one that stands for it in the store while it is held.
-    :ivar token: higher for each holder: the revision at which that key was created.
+    :ivar key: the key that represents the lock in the store while it is held.
+    :ivar token: the fencing token, which increases with each holder. It is the create revision of ``key``.
     """
 
     def __init__(
@@ -153,18 +158,21 @@ class Lock:
 
     @property
     def lost(self) -> str:
-        """Why somebody else may have it by now; empty: nobody has."""
+        """The reason why this lock may have been lost, or an empty string if no loss has been detected."""
         return "" if self._lease is None else self._lease.lost
 
     def __enter__(self) -> Lock:
-        """:raises Aborted: it is not free in time."""
+        """Acquire the lock.
+
+        :raises Aborted: the lock was not free in time.
+        """
         until_s = None if self._wait_s is None else time.monotonic() + self._wait_s
         lease = self._lease = self._client.lease(self._ttl_s, self._timeout_s, self._rm)
         lease.__enter__()
-        claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, this_program())
+        claim = recipes.LockClaim(self._rm, self.name, lease.id, lease.ttl, describe_holder())
         try:
             left_s = (lambda: None) if until_s is None else (lambda: until_s - time.monotonic())
-            self.token = self._client.run(recipes.take(claim, self._timeout_s, left_s))
+            self.token = self._client.run(recipes.acquire(claim, self._timeout_s, left_s))
         except BaseException:
             lease.__exit__()
             raise

@@ -1,7 +1,6 @@
-"""What a session wants done, in order; whoever drives it (Twisted, sockets, the simulator) does it.
+"""The actions that a session asks its driver (Twisted, asyncio, sockets or the simulator) to execute, in order.
 
-``ticket`` is the number under which a submission or a query was handed in, ``link`` the number that the session
-gave to a connection.
+``ticket`` identifies a submission or a query. ``link`` is the number that the session assigned to a connection.
 """
 
 from __future__ import annotations
@@ -26,46 +25,51 @@ from txvbcast.wire.client_messages import (
 
 
 class Dial(msgspec.Struct, frozen=True):
-    """Connect to ``address``; then call ``opened``, or ``closed`` if that fails."""
+    """A request to connect to ``address``. The driver then calls ``opened``, or ``closed`` on failure."""
 
     link: int
     address: str
 
 
 class Close(msgspec.Struct, frozen=True):
-    """Close the connection, or stop to dial; the session hears no more of it."""
+    """A request to close a connection or cancel its dial. The driver reports nothing further about it."""
 
     link: int
     reason: str
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Write a message; nothing waits for room, because the session bounds what is unanswered."""
+    """A request to write a message. There is no flow control, because the session limits outstanding requests."""
 
     link: int
     message: ToNode
 
 
 class SetTimer(msgspec.Struct, frozen=True):
-    """Call ``due`` at that time; takes the place of the timer before."""
+    """A request to call ``due`` at ``at_s``. It replaces the previous timer."""
 
     at_s: float
 
 
 class Using(msgspec.Struct, frozen=True):
-    """Transactions and queries go to this node from now on; 0: to none, they wait."""
+    """A notice that requests now go to node ``node_id``. If that is 0, they are queued until a node is available."""
 
     node_id: int
 
 
 class AllRefused(msgspec.Struct, frozen=True):
-    """Every address that is known was tried and refused this client, so trying again is of little use."""
+    """A notice that every known address has rejected this client, so that retrying is unlikely to help."""
 
     reason: str
 
 
 class DeliverCommitted(msgspec.Struct, frozen=True):
-    """Transactions ``place``, ``place + 1``, ... of a submission stand at (seq, index), (seq, index + 1), ..."""
+    """The results of consecutive committed transactions of one submission.
+
+    :ivar place: the offset of the first of them in the submission.
+    :ivar seq: their log entry.
+    :ivar index: the position of the first of them in that entry.
+    """
 
     ticket: int
     place: int
@@ -75,9 +79,10 @@ class DeliverCommitted(msgspec.Struct, frozen=True):
 
 
 class DeliverFailed(msgspec.Struct, frozen=True):
-    """Transactions of a submission that failed alike.
+    """Transactions of one submission that failed for the same reason.
 
-    :ivar request_ids: one for each place if the outcome is unknown, else empty.
+    :ivar places: their offsets in the submission.
+    :ivar request_ids: their request IDs if the outcome is unknown, otherwise empty.
     """
 
     ticket: int
@@ -87,26 +92,28 @@ class DeliverFailed(msgspec.Struct, frozen=True):
 
 
 class DeliverResponse(msgspec.Struct, frozen=True):
-    """The answer to a query."""
+    """The response to a query."""
 
     ticket: int
     answer: Answer
 
 
 class DeliverQueryFailed(msgspec.Struct, frozen=True):
-    """A query has no answer."""
+    """The failure of a query."""
 
     ticket: int
     failure: CallFailure
 
 
 class Event(msgspec.Struct, frozen=True):
-    """Something that happened in the cluster, as one node tells it.
+    """A cluster event, as reported by one node.
 
-    :ivar told_by: the id of that node; :ivar id: the event's number in that life of it.
-    :ivar time_s: by that node's wall clock, seconds since 1970.
-    :ivar kind, document: as in ``GET /v1/events``.
-    :ivar missed: how many, at most, were lost right before it.
+    :ivar told_by: the former name of :attr:`reported_by`.
+    :ivar id: the event's number within the reporting node's current incarnation.
+    :ivar time_s: the time on that node's wall clock, in seconds since the Unix epoch.
+    :ivar kind: the kind of event, as in ``GET /v1/events``.
+    :ivar document: the whole event as a JSON object, as in ``GET /v1/events``.
+    :ivar missed: the maximum number of events that were lost just before this one.
     """
 
     told_by: int
@@ -116,9 +123,14 @@ class Event(msgspec.Struct, frozen=True):
     document: dict[str, Any]
     missed: int = 0
 
+    @property
+    def reported_by(self) -> int:
+        """The ID of the node that reported this event."""
+        return self.told_by
+
 
 class DeliverEvent(msgspec.Struct, frozen=True):
-    """An event for whoever follows."""
+    """An event for a subscriber."""
 
     ticket: int
     event: Event

@@ -1,7 +1,7 @@
-"""How far a follower of events has come, so that another node can go on from there.
+"""Track an event subscriber's position, so that another node can resume the stream after a failover.
 
-No time of day is asked: an event that all nodes see rests on an entry of the log (``seq``) or on an epoch, and the
-others are counted by the node that tells them.
+The position does not depend on wall clocks. Cluster-wide events are identified by a log entry (``seq``) or an epoch,
+and local events by the reporting node's own counter.
 """
 
 from __future__ import annotations
@@ -16,13 +16,13 @@ from txvbcast.client.effects import Event
 from txvbcast.wire.client_messages import Following, Place
 from txvbcast.wire.messages import Count
 
-#: Nodes of the first release say nothing of the log.  There the clocks decide, which may differ by so much without an
-#: event being lost.
-CLOCKS_DIFFER_S: Final = 1.0
+#: Nodes of the first release do not report log positions, so their events are deduplicated by time. Clocks may differ
+#: by this much without an event being lost.
+CLOCK_SKEW_S: Final = 1.0
 
 
 class EventDetails(msgspec.Struct, frozen=True):
-    """What a client understands of an event, whatever else it holds."""
+    """The fields of an event that the client interprets."""
 
     id: Count
     kind: str
@@ -35,64 +35,66 @@ class EventDetails(msgspec.Struct, frozen=True):
 
 @attrs.define
 class EventCursor:
-    """That of one follower.
+    """The position of one subscriber in the event stream.
 
-    :ivar place: what was told; its ``life`` is empty until the node that tells has said that it counts.
-    :ivar since: where this node has begun.
-    :ivar by_clock: the node that tells may tell what was told before, and only its clock says so.
-    :ivar told_s: when the last event happened; until then, when the user began to follow.
+    :ivar place: the position up to which events were delivered. Its ``life`` (the node's incarnation) is empty until
+        the current node has confirmed the subscription.
+    :ivar since: the position from which the current node resumed.
+    :ivar by_clock: whether the current node may repeat delivered events that can be recognized only by their time.
+    :ivar reported_by: the node that reported the last delivered event.
+    :ivar last_event_s: the time of the last delivered event, or initially of the subscription.
     """
 
     place: Place = Place()
     since: Place = Place()
     by_clock: bool = False
-    told_by: int = 0
-    told_s: float = 0.0
+    reported_by: int = 0
+    last_event_s: float = 0.0
 
     def move(self) -> Place:
-        """Another node will tell, from the returned place on."""
+        """Prepare for a failover, and return the position from which the next node should resume."""
         self.since, self.place = self.place, replace(self.place, life="")
         self.by_clock = True
         return self.since
 
     def on_following(self, message: Following) -> None:
-        """The node goes on from there; if no node has said anything of the log before, the clocks still count."""
+        """Adopt the position from which the node resumes. Times are still compared if no log position was known."""
         self.by_clock = self.by_clock and not self.place.seq
         self.place = message.place
-        if self.place.seq < self.since.seq:  # the cluster has lost the end of its log, and seqs and epochs recur
+        if self.place.seq < self.since.seq:  # the log was truncated, so seqs and epochs will recur
             self.since = self.place
 
     def on_event(self, event: Event) -> bool:
-        """Whether this is news: no other node has told it."""
-        facts = msgspec.convert(event.document, EventDetails)
+        """Advance the cursor, and return True, unless another node has already reported ``event``."""
+        details = msgspec.convert(event.document, EventDetails)
         if self.place.life:
-            self.place = replace(self.place, event=facts.id)
-        if self._is_earlier(event) if self.by_clock else self._is_known(facts):
+            self.place = replace(self.place, event=details.id)
+        if self._is_earlier(event) if self.by_clock else self._is_known(details):
             return False
         self.by_clock = False
-        self.told_by, self.told_s = event.told_by, event.time_s
-        self._note(facts)
+        self.reported_by, self.last_event_s = event.reported_by, event.time_s
+        self._advance(details)
         return True
 
     def _is_earlier(self, event: Event) -> bool:
-        overlap_s = 0.0 if event.told_by == self.told_by else CLOCKS_DIFFER_S
-        return event.time_s <= self.told_s - overlap_s
+        overlap_s = 0.0 if event.reported_by == self.reported_by else CLOCK_SKEW_S
+        return event.time_s <= self.last_event_s - overlap_s
 
-    def _is_known(self, facts: EventDetails) -> bool:
-        """Whether this node is behind the one before, and sees now what that one has told."""
-        if facts.kind == "master_changed":
-            return facts.epoch < self.since.epoch
-        return 0 < facts.seq < self.since.seq
+    def _is_known(self, details: EventDetails) -> bool:
+        """Return whether the previous node already reported this event, which a lagging node sees only now."""
+        if details.kind == "master_changed":
+            return details.epoch < self.since.epoch
+        return 0 < details.seq < self.since.seq
 
-    def _note(self, facts: EventDetails) -> None:
+    def _advance(self, details: EventDetails) -> None:
         inactive = set(self.place.inactive)
-        if facts.standing == "inactive":
-            inactive.add(facts.node_id)
-        elif facts.standing:
-            inactive.discard(facts.node_id)
+        if details.standing == "inactive":
+            inactive.add(details.node_id)
+        elif details.standing:
+            inactive.discard(details.node_id)
         self.place = replace(
             self.place,
-            seq=max(self.place.seq, facts.seq + 1) if facts.seq else self.place.seq,
-            epoch=facts.epoch + 1 if facts.kind == "master_changed" else self.place.epoch,
+            seq=max(self.place.seq, details.seq + 1) if details.seq else self.place.seq,
+            epoch=details.epoch + 1 if details.kind == "master_changed" else self.place.epoch,
             inactive=tuple(sorted(inactive)),
         )

@@ -1,4 +1,4 @@
-"""What a program does that serves a resource manager, without I/O: it performs the log in order, each entry once."""
+"""The sans-I/O client side of an external resource manager, which applies each log entry once, in order."""
 
 from __future__ import annotations
 
@@ -26,119 +26,123 @@ from txvbcast.wire.external_messages import (
 
 log = logging.getLogger(__name__)
 
-#: After an answer that may soon be another one it is asked again.
-AGAIN_S: Final = 0.5
-#: How long a piece of a state may take.
-PIECE_S: Final = 10.0
+#: The delay before retrying after a transient failure.
+RETRY_DELAY_S: Final = 0.5
+#: The timeout for submitting one snapshot chunk.
+CHUNK_TIMEOUT_S: Final = 10.0
 
 _Key = tuple[str, int]
 
 
 class _Pending(enum.Enum):
-    """What is to become of a vote that the manager has not given yet."""
+    """The state of a transaction on which the manager has not voted yet."""
 
     WANTED = "wanted"
-    GIVEN_UP = "given up"
-    PERFORMED = "performed"
+    ABANDONED = "abandoned"
+    APPLIED = "applied"
 
 
 class ExternalManagerRunner:
-    """How far a program has come with the transactions of ``manager``.
+    """The progress of an external resource manager: its applied position, pending votes and incoming snapshot.
 
-    :raises TypeError: it has no ``name`` or ``applied_seq``.
+    :raises TypeError: ``manager`` lacks a valid ``name`` or ``applied_seq``.
     """
 
     def __init__(self, manager: IResourceManager) -> None:
         self.rm = arguments.text("the name of the resource manager", getattr(manager, "name", None))
         self._manager: Any = manager
         self._applied = arguments.count(f"applied_seq of {self.rm}", getattr(manager, "applied_seq", None))
-        self._life = ""
-        self._heard = 0
+        self._incarnation = ""
+        self._newest_received = 0
         self._prepared: dict[_Key, Tx] = {}
         self._pending: dict[_Key, _Pending] = {}
-        self._state_seq = 0
-        self._pieces: list[bytes] = []
+        self._snapshot_seq = 0
+        self._chunks: list[bytes] = []
 
     @property
     def question(self) -> wire.AskWork:
-        """What is there to do?"""
-        return wire.AskWork(1, self.rm, self._applied, self._life, self._heard, self._state_seq, len(self._pieces))
+        """The query that fetches the next work from the node."""
+        return wire.AskWork(
+            1, self.rm, self._applied, self._incarnation, self._newest_received, self._snapshot_seq, len(self._chunks)
+        )
 
     def take(self, work: wire.Work) -> list[Tx]:
-        """Do what a node has said; the transactions that have to be voted on."""
-        if work.life != self._life:
+        """Process the aborts, snapshot chunks and commits in ``work``. Return the transactions that need a vote."""
+        if work.life != self._incarnation:
             self.release()
-            self._life = work.life
+            self._incarnation = work.life
         for name in work.given_up:
-            self._give_up((name.flight, name.index))
+            self._abandon((name.flight, name.index))
         if work.state_seq:
-            self._take_state(work)
+            self._receive_snapshot(work)
         for each in work.performed:
-            self._perform(_tx(self.rm, each))
-        self._applied, self._heard = max(work.applied, self._applied), work.newest
-        asked = {(each.flight, each.index): _tx(self.rm, each) for each in work.asked}  # some perhaps twice
+            self._apply(_tx(self.rm, each))
+        self._applied, self._newest_received = max(work.applied, self._applied), work.newest
+        asked = {(each.flight, each.index): _tx(self.rm, each) for each in work.asked}  # may contain duplicates
         self._pending |= dict.fromkeys(self._pending.keys() & asked, _Pending.WANTED)
         return [tx for key, tx in asked.items() if key not in self._pending]
 
     def release(self) -> None:
-        """Nobody will say any more what becomes of what was prepared."""
+        """Abort all prepared transactions, because their outcomes will no longer be reported."""
         for key in (*self._pending, *self._prepared):
-            self._give_up(key)
+            self._abandon(key)
 
-    def _give_up(self, key: _Key) -> None:
+    def _abandon(self, key: _Key) -> None:
         if self._pending.get(key) is _Pending.WANTED:
-            self._pending[key] = _Pending.GIVEN_UP
+            self._pending[key] = _Pending.ABANDONED
         tx = self._prepared.pop(key, None)
         if tx is not None:
             self._manager.abort(tx)
 
-    def _perform(self, tx: Tx) -> None:
+    def _apply(self, tx: Tx) -> None:
         key = _key(tx)
         if key in self._pending:
-            self._pending[key] = _Pending.PERFORMED
+            self._pending[key] = _Pending.APPLIED
         self._prepared.pop(key, None)
         try:
             result = self._manager.commit(tx)
             if isinstance(result, Awaitable):
-                raise TypeError(f"commit gave a {type(result).__name__}: it must have performed when it returns")
+                raise TypeError(
+                    f"commit() returned a {type(result).__name__}; it must apply the transaction synchronously"
+                )
         except BaseException as error:
             error.add_note(
-                f"resource manager {self.rm} raised this when it was to perform transaction {tx.index} of flight "
-                f"{tx.flight}, entry {tx.seq} of the log: no entry is skipped, so this program serves no more"
+                f"resource manager {self.rm} raised this while applying transaction {tx.index} of flight "
+                f"{tx.flight}, log entry {tx.seq}; entries cannot be skipped, so this client has stopped serving it"
             )
             raise
 
-    def _take_state(self, work: wire.Work) -> None:
-        if work.state_seq != self._state_seq:
-            self._state_seq, self._pieces = work.state_seq, []
-        self._pieces += work.pieces
+    def _receive_snapshot(self, work: wire.Work) -> None:
+        if work.state_seq != self._snapshot_seq:
+            self._snapshot_seq, self._chunks = work.state_seq, []
+        self._chunks += work.pieces
         if not work.more:
-            state, self._pieces = b"".join(self._pieces), []
+            state, self._chunks = b"".join(self._chunks), []
             self._manager.restore(state, work.state_seq)
-            self._applied, self._state_seq = work.state_seq, 0
+            self._applied, self._snapshot_seq = work.state_seq, 0
 
     # --- votes -----------------------------------------------------------------------------------
 
     def ask(self, tx: Tx) -> Any:
-        """The manager's answer, or an awaitable that gives it; hand it to :meth:`vote`."""
+        """Call the manager's ``prepare``. Pass the result to :meth:`vote`, after awaiting it if it is an awaitable."""
         self._pending[_key(tx)] = _Pending.WANTED
         if self._prepared.pop(_key(tx), None) is not None:
-            return True  # it was asked before, and the answer was lost
+            return True  # already prepared; the earlier vote was lost
         try:
             return self._manager.prepare(tx)
-        except Exception as error:  # noqa: BLE001 - whatever it is, it is not a Yes
+        except Exception as error:  # noqa: BLE001 - any error counts as a vote against
             return self.on_failed(error)
 
     def on_failed(self, error: Exception) -> Refused:
-        """The manager could not vote."""
+        """Log an exception from ``prepare``, and turn it into a vote against the transaction."""
         log.error("resource manager %s failed to vote", self.rm, exc_info=error)
         return Refused(f"resource manager {self.rm} failed to vote: {reason_of(error)}")
 
     def vote(self, tx: Tx, answer: object) -> wire.ProgramVote | None:
-        """What the node is to be told of an answer; None: it does not want to know any more."""
+        """Record the result of ``prepare``. Return the vote to send, or None if the node no longer needs it."""
         key = _key(tx)
         pending = self._pending.pop(key, _Pending.WANTED)
-        if pending is _Pending.GIVEN_UP and answer is True:
+        if pending is _Pending.ABANDONED and answer is True:
             self._manager.abort(tx)
         if pending is not _Pending.WANTED:
             return None
@@ -147,31 +151,31 @@ class ExternalManagerRunner:
         return wire.ProgramVote(tx.flight, tx.index, None if answer is True else _reason(answer))
 
     def ballot(self, votes: list[wire.ProgramVote]) -> wire.CastVotes:
-        """Tells the node of them."""
-        return wire.CastVotes(1, self.rm, self._life, tuple(votes))
+        """Return the message that sends ``votes`` to the node."""
+        return wire.CastVotes(1, self.rm, self._incarnation, tuple(votes))
 
-    # --- the state ---------------------------------------------------------------------------------
+    # --- snapshots ---------------------------------------------------------------------------------
 
-    def pieces(self, giver: str, piece_bytes: int) -> list[Chunk]:
-        """The manager's state as it is now.
+    def snapshot_chunks(self, sender: str, chunk_bytes: int) -> list[Chunk]:
+        """Take a snapshot of the manager, and split it into chunks.
 
-        :raises ValueError: it is empty, or too large.
+        :raises ValueError: the snapshot is empty or too large.
         """
         state = arguments.data(f"snapshot() of resource manager {self.rm}", self._manager.snapshot())
         if not 0 < len(state) <= STATE_BYTES_MAX:
             raise ValueError(
-                f"snapshot() of resource manager {self.rm} gave {len(state)} bytes, it must be 1 to {STATE_BYTES_MAX}: "
-                "nodes keep it in memory, for programs that have missed too much"
+                f"snapshot() of resource manager {self.rm} returned {len(state)} bytes, but must return 1 to "
+                f"{STATE_BYTES_MAX}: nodes hold the snapshot in memory for clients that have fallen too far behind"
             )
-        begins = range(0, len(state), piece_bytes)
+        begins = range(0, len(state), chunk_bytes)
         return [
-            Chunk(giver, place, self._applied, state[begin : begin + piece_bytes], begin == begins[-1])
-            for place, begin in enumerate(begins)
+            Chunk(sender, position, self._applied, state[begin : begin + chunk_bytes], begin == begins[-1])
+            for position, begin in enumerate(begins)
         ]
 
 
-def _tx(rm: str, told: ExternalTx) -> Tx:
-    return Tx(rm, told.payload, told.mode, told.flight, told.index, told.seq, told.request_id)
+def _tx(rm: str, external: ExternalTx) -> Tx:
+    return Tx(rm, external.payload, external.mode, external.flight, external.index, external.seq, external.request_id)
 
 
 def _key(tx: Tx) -> _Key:
@@ -182,54 +186,54 @@ def _reason(answer: object) -> str:
     return str(answer.reason) if isinstance(answer, Refused) else "refused by the resource manager"
 
 
-# --- flows ---------------------------------------------------------------------------------------------
+# --- recipes -------------------------------------------------------------------------------------------
 
 
-def next_work(serving: ExternalManagerRunner) -> Flow[wire.Work]:
-    """Wait until there is something to do.
+def next_work(runner: ExternalManagerRunner) -> Flow[wire.Work]:
+    """Wait for the next work from the node.
 
-    :raises BadRequest: no program can serve that resource manager, or not with this state.
+    :raises BadRequest: the resource manager is not external, or its state does not match the nodes'.
     """
     while True:
         try:
-            work: wire.Work = yield QueryStep(serving.question, None)
+            work: wire.Work = yield QueryStep(runner.question, None)
         except ClientClosed:
             raise
         except (NoQuorum, Overloaded):
-            yield SleepStep(AGAIN_S)
+            yield SleepStep(RETRY_DELAY_S)
         else:
             return work
 
 
-def offer_state(serving: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int) -> Flow[Iterator[SubmitStep]]:
-    """The nodes would like a state: what has to be handed in, one after the other, if it is wanted of this program."""
-    giver, rm = secrets.token_urlsafe(9), state_manager(serving.rm)
-    taken = yield from _insist(
-        SubmitStep(rm, encode_state_message(Offer(giver, keep_bytes)), PIECE_S, f"{giver}.offer")
+def offer_state(runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int) -> Flow[Iterator[SubmitStep]]:
+    """Offer a snapshot to the nodes. Return the chunks to submit in order, or none if the offer is declined."""
+    sender, rm = secrets.token_urlsafe(9), state_manager(runner.rm)
+    taken = yield from _submit_until_committed(
+        SubmitStep(rm, encode_state_message(Offer(sender, keep_bytes)), CHUNK_TIMEOUT_S, f"{sender}.offer")
     )
     if not taken.result:
         return iter(())
-    overhead = len(encode_state_message(Chunk(giver, 1 << 30, 1 << 62, b"", True))) + 8
-    pieces = serving.pieces(giver, max(1, min(CHUNK_BYTES, payload_bytes_max - overhead)))
-    return (SubmitStep(rm, encode_state_message(piece), PIECE_S, f"{giver}.{piece.place}") for piece in pieces)
+    overhead = len(encode_state_message(Chunk(sender, 1 << 30, 1 << 62, b"", True))) + 8
+    chunks = runner.snapshot_chunks(sender, max(1, min(CHUNK_BYTES, payload_bytes_max - overhead)))
+    return (SubmitStep(rm, encode_state_message(chunk), CHUNK_TIMEOUT_S, f"{sender}.{chunk.place}") for chunk in chunks)
 
 
-def give_state(pieces: Iterator[SubmitStep]) -> Flow[None]:
-    """Hand in the pieces, as long as they are wanted."""
-    for piece in pieces:
-        taken = yield from _insist(piece)
+def give_state(chunks: Iterator[SubmitStep]) -> Flow[None]:
+    """Submit the chunks of a snapshot, and stop early if the nodes no longer want them."""
+    for chunk in chunks:
+        taken = yield from _submit_until_committed(chunk)
         if not taken.result:
             return
 
 
-def _insist(submission: SubmitStep) -> Flow[Committed]:
-    """Hand in something until it is committed; its request id sees to it that it takes effect once."""
+def _submit_until_committed(submission: SubmitStep) -> Flow[Committed]:
+    """Retry a submission until it is committed. Its request ID ensures that it is applied only once."""
     while True:
         try:
             committed: Committed = yield submission
         except ClientClosed:
             raise
         except (NoQuorum, Overloaded, OutcomeUnknown):
-            yield SleepStep(AGAIN_S)
+            yield SleepStep(RETRY_DELAY_S)
         else:
             return committed

@@ -1,4 +1,4 @@
-"""What a client tells its user when an answer is not the one that was hoped for."""
+"""The exceptions that are specific to clients, and their creation from failure messages."""
 
 from __future__ import annotations
 
@@ -11,31 +11,32 @@ from txvbcast.wire.client_messages import FailureKind
 
 
 class BadRequest(SubmissionError, ValueError):
-    """What was asked for makes no sense to the node: an unknown resource manager, a payload above its limit."""
+    """The request is invalid, for example because the resource manager is unknown or the payload is too large."""
 
 
 class ClientClosed(NoQuorum):
-    """The program has closed this client: nothing happened.  Connect anew to go on."""
+    """The application has closed this client, and the call had no effect. Connect again to continue."""
 
 
 class Unreachable(VbcastError):
-    """No node of the cluster could be reached, or all refused; the text says what each address answered."""
+    """No node could be reached, or all rejected this client. The message gives the error for each address."""
 
 
 class HistoryCompacted(VbcastError):
-    """A watch wants changes that the history of the store does not have any more.
+    """A watch requested changes that are no longer in the key history.
 
     It is also raised if the watch starts beyond the end of the log. ``asked`` is then greater than ``oldest``.
 
-    :ivar asked: the first entry of the log that was wanted; oldest: the first one from which on all is known.
+    :ivar asked: the first log entry that was requested.
+    :ivar oldest: the first log entry from which the history is complete.
     """
 
     def __init__(self, asked: int, oldest: int) -> None:
         if asked > oldest:
             reason = f"seq {asked} is beyond the end of the log; the cluster may have been restored from a backup"
         else:
-            reason = f"what the entries {asked} to {oldest - 1} of the log have changed is not known any more"
-        super().__init__(f"{reason}: read the keys anew, and watch from there")
+            reason = f"the changes of log entries {asked} to {oldest - 1} have been compacted"
+        super().__init__(f"{reason}: read the keys again, and watch from there")
         self.asked = asked
         self.oldest = oldest
 
@@ -51,9 +52,9 @@ _CLASSES: Final[dict[FailureKind, type[SubmissionError]]] = {
 
 @attrs.frozen
 class CallFailure:
-    """Why something was not answered as hoped; becomes an exception when somebody asks for one.
+    """The description of a failed call, which is turned into an exception on demand.
 
-    :ivar closed: the client was closed before anything was sent.
+    :ivar closed: whether the client was closed before anything was sent.
     """
 
     kind: FailureKind
@@ -62,9 +63,9 @@ class CallFailure:
     closed: bool = False
 
     def error(self, request_id: str | None = None) -> SubmissionError:
-        """The exception that says so.
+        """Return the exception for this failure.
 
-        :param request_id: of the transaction, so that its outcome can be asked for.
+        :param request_id: the transaction's request ID, with which the caller can query an unknown outcome.
         """
         if self.kind is FailureKind.OUTCOME_UNKNOWN:
             return OutcomeUnknown(self.reason, self.who, request_id)

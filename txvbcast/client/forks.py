@@ -1,7 +1,7 @@
-"""Clients in a forked process: they leave the connections to the parent, and begin a session of their own.
+"""Fork support: a client in a child process leaves its connections to the parent and starts a new session.
 
-Parent and child have the same sockets and the same epoll instances.  So a child must neither read from such a socket,
-nor shut it down, nor take it out of an epoll instance: each of these would be done to the parent.
+Parent and child share sockets and epoll instances. The child must not read from such a socket, shut it down or remove
+it from an epoll instance, because that would also affect the parent.
 """
 
 from __future__ import annotations
@@ -14,30 +14,30 @@ from typing import Any, Protocol
 
 
 class Forkable(Protocol):
-    """Who has connections."""
+    """A client that must be notified in the child after a fork."""
 
     def on_forked(self) -> None:
-        """This process is the child: nobody else's thread runs yet."""
+        """Abandon the parent's connections. Called in the child before any other thread runs."""
 
 
 _watched: weakref.WeakSet[Forkable] = weakref.WeakSet()
 
 
 def watch(client: Forkable) -> None:
-    """Have ``client`` told in every child that this process forks from now on."""
+    """Register ``client`` to be notified in the child after every future fork."""
     _watched.add(client)
 
 
-def _tell_child() -> None:
+def _notify_clients() -> None:
     for client in tuple(_watched):
         client.on_forked()
 
 
-os.register_at_fork(after_in_child=_tell_child)
+os.register_at_fork(after_in_child=_notify_clients)
 
 
 def disown(sock: socket.socket) -> None:
-    """Put a dead socket in the place of one that the parent goes on with: what is done to it ends here."""
+    """Replace the descriptor of ``sock`` with a dead socket, so that using it cannot affect the parent's connection."""
     dead, other = socket.socketpair()
     other.close()
     os.dup2(dead.fileno(), sock.fileno(), inheritable=False)

@@ -1,4 +1,4 @@
-"""When a lease has to be kept, and whether it is lost: without I/O, for whoever keeps one."""
+"""Decide when to renew a lease and when to consider it lost. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Final
 from txvbcast.config.units import DURATION_S_MAX, format_duration
 from txvbcast.wire import arguments
 
-#: After nobody could say whether a lease is there, it is asked again so long after the last time.
-AGAIN_S: Final = 0.5
+#: The time between renewal attempts after one has failed.
+RETRY_DELAY_S: Final = 0.5
 
 
-def full_time_s(ttl: object) -> int:
-    """``ttl``, which can be the full time of a lease.
+def check_ttl(ttl: object) -> int:
+    """Validate a lease's TTL, and return it in seconds.
 
-    :raises TypeError: it is not a whole number.
-    :raises ValueError: it is too short or too long.
+    :raises TypeError: ``ttl`` is not an integer.
+    :raises ValueError: ``ttl`` is out of range.
     """
     time_s = arguments.whole_number("ttl", ttl)
     if not 1 <= time_s <= DURATION_S_MAX:
@@ -24,9 +24,9 @@ def full_time_s(ttl: object) -> int:
 
 
 class LeaseKeepAlive:
-    """That of a lease which lasts ``ttl_s``.
+    """The renewal schedule of a lease with a TTL of ``ttl_s`` seconds.
 
-    :ivar lost: why it is gone, or may be; empty as long as it is held.
+    :ivar lost: the reason why the lease may have been lost, or an empty string if no loss has been detected.
     """
 
     def __init__(self, ttl_s: float, now_s: float) -> None:
@@ -36,27 +36,27 @@ class LeaseKeepAlive:
 
     @property
     def timeout_s(self) -> float:
-        """How long to wait for an answer."""
+        """The timeout for one renewal request."""
         return self._ttl_s / 3
 
     def pause_s(self, now_s: float) -> float:
-        """How long until it is to be kept again."""
+        """Return the time until the next renewal is due."""
         return max(0.0, self._next_s - now_s)
 
     def on_kept(self, asked_s: float) -> None:
-        """It has its full time anew, since it was asked for."""
-        self._kept_s, self._next_s = asked_s, asked_s + self._ttl_s / 3
+        """Record a successful renewal that was requested at ``asked_s``."""
+        self._renewed_s, self._next_s = asked_s, asked_s + self._ttl_s / 3
 
     def on_gone(self, reason: str) -> None:
-        """The cluster says that there is no such lease."""
+        """Record that the cluster no longer has the lease."""
         self.lost = reason
 
     def on_failed(self, asked_s: float, reason: str) -> None:
-        """Nobody could say.
+        """Record a renewal whose outcome is unknown.
 
-        It counts as lost only if that was asked after its time was over: a machine that stood still may find that the
-        lease has waited for it.
+        The lease counts as lost only if the failed request was sent after the TTL had passed. A machine that was paused
+        may find that its lease was suspended in the meantime.
         """
-        self._next_s = asked_s + min(AGAIN_S, self._ttl_s / 3)
-        if asked_s - self._kept_s > self._ttl_s:
-            self.lost = f"no node has kept it for {format_duration(self._ttl_s)}: {reason}"
+        self._next_s = asked_s + min(RETRY_DELAY_S, self._ttl_s / 3)
+        if asked_s - self._renewed_s > self._ttl_s:
+            self.lost = f"the lease could not be renewed for {format_duration(self._ttl_s)}: {reason}"

@@ -1,4 +1,4 @@
-"""What users are told of keys besides their values: all that is known of them, and what becomes of them."""
+"""The results of multi-key transactions and watches."""
 
 from __future__ import annotations
 
@@ -14,10 +14,14 @@ from txvbcast.wire import client_messages as wire
 
 @attrs.frozen
 class KeyInfo:
-    """All that is known of a key; ``docs/development/key-value-store.md`` tells what it means.
+    """A key with its value and metadata. See ``docs/development/key-value-store.md``.
 
-    :ivar key: bytes that are no UTF-8 stand in it as they do in names of files, see :func:`os.fsencode`.
-    :ivar version: the seq of the entry that wrote it; 0: it is not there any more.
+    :ivar key: the key. Bytes that are not valid UTF-8 appear as surrogate escapes, as in :func:`os.fsdecode`.
+    :ivar version: the seq of the log entry that last wrote the key, or 0 if the key was deleted.
+    :ivar revision: the revision of the last change, etcd's ``mod_revision``.
+    :ivar create_revision: the revision at which the key was created.
+    :ivar writes: the number of writes since the key was created, etcd's ``version``.
+    :ivar lease: the ID of the attached lease, or 0.
     """
 
     key: str
@@ -31,7 +35,7 @@ class KeyInfo:
 
 @attrs.frozen
 class ChangedKeys:
-    """What the entry ``seq`` of the log has done to the keys that are watched, in order."""
+    """The changes that log entry ``seq`` made to the watched keys, in order."""
 
     seq: int
     keys: tuple[KeyInfo, ...]
@@ -39,23 +43,25 @@ class ChangedKeys:
 
 @attrs.frozen
 class FoundKeys:
-    """The keys that a step of a transaction has found; ``more``: there were others."""
+    """The keys that a range operation found. ``more`` is True if the result was truncated."""
 
     keys: tuple[KeyInfo, ...]
     more: bool
 
 
-#: Of a step that puts: None; that gets: the key, or None; that lists: FoundKeys; that deletes: how many keys.
+#: The result of one operation: None for a put, the key or None for a get, FoundKeys for a listing, and the number of
+#: deleted keys for a delete.
 StepAnswer = Union[KeyInfo, FoundKeys, int, None]
 
 
 @attrs.frozen
 class TxnResult:
-    """What came of a transaction on several keys.
+    """The result of a multi-key transaction.
 
     :ivar succeeded: whether all conditions held.
-    :ivar seq: its entry in the log; ``revision``: of the store after it.
-    :ivar results: one for each step that was done.
+    :ivar seq: the transaction's log entry. For a read-only transaction, the last entry that it saw.
+    :ivar revision: the store's revision after the transaction.
+    :ivar results: one result for each operation that was run.
     """
 
     succeeded: bool
@@ -64,17 +70,17 @@ class TxnResult:
     results: tuple[StepAnswer, ...]
 
 
-def state_of(told: wire.KeyState) -> KeyInfo:
-    """As a user reads it."""
-    key = told.key.decode(errors="surrogateescape")
-    return KeyInfo(key, told.value, told.version, told.revision, told.create_revision, told.writes, told.lease)
+def key_info(state: wire.KeyState) -> KeyInfo:
+    """Convert a key from its wire form to the public one."""
+    key = state.key.decode(errors="surrogateescape")
+    return KeyInfo(key, state.value, state.version, state.revision, state.create_revision, state.writes, state.lease)
 
 
 class Watching:
-    """How far a watch has come, whichever node tells it.
+    """The position of a watch, which is independent of the node that serves it.
 
-    :param since: the first entry of the log that is wanted; 0: the first that is known.  None: from now on.
-    :raises TypeError: an argument has another type.
+    :param since: the first log entry to deliver; 0 is the oldest one available, and None starts now.
+    :raises TypeError: an argument has the wrong type.
     :raises ValueError: ``since`` is negative.
     """
 
@@ -82,12 +88,12 @@ class Watching:
         first = None if since is None else arguments.count("since", since)
         self.question = wire.AskChanges(1, arguments.text("rm", rm), arguments.text("prefix", prefix), first)
         self._waiting: deque[ChangedKeys] = deque()
-        self._part: tuple[KeyInfo, ...] = ()  # of an entry that comes in several answers
+        self._part: tuple[KeyInfo, ...] = ()  # keys of an entry that spans several responses
 
     def add(self, answer: wire.Changes) -> None:
-        """The answer to ``question``, which is another one then.
+        """Queue the changes in the response to ``question``, and advance that query.
 
-        :raises HistoryCompacted: what was wanted is not known any more.
+        :raises HistoryCompacted: the requested changes are no longer in the key history.
         """
         asked = self.question
         self.question = wire.AskChanges(1, asked.rm, asked.prefix, answer.next, answer.told)
@@ -95,12 +101,12 @@ class Watching:
             self._part = ()
             raise HistoryCompacted(asked.first or 0, answer.next)
         for entry in answer.entries:
-            keys, self._part = (*self._part, *map(state_of, entry.keys)), ()
+            keys, self._part = (*self._part, *map(key_info, entry.keys)), ()
             if entry.seq == answer.next:
                 self._part = keys
             elif keys:
                 self._waiting.append(ChangedKeys(entry.seq, keys))
 
     def take(self) -> ChangedKeys | None:
-        """The next entry, if one has come."""
+        """Return the changes of the next received log entry, or None if there is none."""
         return self._waiting.popleft() if self._waiting else None

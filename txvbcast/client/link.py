@@ -1,4 +1,4 @@
-"""One connection to a node: what it is good for, and what is under way on it."""
+"""The state of one connection to a node, and its outstanding requests."""
 
 from __future__ import annotations
 
@@ -11,37 +11,39 @@ from txvbcast.client.batch import Attempt
 from txvbcast.client.query import Query
 from txvbcast.client.targets import DialTarget
 
-#: How long a connection and its Welcome may take.  The kernel of a frozen host accepts connections.
+#: The timeout for connecting and receiving Welcome. The kernel of a frozen host still accepts connections.
 WELCOME_S: Final = 3.0
-#: How often a link is tried on which nothing is unanswered.
+#: The ping interval on a link without outstanding requests.
 IDLE_PING_S: Final = 5.0
-#: How long a node may be silent while something is unanswered, in seconds, if neither the user nor the node says it.
+#: The silence timeout in seconds, if neither the application nor the node specifies one.
 SILENCE_TIMEOUT_S: Final = 0.8
 
 
 class LinkState(enum.Enum):
-    """What a link is good for."""
+    """The states of a client's connection to a node."""
 
     DIALLING = "dialling"
-    GREETING = "greeting"  # ClientHello is sent, Welcome is due
+    GREETING = "greeting"  # ClientHello sent, waiting for Welcome
     READY = "ready"
-    SPARE = "spare"  # its node is not normal, and passes on what it is asked
-    LEAVING = "leaving"  # only what is under way there is still waited for
+    SPARE = "spare"  # the node is not normal, but forwards requests
+    LEAVING = "leaving"  # only waiting for outstanding responses
 
 
 @attrs.define(eq=False)
 class NodeLink:
     """A connection to a node.
 
-    :ivar silence_timeout_s: how long the node may be silent while something is unanswered.
-    :ivar since_s: when it was dialled; from the Welcome on, when something was last heard.
-    :ivar busy_s: since when something is unanswered, None while nothing is.
-    :ivar pinged_s: when the Ping was sent that is not answered, None if there is none.
-    :ivar no_quorum_until_s: until then another node is the better one: this one has said that it sees no quorum.
-    :ivar standby: what the node was told: that another one is in use.
-    :ivar outstanding: transactions that the node has not answered.
-    :ivar newest: the highest type number of a message that its node understands.
-    :ivar attempts, queries: what is under way, by the numbers that it was sent under.
+    :ivar silence_timeout_s: how long the node may stay silent while a request is outstanding.
+    :ivar since_s: the time at which the link was dialled.
+    :ivar heard_s: the time at which the last message was received.
+    :ivar busy_s: the time since which requests have been outstanding, or None if the link is idle.
+    :ivar pinged_s: the time at which the unanswered Ping was sent, or None.
+    :ivar no_quorum_until_s: the time until which other nodes are preferred, because this one reported having no quorum.
+    :ivar standby: whether the node was told that the client is using another node.
+    :ivar outstanding: the number of transactions that the node has not answered.
+    :ivar newest: the highest message type number that the node understands.
+    :ivar attempts: the outstanding attempts, by the number under which they were sent.
+    :ivar queries: the outstanding queries, by the number under which they were sent.
     """
 
     number: int
@@ -64,16 +66,16 @@ class NodeLink:
 
     @property
     def leaving(self) -> bool:
-        """Whether its node said that it leaves."""
+        """Whether the link is being drained and takes no new requests."""
         return self.state is LinkState.LEAVING
 
     @property
     def idle(self) -> bool:
-        """Whether the node owes no answer."""
+        """Whether the node owes no response."""
         return not self.outstanding and not any(query.awaited for query in self.queries.values())
 
     def check_s(self) -> float:
-        """When something has to be done about its silence."""
+        """Return the time at which a silent link must be pinged or given up."""
         if self.state in (LinkState.DIALLING, LinkState.GREETING):
             return self.since_s + WELCOME_S
         if self.pinged_s is not None:

@@ -1,10 +1,11 @@
-"""Connections to nodes: which there are, which one is in use, when one is taken for lost.
+"""Manage a client's connections: dial nodes, choose the one to use, and detect dead links.
 
-One link is in use and another, to another node, is kept ready.  A node that says Leaving is left at once;
-its link stays until everything on it is answered.  A node that is not normal itself tells where the others are; it
-is used only while none of these answers, if it passes on what it is asked.  A link on which nothing is heard for
-``silence_timeout_s`` while something is unanswered is given up, but never before a Ping had half of that
-time to be answered, and the time in which this program itself was stopped does not count.
+One link is in use, and a standby link to another node is kept ready. When a node sends Leaving, the client fails over
+immediately, but keeps the link until its outstanding requests are answered. A node that is not normal reports the
+addresses of the others. It is used only if it forwards requests and none of the others responds.
+
+A link with outstanding requests is dropped after ``silence_timeout_s`` of silence, but only once a Ping has gone
+unanswered for half that time. Time during which this process was paused does not count.
 """
 
 from __future__ import annotations
@@ -20,23 +21,23 @@ from txvbcast.client.targets import DialTarget, DialTargets
 from txvbcast.wire.client_messages import ClientHello, Leaving, Ping, Refused, Welcome
 from txvbcast.wire.limits import VERSION
 
-#: While there is no link, another address is tried after this long beside those that do not answer.
+#: While there is no link, another address is dialled after this delay, in parallel with the pending dials.
 HEAD_START_S: Final = 0.1
-#: Links that are kept: the one in use, and one to change over to.
+#: The number of links to keep: the one in use and one standby.
 LINKS_MAX: Final = 2
-#: Connections in the making at most.
+#: The maximum number of concurrent connection attempts.
 DIALS_MAX: Final = 4
-#: Of the Ping behind the ClientHello: in MessagePack it is a line end, so that a server of HTTP, which would wait for
-#: one, says at once what it is.
+#: The number of the Ping that follows ClientHello. In MessagePack it contains CRLF, so an HTTP server that is waiting
+#: for the end of a line responds immediately and reveals that the port is wrong.
 LINE_END: Final = int.from_bytes(b"\r\n", "big")
 
 
 class LinkPool:
     """All connections of a client.
 
-    :param hello: the first message on each.
-    :param silence_timeout_s: how long any node may be silent; None: as long as it says itself.
-    :param out: where effects go.
+    :param hello: the first message to send on each link.
+    :param silence_timeout_s: how long a node may stay silent, or None to use the timeout that the node reports.
+    :param out: the list to which effects are appended.
     """
 
     def __init__(
@@ -52,41 +53,41 @@ class LinkPool:
         self._newest = 0
         self._dialled_s = 0.0
         self._pings = 0
-        self._told_refused = False
+        self._reported_refused = False
 
     def find(self, number: int) -> NodeLink | None:
-        """The link of that number; None when it was given up."""
+        """Return the link with that number, or None if it has been dropped."""
         return self._links.get(number)
 
     def of_state(self, *states: LinkState) -> list[NodeLink]:
-        """Links in these states, the oldest first."""
+        """Return the links that are in any of ``states``, oldest first."""
         return [link for link in self._links.values() if link.state in states]
 
-    # --- the life of a link --------------------------------------------------------------
+    # --- link lifecycle ------------------------------------------------------------------
 
     def on_opened(self, link: NodeLink) -> None:
-        """The connection stands."""
+        """Send the greeting on a newly established connection."""
         link.state = LinkState.GREETING
         link.standby = self.in_use is not None
         self._out.append(Send(link.number, msgspec.structs.replace(self._hello, standby=link.standby)))
         self._out.append(Send(link.number, Ping(LINE_END, link.standby)))
 
     def on_heard(self, now_s: float, link: NodeLink) -> None:
-        """Something came from the node: it is there."""
+        """Record that a message was received on ``link``."""
         link.heard_s = now_s
         link.pinged_s = None
 
     def on_welcome(self, now_s: float, link: NodeLink, welcome: Welcome) -> None:
-        """The node takes this client, unless it is no use to us."""
+        """Handle a node's Welcome: mark the link as usable, or close it if the node is unsuitable."""
         link.target.node_id = welcome.node_id
-        objection = self._foreign(welcome)
-        if not objection:
+        problem = self._mismatch(welcome)
+        if not problem:
             self.cluster_id = welcome.cluster_id
             self.targets.learn(welcome.nodes)
-            objection = self._useless(welcome)
-        if objection:
-            link.target.failed(now_s, objection)
-            self.hang_up(link, objection)
+            problem = self._unusable(welcome)
+        if problem:
+            link.target.failed(now_s, problem)
+            self.disconnect(link, problem)
             return
         link.state = LinkState.READY if welcome.serving else LinkState.SPARE
         link.node_id = welcome.node_id
@@ -97,56 +98,56 @@ class LinkPool:
         link.newest = welcome.newest
         link.target.answered(welcome.node_id)
 
-    def _foreign(self, welcome: Welcome) -> str:
-        """Why nothing that the node says is of use."""
+    def _mismatch(self, welcome: Welcome) -> str:
+        """Return why the node has the wrong protocol version or cluster, or an empty string."""
         if welcome.version != VERSION:
-            return f"node {welcome.node_id} speaks version {welcome.version}, this client speaks {VERSION}"
+            return f"node {welcome.node_id} uses protocol version {welcome.version}, but this client uses {VERSION}"
         if self.cluster_id and welcome.cluster_id != self.cluster_id:
-            return f"node {welcome.node_id} is of cluster {welcome.cluster_id!r}, not {self.cluster_id!r}"
+            return f"node {welcome.node_id} belongs to cluster {welcome.cluster_id!r}, not {self.cluster_id!r}"
         return ""
 
-    def _useless(self, welcome: Welcome) -> str:
-        """Why a link to this node of the cluster is of no use."""
+    def _unusable(self, welcome: Welcome) -> str:
+        """Return why a link to this member is not needed or cannot be used now, or an empty string."""
         if not welcome.serving and (not welcome.passes_on or self.of_state(LinkState.READY)):
-            return f"node {welcome.node_id} takes no transactions now"
+            return f"node {welcome.node_id} is not accepting transactions"
         if any(other.node_id == welcome.node_id for other in self.of_state(LinkState.READY, LinkState.SPARE)):
-            return f"there is a link to node {welcome.node_id} already"
+            return f"already connected to node {welcome.node_id}"
         return ""
 
     def on_refused(self, now_s: float, link: NodeLink, refused: Refused) -> None:
-        """The node will not have this client."""
-        link.target.said_no(now_s, refused.reason)
+        """Handle a node's rejection of this client."""
+        link.target.rejected(now_s, refused.reason)
         if refused.nodes:
             self.targets.learn(refused.nodes)
-        self.hang_up(link, refused.reason)
-        if self.targets.all_refused and not self._told_refused:
-            self._told_refused = True
+        self.disconnect(link, refused.reason)
+        if self.targets.all_refused and not self._reported_refused:
+            self._reported_refused = True
             self._out.append(AllRefused(self.targets.problems()))
 
     def on_leaving(self, now_s: float, link: NodeLink, leaving: Leaving) -> None:
-        """Its node will soon be away: nothing new goes there."""
+        """Stop sending new requests to a node that is about to be absent."""
         link.state = LinkState.LEAVING
         link.target.leaves(now_s, leaving.reason)
 
     def on_no_quorum(self, now_s: float, link: NodeLink) -> None:
-        """The node sees no quorum; another one may."""
+        """Prefer other nodes for a while, because this one has no quorum."""
         link.no_quorum_until_s = now_s + link.silence_timeout_s
 
     def lose(self, now_s: float, link: NodeLink, problem: str) -> None:
-        """The connection is gone, or could not be made."""
+        """Remove a link that was lost or could not be established."""
         self._links.pop(link.number, None)
         if not link.leaving:
             link.target.failed(now_s, problem)
 
-    def hang_up(self, link: NodeLink, reason: str) -> None:
-        """Give a link up."""
+    def disconnect(self, link: NodeLink, reason: str) -> None:
+        """Close a link and remove it."""
         if self._links.pop(link.number, None) is not None:
             self._out.append(Close(link.number, reason))
 
-    # --- which links there should be ---------------------------------------------------------
+    # --- choosing and dialling links ---------------------------------------------------------
 
     def choose(self, now_s: float) -> NodeLink | None:
-        """The link to use: the one in use if it is any good, else another one that is ready."""
+        """Choose and return the link to use: the current one while it is good, otherwise another ready one."""
 
         def worse(link: NodeLink) -> tuple[bool, bool, int]:
             return now_s < link.no_quorum_until_s, link is not self.in_use, link.number
@@ -155,7 +156,7 @@ class LinkPool:
         usable = sorted(ready or self._last_resort(), key=worse)
         self.in_use = usable[0] if usable else None
         for link in (*usable[:LINKS_MAX], *self.of_state(LinkState.GREETING)):
-            self._tell_place(link)
+            self._update_standby(link)
         for link in usable[LINKS_MAX:]:
             link.state = LinkState.LEAVING
         if ready:
@@ -163,18 +164,18 @@ class LinkPool:
         return self.in_use
 
     def _last_resort(self) -> list[NodeLink]:
-        """The spare links, once every other address has failed."""
+        """Return the spare links if every other address has failed, otherwise none."""
         spare = self.of_state(LinkState.SPARE)
         return spare if self.targets.all_failed({link.target for link in spare}) else []
 
     def _leave_spare(self, now_s: float) -> None:
-        """There is a better node than those that only pass on."""
+        """Drain the links to nodes that only forward requests, now that a normal node is available."""
         for link in self.of_state(LinkState.SPARE):
             link.state = LinkState.LEAVING
             link.target.leaves(now_s, f"node {link.node_id} is not normal")
 
-    def _tell_place(self, link: NodeLink) -> None:
-        """Let a node know whether this client needs its place there."""
+    def _update_standby(self, link: NodeLink) -> None:
+        """Notify a node when its link enters or leaves standby. Only the link in use needs a connection slot."""
         standby = self.in_use not in (None, link)
         if link.standby != standby:
             link.standby = standby
@@ -185,7 +186,7 @@ class LinkPool:
         self._out.append(Send(link.number, Ping(self._pings, link.standby)))
 
     def dial(self, now_s: float) -> None:
-        """Begin the connections that are missing."""
+        """Start connection attempts until there are enough links."""
         while self._may_dial(now_s):
             target = self.targets.best(now_s, *self._taken())
             if target is None:
@@ -211,7 +212,7 @@ class LinkPool:
     # --- time ----------------------------------------------------------------------------------
 
     def silent(self, now_s: float) -> list[NodeLink]:
-        """Ping the links that need it; those that are to be taken for lost."""
+        """Ping the links that are due for it, and return those that have timed out."""
         lost = []
         for link in self._links.values():
             if link.check_s() > now_s:
@@ -223,19 +224,19 @@ class LinkPool:
                 self._ping(link)
         return lost
 
-    def was_stopped(self, now_s: float) -> None:
-        """This program was stopped: no node is to blame for what was not heard, and all have their time again."""
+    def on_process_paused(self, now_s: float) -> None:
+        """Restart all link timeouts after this process was paused, since the silence was not the nodes' fault."""
         for link in self._links.values():
             link.since_s = link.heard_s = now_s
             link.busy_s = now_s if link.busy_s is not None else None
             link.pinged_s = now_s if link.pinged_s is not None else None
 
     def in_use_check_s(self) -> float | None:
-        """When to look at the link in use; None without one."""
+        """Return the time of the next check of the link in use, or None if there is no such link."""
         return self.in_use.check_s() if self.in_use is not None else None
 
     def next_s(self) -> float | None:
-        """When to look again."""
+        """Return the time of the next link check or dial, or None if there is none."""
         times = [link.check_s() for link in self._links.values()]
         ready = len(self.of_state(LinkState.READY))
         dials = len(self.of_state(LinkState.DIALLING, LinkState.GREETING))
@@ -246,7 +247,7 @@ class LinkPool:
         return min(times, default=None)
 
     def retire(self, links: Iterable[NodeLink]) -> None:
-        """Hang up those of the links whose node leaves and owes no answer any more."""
+        """Close those of ``links`` that are draining and have no outstanding requests."""
         for link in tuple(links):
             if link.leaving and link.idle:
-                self.hang_up(link, "its node leaves")
+                self.disconnect(link, "the node is leaving")

@@ -1,11 +1,10 @@
-"""Questions that are not answered yet, and the events that are followed.
+"""Track a client's outstanding queries and event subscriptions.
 
-A question changes nothing, so it is simply asked again when the client changes over to another
-node; the first answer counts.
+Queries are idempotent, so they are resent after a failover, and the first response counts.
 
-**Events.**  Every node numbers what it sees by itself, and begins anew when it starts.  What all of them see,
-the log and the epochs put in order.  So whoever follows events goes on, after a change, with what the other node
-keeps and lies behind the place that was reached; :mod:`txvbcast.client.event_cursor` keeps that.
+Each node numbers its events independently and restarts the numbering when it starts. Cluster-wide events are also
+ordered by the log and by epochs. After a failover, a subscription therefore resumes with the new node's retained events
+that come after the position reached so far, which :mod:`txvbcast.client.event_cursor` tracks.
 """
 
 from __future__ import annotations
@@ -20,24 +19,24 @@ from txvbcast.client.effects import DeliverEvent, DeliverQueryFailed, DeliverRes
 from txvbcast.client.event_cursor import EventCursor, EventDetails
 from txvbcast.client.failures import CallFailure
 from txvbcast.client.link import NodeLink
-from txvbcast.client.query import Query, Question
+from txvbcast.client.query import Query, QueryMessage
 from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.client_messages import FailureKind
 
-#: Questions that may be unanswered.
+#: The maximum number of outstanding queries.
 QUERIES_MAX: Final = 1024
-#: Type numbers of questions that nodes of an earlier version do not understand: they would hang up.
-_LATER: Final[dict[type, int]] = {
+#: The type numbers of queries that older nodes do not understand. Such a node would close the connection.
+_NEWER_QUERIES: Final[dict[type, int]] = {
     cls: number for number, cls in wire.CLIENT_OPCODES.items() if number > wire.FIRST_NEWEST
 }
-_EARLIER: Final = "runs an older version, which does not know of this; start every node with the newest one"
+_OLDER_VERSION: Final = "runs an older version, which does not support this request; upgrade every node"
 
 
 class Queries:
-    """All questions of a client, and what it follows.
+    """All outstanding queries and event subscriptions of a client.
 
-    :param out: where effects go.
+    :param out: the list to which effects are appended.
     """
 
     def __init__(self, out: list[Effect]) -> None:
@@ -45,17 +44,19 @@ class Queries:
         self._open: dict[int, Query] = {}
         self._number = 0
 
-    def ask(self, now_s: float, ticket: int, message: Question, timeout_s: float | None, link: NodeLink | None) -> None:
-        """Ask, now or as soon as a node is there."""
+    def ask(
+        self, now_s: float, ticket: int, message: QueryMessage, timeout_s: float | None, link: NodeLink | None
+    ) -> None:
+        """Send a query now, or as soon as a node is available."""
         if len(self._open) >= QUERIES_MAX:
-            reason = f"{len(self._open)} queries of this client are not answered yet"
+            reason = f"this client already has {len(self._open)} outstanding queries"
             self._out.append(DeliverQueryFailed(ticket, CallFailure(FailureKind.OVERLOADED, reason)))
             return
         self._begin(now_s, Query(ticket, message, None if timeout_s is None else now_s + timeout_s), link)
 
-    def follow(self, now_s: float, wall_s: float, ticket: int, after: int | None, link: NodeLink | None) -> None:
-        """Follow events until ``forget``."""
-        progress = EventCursor(told_s=wall_s if after is None else 0.0)
+    def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None, link: NodeLink | None) -> None:
+        """Subscribe to events until :meth:`forget` is called."""
+        progress = EventCursor(last_event_s=wall_s if after is None else 0.0)
         self._begin(now_s, Query(ticket, wire.Follow(1, after, wire.Place()), None, progress=progress), link)
 
     def _begin(self, now_s: float, query: Query, link: NodeLink | None) -> None:
@@ -64,8 +65,8 @@ class Queries:
             self._send(now_s, query, link)
 
     def _send(self, now_s: float, query: Query, link: NodeLink) -> None:
-        if type(query.message) in _LATER and link.newest < _LATER[type(query.message)]:
-            self._fail(query, f"node {link.node_id} {_EARLIER}", FailureKind.ABORTED)
+        if type(query.message) in _NEWER_QUERIES and link.newest < _NEWER_QUERIES[type(query.message)]:
+            self._fail(query, f"node {link.node_id} {_OLDER_VERSION}", FailureKind.ABORTED)
             return
         self._number += 1
         message: Any = msgspec.structs.replace(query.message, query=self._number)
@@ -79,48 +80,48 @@ class Queries:
         self._out.append(Send(link.number, message))
 
     def forget(self, ticket: int, link: NodeLink | None) -> None:
-        """Nobody listens any more."""
+        """Cancel a query or subscription."""
         query = self._open.pop(ticket, None)
         if query is not None and link is not None:
-            self._unfollow(link, query)
+            self._unsubscribe(link, query)
 
-    def _unfollow(self, link: NodeLink, *unwanted: Query) -> None:
-        """Let the node tell no more events to these."""
+    def _unsubscribe(self, link: NodeLink, *unwanted: Query) -> None:
+        """Cancel the subscriptions and long polls among ``unwanted`` on ``link``."""
         for number, query in tuple(link.queries.items()):
             if query in unwanted and not query.awaited:
                 del link.queries[number]
                 query.asked -= 1
                 self._out.append(Send(link.number, wire.Unfollow(number)))
 
-    # --- links come and go -----------------------------------------------------------------------
+    # --- link changes ----------------------------------------------------------------------------
 
     def use(self, now_s: float, link: NodeLink) -> None:
-        """This link is in use from now on."""
+        """Resend all open queries and subscriptions on ``link``, which is now in use."""
         for query in tuple(self._open.values()):
             if isinstance(query.message, wire.Follow) and query.begun:
                 query.message = wire.Follow(1, 0, query.progress.move())
             self._send(now_s, query, link)
 
     def leave(self, link: NodeLink) -> None:
-        """This link is not in use any more: answers to questions still count, events will come from elsewhere."""
-        self._unfollow(link, *link.queries.values())
+        """Cancel the subscriptions on a link that is no longer in use. Responses to its queries still count."""
+        self._unsubscribe(link, *link.queries.values())
 
     def on_lost(self, link: NodeLink) -> None:
-        """This link answers nothing any more."""
+        """Stop expecting responses on a lost link."""
         for query in link.queries.values():
             query.asked -= 1
         link.queries.clear()
 
-    # --- what nodes answer -----------------------------------------------------------------------
+    # --- responses -------------------------------------------------------------------------------
 
     def on_answer(self, link: NodeLink, message: effects.Answer) -> None:
-        """The answer to a question."""
+        """Deliver the response to a query, unless another node has already answered it."""
         query = link.queries.pop(message.query, None)
         if query is not None and self._open.pop(query.ticket, None) is not None:
             self._out.append(DeliverResponse(query.ticket, message))
 
     def on_failed(self, link: NodeLink, message: wire.QueryFailed) -> None:
-        """A question that this node does not answer; another one may."""
+        """Fail a query, unless it is still outstanding on another link."""
         query = link.queries.pop(message.query, None)
         if query is None:
             return
@@ -129,15 +130,15 @@ class Queries:
             self._out.append(DeliverQueryFailed(query.ticket, CallFailure(message.kind, message.reason)))
 
     def on_following(self, link: NodeLink, message: wire.Following) -> None:
-        """The node says from where on it tells events."""
+        """Record the position from which the node will send a subscription's events."""
         query = link.queries.get(message.query)
         if query is not None:
             query.progress.on_following(message)
 
     def on_event(self, link: NodeLink, message: wire.Event) -> None:
-        """Something happened.
+        """Deliver an event to its subscriber, unless it is a duplicate.
 
-        :raises RemoteProtocolError: it is not told in the way that was agreed on.
+        :raises RemoteProtocolError: the event is malformed.
         """
         query = link.queries.get(message.query)
         if query is None:
@@ -149,19 +150,19 @@ class Queries:
     # --- time --------------------------------------------------------------------------------------
 
     def next_s(self) -> float | None:
-        """When to look again."""
+        """Return the earliest query deadline, or None if there is none."""
         return min((query.deadline_s for query in self._open.values() if query.deadline_s is not None), default=None)
 
     def on_time(self, now_s: float, link: NodeLink | None) -> None:
-        """Give up what is late."""
+        """Fail the queries whose deadline has passed."""
         late = [query for query in self._open.values() if query.deadline_s is not None and now_s >= query.deadline_s]
         for query in late:
-            self._fail(query, "no node has answered in time")
+            self._fail(query, "no node responded in time")
         if late and link is not None:
-            self._unfollow(link, *late)
+            self._unsubscribe(link, *late)
 
     def close(self, reason: str) -> None:
-        """Tell everybody."""
+        """Fail all open queries and subscriptions with ``reason``."""
         for query in tuple(self._open.values()):
             self._fail(query, reason)
 
@@ -178,4 +179,4 @@ def _event(link: NodeLink, message: wire.Event) -> effects.Event:
             link.node_id, document["id"], document["time_s"], document["kind"], document, message.missed
         )
     except (ValueError, msgspec.MsgspecError) as error:
-        raise RemoteProtocolError(f"node {link.node_id} tells an event that is none: {error!r}") from error
+        raise RemoteProtocolError(f"node {link.node_id} sent a malformed event: {error!r}") from error

@@ -1,4 +1,4 @@
-"""One question to a node, or one wish to follow events."""
+"""The state of one outstanding query or event subscription."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import attrs
 from txvbcast.client.event_cursor import EventCursor
 from txvbcast.wire import client_messages as wire
 
-Question = Union[
+QueryMessage = Union[
     wire.GetKeys, wire.ListKeys, wire.AskOutcome, wire.AskStatus, wire.AskChanges, wire.ReadSpans, wire.AskLease,
     wire.AskWork, wire.CastVotes,
 ]  # fmt: skip
@@ -17,16 +17,16 @@ Question = Union[
 
 @attrs.define(eq=False)
 class Query:
-    """A question, or a wish to follow events.
+    """An outstanding query or event subscription.
 
-    :ivar deadline_s: when it is given up; None: never.
-    :ivar begun: it was sent to a node.
-    :ivar asked: on how many links it waits for an answer.
-    :ivar progress: how far a follower has come.
+    :ivar deadline_s: the time at which it fails, or None for no limit.
+    :ivar begun: whether it has been sent to a node.
+    :ivar asked: the number of links on which it is waiting for a response.
+    :ivar progress: a subscription's position in the event stream.
     """
 
     ticket: int
-    message: Question | wire.Follow
+    message: QueryMessage | wire.Follow
     deadline_s: float | None
     begun: bool = False
     asked: int = 0
@@ -34,5 +34,5 @@ class Query:
 
     @property
     def awaited(self) -> bool:
-        """Whether the node owes an answer; of events, changes and work there may be nothing to tell for long."""
+        """Whether a prompt response is due. Subscriptions and long polls for changes or work may stay silent."""
         return not isinstance(self.message, (wire.Follow, wire.AskChanges, wire.AskWork))

@@ -1,4 +1,4 @@
-"""The client for programs that run Twisted's reactor."""
+"""The client for Twisted applications."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from txvbcast.wire.messages import Mode
 
 log = Logger()
 
-_THIS: Final = "a client with Twisted"
+_DESCRIPTION: Final = "a Twisted client"
 
 
 def connect(
@@ -48,18 +48,19 @@ def connect(
 ) -> Deferred[Client]:
     """Connect to a cluster.
 
-    :param endpoints: client endpoint strings of Twisted, of one node or more, the best one first; the nodes tell of
-        the others.
-    :param reactor: by default the one that is installed.
-    :param silence_timeout: how long a node may be silent while something is unanswered, in seconds; by default as long
-        as the nodes wait for each other.
-    :param cluster_id: refuse nodes of another cluster.
-    :param timeout: for how long to try.
-    :param patience: the earlier name of ``silence_timeout``.
-    :param tls: speak TLS, and show these.
-    :return: fails with :class:`~txvbcast.client.failures.Unreachable`.
-    :raises TypeError: an argument has another type.
-    :raises ValueError: no endpoint, or one that cannot be understood; a time that is not positive.
+    :param endpoints: one or more nodes in order of preference, as Twisted client endpoint strings. The client discovers
+        the other nodes from them.
+    :param reactor: defaults to the global reactor.
+    :param silence_timeout: seconds that a node may stay silent while a request is outstanding. Defaults to the timeout
+        that the nodes use for each other.
+    :param cluster_id: if given, nodes of any other cluster are rejected.
+    :param timeout: seconds to keep trying.
+    :param program: a name for this client application, which the nodes use in their logs.
+    :param patience: the former name of ``silence_timeout``.
+    :param tls: credentials with which to connect over TLS.
+    :return: a Deferred that fires with the client, or fails with :class:`~txvbcast.client.failures.Unreachable`.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: there is no endpoint, an endpoint is malformed, or a duration is not positive.
     """
     if reactor is None:
         from twisted.internet import reactor as installed
@@ -85,17 +86,17 @@ class _Link(Protocol):
     def __init__(self, client: Client, number: int, session: str) -> None:
         self._client: Client | None = client
         self._number = number
-        self._session = session  # the client's when it dialled
+        self._session = session  # the client's session at the time of dialling
         self._decoder = FrameDecoder(family=CLIENTS)
-        self._tcp: Any = None  # provides ITCPTransport: below TLS, if there is any
+        self._tcp: Any = None  # the ITCPTransport, underneath TLS if that is used
 
     def connectionMade(self) -> None:
-        """Twisted's: the connection stands."""
+        """Register the connection with the client, and start TLS if it is configured."""
         self._tcp = self.transport
         if self._client is None or self._client.session != self._session:
-            self.leave()  # it was dialled before this process was forked
+            self.detach()  # it was dialled before this process was forked
             return
-        if hasattr(self._tcp, "setTcpNoDelay"):  # a unix socket has none
+        if hasattr(self._tcp, "setTcpNoDelay"):  # Unix sockets lack it
             self._tcp.setTcpNoDelay(True)
         self._client.on_opened(self._number, self)
         if self._client.tls is None:
@@ -104,17 +105,15 @@ class _Link(Protocol):
             start_tls(self, self._client.tls.creator, is_client=True)
 
     def handshakeCompleted(self) -> None:
-        """Twisted's: a node is at the other end."""
+        """Notify the client that TLS is established and the node is verified."""
         if self._client is not None:
             self._client.on_ready(self._number)
 
     def dataReceived(self, data: bytes) -> None:
-        """Twisted's: bytes, cut anyhow."""
         if self._client is not None:
             self._client.on_data(self._number, self._decoder, data)
 
     def connectionLost(self, reason: TwistedFailure = connectionDone) -> None:
-        """Twisted's: the connection is gone."""
         if self._client is None:
             return
         if isinstance(reason.value, TLS_ERRORS):
@@ -123,16 +122,16 @@ class _Link(Protocol):
             self._client.on_lost(self._number, f"connection lost: {reason.getErrorMessage()}")
 
     def send(self, message: wire.ToNode) -> None:
-        """Write a message, at once: what is submitted one by one has been gathered before."""
+        """Write a message without buffering it. Individual submissions have already been coalesced."""
         send(self.transport, encode_frame(message))
 
-    def hang_up(self) -> None:
-        """Close the connection, when what was written has left."""
+    def disconnect(self) -> None:
+        """Abort the connection."""
         tcp: Any = self.transport
         tcp.abortConnection()
 
-    def leave(self) -> None:
-        """The connection is that of the process from which this one was forked: it goes on there."""
+    def detach(self) -> None:
+        """Detach from a connection that belongs to the parent process, without disturbing it there."""
         self._client = None
         self._tcp.stopReading()
         self._tcp.stopWriting()
@@ -141,12 +140,12 @@ class _Link(Protocol):
 
 
 class Client(LoopClient):
-    """A client of a cluster; :func:`connect` makes it.
+    """A Twisted client of a cluster, created by :func:`connect`.
 
-    Everything that waits for a node is a Deferred, which fails with one of the
-    :class:`~txvbcast.errors.SubmissionError`; to cancel it is to stop listening, not to undo.
+    Requests return Deferreds or coroutines, which fail with a subclass of :class:`~txvbcast.errors.SubmissionError`.
+    Cancelling one stops waiting for it, but does not undo it.
 
-    :ivar tls: what is shown to the nodes; None: TLS is not spoken.
+    :ivar tls: the credentials presented to the nodes, or None for plaintext connections.
     """
 
     def __init__(self, reactor: Any, session: Session, tls: ClientCredentials | None = None) -> None:
@@ -157,37 +156,40 @@ class Client(LoopClient):
         forks.watch(self)
 
     def on_forked(self) -> None:
-        """This is the child: the connections are the parent's, and so is what is under way."""
+        """In a forked child, abandon the parent's connections and outstanding calls. This happens automatically."""
         if self._closed:
             return
         forks.give_own_epoll(self._reactor)
         links, self._links = self._links, {}
         for link in links.values():
             assert isinstance(link, _Link)
-            link.leave()
+            link.detach()
         self._cancel_timer()
         if self._cancel_turn is not None:
             self._cancel_turn()
             self._cancel_turn = None
-        for waiting in (self._dials, self._gathering, self._submissions, self._unanswered, self._queries):
+        for waiting in (self._dials, self._coalescing, self._submissions, self._unanswered, self._queries):
             waiting.clear()
         self._leave_session()
-        if self._connecting is not None:  # a daemon, which forks while it begins
+        if self._connecting is not None:  # a daemon that forks while it is still connecting
             self._reactor.callLater(0, self._enter)
 
     def start(self, timeout_s: float) -> Deferred[Client]:
-        """Begin to connect; fires when a node has taken this client."""
-        deferred: Deferred[Client] = self._promise(self._hang_up_all)
+        """Start connecting. Return a Deferred that fires when a node has accepted this client."""
+        deferred: Deferred[Client] = self._promise(self._close_all)
         self._connecting = deferred
         cancel = self._call_later(timeout_s, lambda: self._cannot_connect(self._session.problems()))
-        deferred.addBoth(_passing(cancel))
+        deferred.addBoth(_passthrough(cancel))
         self._enter()
         return deferred
 
     def close(self) -> Deferred[None]:
-        """Hang up; whoever waits hears that the outcome is unknown.  Fires when that is done."""
+        """Close all connections, and return a Deferred that fires when that is done.
+
+        Transactions that were sent but have no result fail with OutcomeUnknown.
+        """
         self._check_thread()
-        self._hang_up_all()
+        self._close_all()
         done: Deferred[None] = Deferred()
         self._reactor.callLater(0, done.callback, None)
         return done
@@ -200,15 +202,18 @@ class Client(LoopClient):
         timeout: float = 5.0,
         request_id: str | None = None,
     ) -> Deferred[Committed]:
-        """Have every node perform a transaction, or none.
+        """Submit a transaction. Either every member applies it or none does.
 
-        What is submitted within one turn of the reactor leaves in one message.
+        Transactions submitted in the same reactor turn are sent in one message.
 
+        :param rm: the name of the resource manager that applies the transaction.
+        :param mode: ``broadcast``, or ``2pc`` or ``3pc`` to let the members vote first.
         :param timeout: in seconds.
-        :param request_id: a name under which it takes effect once, whichever client submits it how often.
-        :return: fails with Aborted, OutcomeUnknown (whose ``request_id`` names it), Overloaded, NoQuorum or BadRequest.
-        :raises TypeError: an argument has another type, such as a payload that is a str.
-        :raises ValueError: no such mode, a timeout that is not positive; as BadRequest: too long a payload.
+        :param request_id: an ID under which the transaction is applied only once, however often any client submits it.
+        :return: a Deferred that fires with :class:`~txvbcast.errors.Committed`. It fails with Aborted, OutcomeUnknown
+            (whose ``request_id`` identifies the transaction), Overloaded, NoQuorum or BadRequest.
+        :raises TypeError: an argument has the wrong type, such as a str payload.
+        :raises ValueError: the mode is unknown, the timeout is not positive, or the payload is too large (BadRequest).
         """
         committed: Deferred[Committed] = self._submit_one(rm, payload, mode, timeout, request_id)
         return committed
@@ -221,15 +226,18 @@ class Client(LoopClient):
         timeout: float = 5.0,
         request_ids: Sequence[str] | None = None,
     ) -> Deferred[Outcomes]:
-        """The same for many, each on its own; fires once all are answered, and fails only if the client is closed.
+        """Submit several independent transactions. The other arguments are as for :meth:`submit`.
 
-        :raises TypeError: an argument has another type.
-        :raises ValueError: nothing to submit, no such mode, a timeout that is not positive, a payload above the limit.
+        :param request_ids: one request ID for each payload.
+        :return: a Deferred that fires when each transaction has an outcome. It fails only if the client is closed.
+        :raises TypeError: an argument has the wrong type.
+        :raises ValueError: there are no payloads, the mode is unknown, the timeout is not positive, or a payload is too
+            large.
         """
         outcomes: Deferred[Outcomes] = self._submit_together(rm, payloads, mode, timeout, request_ids)
         return outcomes
 
-    # --- what the loop gives ---------------------------------------------------------------------------
+    # --- event loop integration ------------------------------------------------------------------------
 
     def _promise(self, on_cancel: Callable[[], None] = lambda: None) -> Deferred[Any]:
         return Deferred(lambda _: on_cancel())
@@ -247,14 +255,14 @@ class Client(LoopClient):
         return lambda: timer.cancel() if timer.active() else None
 
     def _check_thread(self) -> None:
-        check_thread(_THIS)
+        check_thread(_DESCRIPTION)
 
     def _sleep(self, delay_s: float) -> Deferred[None]:
         return deferLater(self._reactor, delay_s)
 
     def _begin_task(self, task: Coroutine[Any, Any, None]) -> Callable[[], object]:
         begun = Deferred.fromCoroutine(task)
-        begun.addErrback(_passing_over, CancelledError)
+        begun.addErrback(_ignore, CancelledError)
         return begun.cancel
 
     def _using(self, effect: effects.Using) -> None:
@@ -271,35 +279,35 @@ class Client(LoopClient):
         dial.addErrback(self._on_dial_failed, effect.link, dial)
 
     def _on_dial_failed(self, failure: TwistedFailure, link: int, dial: Deferred[Any]) -> None:
-        if self._dials.get(link) is dial:  # else it was cancelled, or begun before this process was forked
+        if self._dials.get(link) is dial:  # otherwise it was cancelled, or started before a fork
             del self._dials[link]
             self.on_lost(link, failure.getErrorMessage())
 
-    def _hang_up(self, effect: effects.Close) -> None:
+    def _close_link(self, effect: effects.Close) -> None:
         dial = self._dials.pop(effect.link, None)
         if dial is not None:
             dial.cancel()
         link = self._links.pop(effect.link, None)
         if link is not None:
-            link.hang_up()
+            link.disconnect()
 
     def on_opened(self, number: int, link: _Link) -> None:
-        """A connection stands; TLS may still have to begin."""
+        """Register an established TCP connection, before any TLS handshake. Applications do not need to call this."""
         del self._dials[number]
         self._links[number] = link
 
     def on_ready(self, number: int) -> None:
-        """Messages can be sent."""
-        self._carry_out(self._session.opened(self._now_s(), number))
+        """Notify the session that a connection can carry messages. Applications do not need to call this."""
+        self._run_effects(self._session.opened(self._now_s(), number))
 
 
-def _passing_over(failure: TwistedFailure, kind: type[Exception]) -> None:
-    """An errback that expects errors of that kind."""
+def _ignore(failure: TwistedFailure, kind: type[Exception]) -> None:
+    """Swallow a failure of type ``kind``, and propagate any other."""
     failure.trap(kind)
 
 
-def _passing(function: Callable[[], object]) -> Callable[[Any], Any]:
-    """A callback that calls ``function`` and hands on what it got."""
+def _passthrough(function: Callable[[], object]) -> Callable[[Any], Any]:
+    """Return a callback that calls ``function`` and passes its own argument through."""
 
     def call(result: Any) -> Any:
         function()

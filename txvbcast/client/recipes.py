@@ -1,7 +1,7 @@
-"""Calls that take several steps, without I/O: each client carries out what they want in its own way.
+"""Multi-step client operations (transactions, leases and locks) as sans-I/O recipes that all clients share.
 
-A flow is a generator.  It yields what it wants, and is sent the answer, or thrown the SubmissionError that has come
-instead.
+A recipe is a generator of type ``Flow``. It yields a step to execute, and the client sends back the step's result or
+throws its SubmissionError into the generator.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ import attrs
 
 from txvbcast.client import steps
 from txvbcast.client.failures import BadRequest, ClientClosed
-from txvbcast.client.kv_results import FoundKeys, KeyInfo, StepAnswer, TxnResult, state_of
-from txvbcast.client.query import Question
+from txvbcast.client.kv_results import FoundKeys, KeyInfo, StepAnswer, TxnResult, key_info
+from txvbcast.client.query import QueryMessage
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, SubmissionError
 from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
@@ -44,7 +44,7 @@ T = TypeVar("T")
 
 @attrs.frozen
 class SubmitStep:
-    """A transaction to hand in; answered by Committed."""
+    """A recipe step that submits a transaction. Its result is Committed."""
 
     rm: str
     payload: bytes
@@ -54,22 +54,22 @@ class SubmitStep:
 
 @attrs.frozen
 class QueryStep:
-    """A question to a node; with the timeout None it waits for ever."""
+    """A recipe step that sends a query. A timeout of None means no limit."""
 
-    question: Question
+    message: QueryMessage
     timeout_s: float | None
 
 
 @attrs.frozen
 class SleepStep:
-    """Time that has to pass."""
+    """A recipe step that waits for ``delay_s`` seconds."""
 
     delay_s: float
 
 
-Wanted = Union[SubmitStep, QueryStep, SleepStep]
-Flow = Generator[Wanted, Any, T]
-#: Behind the name of a lock its keys have a slash and up to 16 digits.
+RecipeStep = Union[SubmitStep, QueryStep, SleepStep]
+Flow = Generator[RecipeStep, Any, T]
+#: The longest lock name. A lock's keys append a slash and up to 16 hex digits to it.
 LOCK_CHARS_MAX: Final = KEY_CHARS_MAX - 17
 KeyStep = Union[PutOp, RangeOp, DeleteRangeOp]
 _STEPS: Final = (PutOp, RangeOp, DeleteRangeOp)
@@ -78,41 +78,44 @@ _STEPS: Final = (PutOp, RangeOp, DeleteRangeOp)
 # --- transactions ---------------------------------------------------------------------------------
 
 
-def perform(
+def execute(
     rm: str, command: Command, timeout_s: float, request_id: str | None = None
 ) -> Flow[tuple[int, CommandResult]]:
-    """Have the store perform a command: its entry in the log, and what came of it.
+    """Commit a key-value command, and return the seq of its log entry and its result.
 
-    :raises Aborted: it has changed nothing.
-    :raises BadRequest: ``rm`` is no key-value store.
+    :raises Aborted: the command failed and changed nothing.
+    :raises BadRequest: ``rm`` is not a key-value store.
     """
     committed: Committed = yield SubmitStep(rm, encode_command(command), timeout_s, request_id)
     return committed.seq, _result(rm, committed.result)
 
 
-def _look(rm: str, transaction: TxnCommand, timeout_s: float) -> Flow[tuple[int, CommandResult]]:
-    """What comes of a transaction that changes nothing, without an entry in the log: the seq of the state, and that."""
-    told: wire.Spans = yield QueryStep(wire.ReadSpans(1, rm, (), 1, encode_command(transaction)), timeout_s)
-    return told.applied, _result(rm, told.result or b"")
+def _read_only(rm: str, transaction: TxnCommand, timeout_s: float) -> Flow[tuple[int, CommandResult]]:
+    """Run a read-only transaction without a log entry. Return the seq at which it was evaluated and its result."""
+    response: wire.Spans = yield QueryStep(wire.ReadSpans(1, rm, (), 1, encode_command(transaction)), timeout_s)
+    return response.applied, _result(rm, response.result or b"")
 
 
-def _result(rm: str, told: bytes) -> CommandResult:
-    """:raises Aborted: the command has changed nothing; BadRequest: ``rm`` is no key-value store."""
+def _result(rm: str, response: bytes) -> CommandResult:
+    """Decode a command's result.
+
+    Raise Aborted if the command failed, or BadRequest if ``rm`` is not a key-value store.
+    """
     try:
-        result = decode_outcome(told)
+        result = decode_outcome(response)
     except ValueError:
-        raise _not_performed(rm, told) from None
+        raise _not_applied(rm, response) from None
     if result.failure:
         raise Aborted(why(result.failure))
     return result
 
 
-def _not_performed(rm: str, result: bytes) -> SubmissionError:
-    """Why a store has not understood a command, if it is one."""
+def _not_applied(rm: str, result: bytes) -> SubmissionError:
+    """Return the error for an undecodable result: ``rm`` is not a key-value store, or its feature level is too low."""
     try:
         decode_result(result)
     except ValueError:
-        return BadRequest(f"the resource manager {rm!r} does not answer as a key-value store does")
+        return BadRequest(f"the resource manager {rm!r} is not a key-value store")
     return Aborted(not_yet("leases and transactions on several keys"))
 
 
@@ -124,28 +127,28 @@ def transact(
     timeout_s: float,
     request_id: str | None = None,
 ) -> Flow[TxnResult]:
-    """Compare, and do one thing or another; then ask what was read, which follows from the history of the store.
+    """Run a conditional transaction, then fetch the results of its reads from the key history.
 
-    :raises TypeError: something else is among the conditions, or the steps.
-    :raises ValueError: there are too many, or one makes no sense.
+    :raises TypeError: a condition or an operation has the wrong type.
+    :raises ValueError: there are too many conditions or operations, or one is invalid.
     """
     transaction = _transaction(conditions, then, otherwise)
     if transaction.changes_nothing:
-        seq, result = yield from _look(rm, transaction, timeout_s)
+        seq, result = yield from _read_only(rm, transaction, timeout_s)
     else:
-        seq, result = yield from perform(rm, transaction, timeout_s, request_id)
+        seq, result = yield from execute(rm, transaction, timeout_s, request_id)
     assert result.done is not None
     (chosen,) = result.done.steps
     done = tuple(zip(transaction.chosen(chosen.succeeded), chosen.steps, strict=True))
-    spans = [wire.KeySpan(step.key, step.end, told.place) for step, told in done if isinstance(step, RangeOp)]
+    spans = [wire.KeySpan(step.key, step.end, response.place) for step, response in done if isinstance(step, RangeOp)]
     try:
         found = iter((yield from _read(rm, spans, timeout_s)) if spans else ())
     except SubmissionError as error:
         if transaction.changes_nothing:
             raise
-        reason = f"the transaction is committed as entry {seq}, but what it has read is not known: {error.reason}"
+        reason = f"the transaction was committed as entry {seq}, but its reads could not be fetched: {error.reason}"
         raise OutcomeUnknown(reason, error.who, request_id) from error
-    results = tuple(_answer(step, told.count, found) for step, told in done)
+    results = tuple(_step_result(step, response.count, found) for step, response in done)
     return TxnResult(chosen.succeeded, seq, result.revision, results)
 
 
@@ -161,12 +164,12 @@ def _transaction(conditions: Sequence[Compare], then: Sequence[KeyStep], otherwi
 
 
 def _all(name: str, given: object, kinds: tuple[type, ...], makers: str) -> tuple[Any, ...]:
-    """``given``, which must be a sequence of what these functions of :mod:`txvbcast.client.steps` make."""
+    """Check that ``given`` is a sequence of ``kinds``, built by the functions ``makers``, and return it as a tuple."""
     many = tuple(given) if isinstance(given, Iterable) else (None,)
     if not all(isinstance(each, kinds) for each in many):
-        raise TypeError(f"{name} must be a list of what {makers} of txvbcast.client.steps give, got {shortened(given)}")
+        raise TypeError(f"{name} must be a list built with {makers} from txvbcast.client.steps, got {shortened(given)}")
     if len(many) > OPERATIONS_MAX:
-        raise ValueError(f"{name} must be at most {OPERATIONS_MAX}, got {len(many)}")
+        raise ValueError(f"{name} must have at most {OPERATIONS_MAX} items, got {len(many)}")
     return many
 
 
@@ -176,11 +179,11 @@ def _read(rm: str, spans: Sequence[wire.KeySpan], timeout_s: float) -> Flow[list
         answer: wire.Spans = yield QueryStep(wire.ReadSpans(1, rm, tuple(spans[len(found) :]), 1), timeout_s)
         found += answer.spans
     if any(span.forgotten for span in found):
-        raise Aborted("it was performed so long ago that the history of the store does not go back to it")
-    return [FoundKeys(tuple(map(state_of, span.keys)), span.more) for span in found]
+        raise Aborted("the revision that the transaction read has been compacted")
+    return [FoundKeys(tuple(map(key_info, span.keys)), span.more) for span in found]
 
 
-def _answer(step: object, count: int, found: Any) -> StepAnswer:
+def _step_result(step: object, count: int, found: Any) -> StepAnswer:
     if isinstance(step, RangeOp):
         keys: FoundKeys = next(found)
         is_single = step.end == step.key + b"\0"
@@ -192,49 +195,49 @@ def _answer(step: object, count: int, found: Any) -> StepAnswer:
 
 
 def grant(rm: str, lease: int, ttl_s: int, timeout_s: float) -> Flow[None]:
-    """Begin a lease, and see that somebody counts its time."""
-    yield from perform(rm, GrantLease(lease, ttl_s), timeout_s)
-    yield from keep(rm, lease, timeout_s)
+    """Grant a lease, and renew it once to make sure that its timer is running."""
+    yield from execute(rm, GrantLease(lease, ttl_s), timeout_s)
+    yield from keep_alive(rm, lease, timeout_s)
 
 
-def keep(rm: str, lease: int, timeout_s: float) -> Flow[None]:
-    """Give a lease its full time anew.
+def keep_alive(rm: str, lease: int, timeout_s: float) -> Flow[None]:
+    """Renew a lease for its full TTL.
 
-    :raises Aborted: there is none of that id.
+    :raises Aborted: the lease does not exist.
     """
-    told: wire.LeaseLeft = yield QueryStep(wire.AskLease(1, rm, lease, True, 1), timeout_s)
-    if not told.full_s:
-        raise Aborted(f"lease {lease} has ended")
+    response: wire.LeaseLeft = yield QueryStep(wire.AskLease(1, rm, lease, True, 1), timeout_s)
+    if not response.full_s:
+        raise Aborted(f"lease {lease} has expired or was revoked")
 
 
 def revoke(rm: str, lease: int, timeout_s: float) -> Flow[None]:
-    """End a lease, and delete its keys."""
-    yield from perform(rm, RevokeLease(lease), timeout_s)
+    """Revoke a lease, which deletes its keys."""
+    yield from execute(rm, RevokeLease(lease), timeout_s)
 
 
 # --- locks --------------------------------------------------------------------------------------------
 
 
 def lock_name(name: object) -> str:
-    """``name``, which can be that of a lock.
+    """Validate a lock name, and return it.
 
-    :raises TypeError: it is not a str.
-    :raises ValueError: it is too short or too long, or no Unicode text.
+    :raises TypeError: the name is not a str.
+    :raises ValueError: the name is empty, too long or not valid Unicode.
     """
     text = arguments.text("name", name)
     if not 1 <= len(text) <= LOCK_CHARS_MAX:
-        raise ValueError(f"the name of a lock has 1 to {LOCK_CHARS_MAX} characters, this one has {len(text)}")
+        raise ValueError(f"lock name must be 1 to {LOCK_CHARS_MAX} characters, got {len(text)}")
     return text
 
 
 @attrs.frozen
 class LockClaim:
-    """A key with a lease, below the name of a lock: who was created first has it.
+    """A claim to a lock: a leased key under the lock's name. The claim with the oldest key holds the lock.
 
-    ``etcdctl lock`` and ``vbcast kv lock`` have the same keys, so all respect each other.
+    ``etcdctl lock`` and ``vbcast kv lock`` use the same keys, so all three exclude each other.
 
-    :ivar ttl_s: the full time of the lease.
-    :ivar holder: what others are told of who has it.
+    :ivar ttl_s: the TTL of the lease.
+    :ivar holder: a description of the claimant, which is shown to those waiting for the lock.
     """
 
     rm: str
@@ -245,49 +248,49 @@ class LockClaim:
 
     @property
     def key(self) -> str:
-        """Its own."""
+        """The key that represents this claim."""
         return f"{self.name}/{self.lease:x}"
 
 
-def take(claim: LockClaim, timeout_s: float, left_s: Callable[[], float | None]) -> Flow[int]:
-    """Wait for a lock; the revision at which its key was created.
+def acquire(claim: LockClaim, timeout_s: float, left_s: Callable[[], float | None]) -> Flow[int]:
+    """Wait until ``claim`` holds the lock. Return the fencing token, which is the create revision of its key.
 
-    :param left_s: how long it may still take; None: for ever.
-    :raises Aborted: somebody else has it, or the lease has ended.
+    :param left_s: returns the remaining time to wait, or None for no limit.
+    :raises Aborted: the lock was not free in time, or the lease has expired.
     """
-    look = steps.items(f"{claim.name}/")
+    listing = steps.items(f"{claim.name}/")
     put = steps.put(claim.key, claim.holder, claim.lease)
-    done = yield from transact(claim.rm, [steps.when(claim.key, version=0)], [put, look], [look], timeout_s)
+    done = yield from transact(claim.rm, [steps.when(claim.key, version=0)], [put, listing], [listing], timeout_s)
     while True:
-        token, before = _place(claim, done.results[-1])
+        token, before = _queue_position(claim, done.results[-1])
         if before is None:
             return token
         wait_s = left_s()
         if wait_s is not None and wait_s <= 0:
             who = before.value.decode(errors="replace") or f"the key {before.key}"
-            raise Aborted(f"the lock {claim.name!r} is not free: {who} is before")
+            raise Aborted(f"the lock {claim.name!r} is not free: held or claimed earlier by {who}")
         yield from _wait(claim, before.key, done.seq + 1, wait_s)
-        done = yield from transact(claim.rm, (), [look], (), timeout_s)
+        done = yield from transact(claim.rm, (), [listing], (), timeout_s)
 
 
-def _place(claim: LockClaim, found: StepAnswer) -> tuple[int, KeyInfo | None]:
-    """The token of a claim, and who has to go before."""
+def _queue_position(claim: LockClaim, found: StepAnswer) -> tuple[int, KeyInfo | None]:
+    """Return a claim's fencing token and the key just ahead of it in the queue, or None if it holds the lock."""
     assert isinstance(found, FoundKeys)
     if found.more:
-        raise Aborted(f"too many wait for the lock {claim.name!r}")
+        raise Aborted(f"too many clients are waiting for the lock {claim.name!r}")
     token = next((each.create_revision for each in found.keys if each.key == claim.key), None)
     if token is None:
-        raise Aborted(f"the lock {claim.name!r} was not got: lease {claim.lease} has ended")
+        raise Aborted(f"cannot acquire lock {claim.name!r}: lease {claim.lease} has expired or was revoked")
     earlier = [each for each in found.keys if each.create_revision < token]
     return token, max(earlier, key=lambda each: each.create_revision, default=None)
 
 
 def _wait(claim: LockClaim, key: str, first: int, wait_s: float | None) -> Flow[None]:
-    """Until something may have become of ``key``, the time is over, or the claim's own lease may have ended."""
+    """Wait until ``key`` may have changed, the time is up, or the claim's own lease may have expired."""
     longest_s = claim.ttl_s if wait_s is None else min(wait_s, claim.ttl_s)
     try:
         yield QueryStep(wire.AskChanges(1, claim.rm, key, first), longest_s)
     except ClientClosed:
         raise
     except NoQuorum:
-        return  # it has taken as long as it may
+        return  # timed out

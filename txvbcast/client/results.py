@@ -1,4 +1,4 @@
-"""What users ask and what they are answered, as the Twisted client and the blocking one have it in common."""
+"""Result types and query builders that all clients share."""
 
 from __future__ import annotations
 
@@ -16,13 +16,17 @@ from txvbcast.errors import Committed, SubmissionError
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.arguments import text
 
-#: Keys in one part of a listing.
+#: The number of keys in one page of a listing.
 LISTING_KEYS = 1000
 
 
 @attrs.frozen
 class KeyValue:
-    """A key's value; ``version`` is the seq that wrote it, ``applied`` that of the state in which it was read."""
+    """The value of a key, as returned by ``get``.
+
+    :ivar version: the seq of the log entry that wrote the value.
+    :ivar applied: the seq of the last entry that the node had applied when it read the value.
+    """
 
     value: bytes
     version: int
@@ -30,11 +34,11 @@ class KeyValue:
 
 
 class Outcomes(Sequence[Committed | SubmissionError]):
-    """What became of transactions that were handed in together, by their places.
+    """The outcomes of a ``submit_many`` call: a Committed or a SubmissionError for each payload, in order.
 
-    An element is made when it is asked for; there may be very many.
+    Elements are created on access, because there may be very many.
 
-    :ivar committed: how many are.
+    :ivar committed: the number of committed transactions.
     """
 
     def __init__(self, count: int) -> None:
@@ -45,10 +49,10 @@ class Outcomes(Sequence[Committed | SubmissionError]):
         self._sorted = True
         self._failed: dict[int, tuple[DeliverFailed, str | None]] = {}
 
-    # --- what a session tells ---
+    # --- called by the client ---
 
     def on_committed(self, told: DeliverCommitted) -> None:
-        """Some are committed."""
+        """Record the committed transactions in ``told``. Applications do not need to call this."""
         count = len(told.results)
         self._sorted = self._sorted and (not self._runs or self._runs[-1].place < told.place)
         self._runs.append(told)
@@ -56,117 +60,120 @@ class Outcomes(Sequence[Committed | SubmissionError]):
         self._answered += count
 
     def on_failed(self, told: DeliverFailed) -> None:
-        """Some failed."""
+        """Record the failed transactions in ``told``. Applications do not need to call this."""
         if told.request_ids:
             names = told.request_ids
-            self._failed.update({place: (told, name) for place, name in zip(told.places, names, strict=True)})
+            self._failed.update({index: (told, name) for index, name in zip(told.places, names, strict=True)})
         else:
             self._failed.update(dict.fromkeys(told.places, (told, None)))
         self._answered += len(told.places)
 
     @property
     def complete(self) -> bool:
-        """Whether every place is answered."""
+        """Whether every transaction has an outcome."""
         return self._answered == self._count
 
-    # --- what a user asks ---
+    # --- for applications ---
 
     @property
     def failures(self) -> dict[int, SubmissionError]:
-        """What failed, by place; all that failed together, and are not asked for by name, have one exception."""
+        """The errors of the failed transactions, by index.
+
+        Transactions that failed together share one exception, unless it carries a request ID.
+        """
         errors: dict[tuple[int, str | None], SubmissionError] = {}
         failures = {}
-        for place, (told, name) in sorted(self._failed.items()):
-            fate = id(told), name
-            if fate not in errors:
-                errors[fate] = told.failure.error(name)
-            failures[place] = errors[fate]
+        for index, (told, name) in sorted(self._failed.items()):
+            key = id(told), name
+            if key not in errors:
+                errors[key] = told.failure.error(name)
+            failures[index] = errors[key]
         return failures
 
     def __len__(self) -> int:
         return self._count
 
     @overload
-    def __getitem__(self, place: int) -> Committed | SubmissionError: ...
+    def __getitem__(self, index: int) -> Committed | SubmissionError: ...
     @overload
-    def __getitem__(self, place: slice) -> list[Committed | SubmissionError]: ...
+    def __getitem__(self, index: slice) -> list[Committed | SubmissionError]: ...
 
-    def __getitem__(self, place: int | slice) -> Committed | SubmissionError | list[Committed | SubmissionError]:
-        if isinstance(place, slice):
-            return [self._at(each) for each in range(self._count)[place]]
-        return self._at(range(self._count)[place])
+    def __getitem__(self, index: int | slice) -> Committed | SubmissionError | list[Committed | SubmissionError]:
+        if isinstance(index, slice):
+            return [self._at(each) for each in range(self._count)[index]]
+        return self._at(range(self._count)[index])
 
     def __iter__(self) -> Iterator[Committed | SubmissionError]:
         return map(self._at, range(self._count))
 
-    def _at(self, place: int) -> Committed | SubmissionError:
-        failed = self._failed.get(place)
+    def _at(self, index: int) -> Committed | SubmissionError:
+        failed = self._failed.get(index)
         if failed is not None:
             told, name = failed
             return told.failure.error(name)
         if not self._sorted:
             self._runs.sort(key=lambda run: run.place)
             self._sorted = True
-        run = self._runs[bisect_right(self._runs, place, key=lambda run: run.place) - 1]
-        offset = place - run.place
+        run = self._runs[bisect_right(self._runs, index, key=lambda run: run.place) - 1]
+        offset = index - run.place
         return Committed(run.seq, run.index + offset, run.results[offset])
 
 
 def is_linearizable(consistency: str) -> bool:
-    """What a user means by ``consistency``.
+    """Return whether ``consistency`` selects a linearizable read.
 
     :raises ValueError: it is neither ``linearizable`` nor ``local``.
     """
     if consistency not in ("linearizable", "local"):
-        raise ValueError(f"consistency is linearizable or local, got {shortened(consistency)}")
+        raise ValueError(f"consistency must be linearizable or local, got {shortened(consistency)}")
     return consistency == "linearizable"
 
 
 def get_keys(rm: str, key: str, consistency: str) -> wire.GetKeys:
-    """The question for a key's value.
+    """Build the query for a key's value.
 
     :raises TypeError: an argument is not a str.
-    :raises ValueError: there is no such consistency.
+    :raises ValueError: the consistency is unknown.
     """
     return wire.GetKeys(1, text("rm", rm), (text("key", key),), is_linearizable(consistency), 1)
 
 
 class Items(list[wire.Item]):
-    """Keys in order.
+    """A list of keys with their values and versions, in key order.
 
-    :ivar applied: the seq as of which the first part was read: a watch from behind it misses nothing.
+    :ivar applied: the seq at which the first page was read. A watch that starts after it misses no change.
     """
 
     applied = 0
 
 
 class ListingCollector:
-    """Keys with a prefix, which come in parts.
+    """A listing of the keys with a prefix, collected page by page.
 
-    :ivar question: for the next part.
-    :ivar items: what has come.
-    :ivar complete: whether that is all.
+    :ivar next_query: the query for the next page.
+    :ivar items: the keys received so far.
+    :ivar complete: whether the last page has been received.
     :raises TypeError: an argument is not a str.
-    :raises ValueError: there is no such consistency.
+    :raises ValueError: the consistency is unknown.
     """
 
     def __init__(self, rm: str, prefix: str, consistency: str) -> None:
         linearizable = is_linearizable(consistency)
-        self.question = wire.ListKeys(1, text("rm", rm), text("prefix", prefix), "", LISTING_KEYS, linearizable, 1)
+        self.next_query = wire.ListKeys(1, text("rm", rm), text("prefix", prefix), "", LISTING_KEYS, linearizable, 1)
         self.items = Items()
         self.complete = False
 
     def add(self, part: wire.Items) -> None:
-        """The answer to ``question``."""
+        """Add the page that was received in response to ``next_query``."""
         self.items.applied = self.items.applied or part.applied
         self.items.extend(part.items)
         self.complete = not part.more
         if self.items:
-            self.question = replace(self.question, after=self.items[-1].key)
+            self.next_query = replace(self.next_query, after=self.items[-1].key)
 
 
 def ask_outcome(request_id: str) -> wire.AskOutcome:
-    """The question for what became of a transaction.
+    """Build the query for a transaction's outcome.
 
     :raises TypeError: ``request_id`` is not a str.
     """
@@ -174,16 +181,16 @@ def ask_outcome(request_id: str) -> wire.AskOutcome:
 
 
 def key_value(values: wire.Values) -> KeyValue | None:
-    """The answer to :func:`get_keys`; None: there is no such key."""
+    """Convert the response to :func:`get_keys`. Return None if the key does not exist."""
     (value,) = values.values
     return KeyValue(value.value, value.version, values.applied) if value.version else None
 
 
 def committed_or_none(outcome: wire.Outcome) -> Committed | None:
-    """The answer to AskOutcome; None is not a No."""
+    """Convert the response to AskOutcome. None means that the outcome is unknown, not that it was aborted."""
     return Committed(outcome.seq, outcome.index, outcome.result) if outcome.seq else None
 
 
 def status_document(status: wire.Status) -> dict[str, Any]:
-    """The document that a node gives of itself."""
+    """Decode the JSON object in a node's status response."""
     return cast(dict[str, Any], json.loads(status.document))

@@ -1,11 +1,11 @@
-"""The sans-I/O client: no Twisted, sockets, clocks or threads.
+"""The sans-I/O core of the client, which uses no Twisted, sockets, clocks or threads.
 
-Whoever drives it calls a method for whatever happens, with the time, and carries out the effects that it
-returns, in their order: the Twisted client, the blocking one and the simulator do so.
+A driver calls a method for each input, passing the current time, and executes the returned effects in order. The
+Twisted, asyncio and blocking clients and the simulator are such drivers.
 
-A client uses one node and keeps a link to a second one ready.  It changes over when the node says that
-it leaves, when the link is lost and when the node is silent; what is unanswered is then sent again, and
-takes effect once, because every transaction has a name: the session's and a number.
+A session uses one node and keeps a standby link to a second. It fails over when the node announces that it is leaving,
+the link is lost, or the node is silent. Unanswered transactions are then resent. Each is applied only once, because its
+request ID consists of the session's name and a number.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from txvbcast.client.failures import BadRequest
 from txvbcast.client.link import LinkState, NodeLink
 from txvbcast.client.link_pool import LinkPool
 from txvbcast.client.queries import Queries
-from txvbcast.client.query import Question
+from txvbcast.client.query import QueryMessage
 from txvbcast.client.targets import DialTargets
 from txvbcast.client.transactions import Transactions
 from txvbcast.errors import RemoteProtocolError
@@ -28,27 +28,27 @@ from txvbcast.wire.arguments import REQUEST_ID_CHARS_MAX
 from txvbcast.wire.limits import VERSION
 from txvbcast.wire.messages import Mode
 
-#: Transactions that may wait while no node is in use, and the bytes of all payloads.
+#: The maximum number of transactions queued while no node is in use, and the maximum size of all unanswered payloads.
 WAITING_MAX: Final = 10_000
 WAITING_BYTES_MAX: Final = 64 * 1024 * 1024
-#: A timer that comes later than this after its time shows that this program was stopped.
+#: A timer that fires later than this indicates that this process was paused.
 LATE_S: Final = 0.1
 
-_UNANSWERED: Final = "no answer; is it the address of a node's port for clients (listen.client)?"
+_UNANSWERED: Final = "no response; is this a node's native client port (listen.client)?"
 
 
 class Session:
-    """A client of a cluster.
+    """The protocol state of one client of a cluster.
 
-    :param addresses: where its nodes may be found, the best one first.
-    :param session: its name for all its transactions; nobody else's, and never used again.
-    :param silence_timeout_s: how long a node may be silent while something is unanswered; None: for as long as the
-        nodes wait for each other.
-    :param cluster_id: the cluster that is wanted, empty for any.
-    :param program: what it says of itself in the nodes' logs.
-    :param token: says to the nodes who it is.
-    :param waiting_max: transactions that may wait while no node is in use.
-    :param waiting_bytes_max: bytes of payloads that may be unanswered.
+    :param addresses: the addresses of nodes, in order of preference.
+    :param session: the name in this session's request IDs. It must be unique and never reused.
+    :param silence_timeout_s: how long a node may stay silent while a request is outstanding, or None for the timeout
+        that the nodes use for each other.
+    :param cluster_id: the expected cluster ID, or an empty string to accept any.
+    :param program: the client's name in the nodes' logs.
+    :param token: the authentication token.
+    :param waiting_max: the maximum number of transactions queued while no node is in use.
+    :param waiting_bytes_max: the maximum total size of unanswered payloads.
     :raises ValueError: there is no address, or the timeout is not positive.
     """
 
@@ -69,8 +69,8 @@ class Session:
         )
         self._program = arguments.text("program", program)
         self._token = token
-        self._bounds = waiting_max, waiting_bytes_max
-        self._payload_bytes_max: int | None = None  # None: no node has said it yet
+        self._limits = waiting_max, waiting_bytes_max
+        self._payload_bytes_max: int | None = None  # None until a node has reported it
         self._closed = ""
         self._begin(session, arguments.text("cluster_id", cluster_id), DialTargets(addresses, session))
 
@@ -79,52 +79,52 @@ class Session:
         self._out: list[Effect] = []
         hello = wire.ClientHello(VERSION, VERSION, name, self._program, cluster_id, token=self._token)
         self._links = LinkPool(targets, hello, self._silence_timeout_s, self._out)
-        self._transactions = Transactions(name, *self._bounds, self._out)
+        self._transactions = Transactions(name, *self._limits, self._out)
         self._queries = Queries(self._out)
         self._timer_s: float | None = None
 
-    def begin_anew(self, name: str) -> None:
-        """This program is a copy of the one that has the links: leave them to it, with all that is unanswered.
+    def restart_after_fork(self, name: str) -> None:
+        """Drop all links and outstanding requests, which belong to the parent process after a fork.
 
-        :param name: for the transactions from now on.
+        :param name: the new session name.
         """
         self._begin(name, self.cluster_id, self._links.targets)
 
-    # --- what it says of itself ----------------------------------------------------------------
+    # --- properties ----------------------------------------------------------------------------
 
     @property
     def node_id(self) -> int:
-        """The node in use; 0: none."""
+        """The ID of the node in use, or 0 if there is none."""
         return self._links.in_use.node_id if self._links.in_use is not None else 0
 
     @property
     def payload_bytes_max(self) -> int:
-        """The nodes' limit for a payload, as far as one has said it."""
+        """The largest payload that the cluster accepts, or 0 until a node has reported it."""
         return self._payload_bytes_max or 0
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id; before a node has told it, the one that is wanted."""
+        """The cluster ID reported by the nodes or, until then, the expected one."""
         return self._links.cluster_id
 
     @property
     def unanswered(self) -> int:
-        """Transactions that the user has no answer to."""
+        """The number of transactions whose outcome has not been reported to the application."""
         return self._transactions.unanswered
 
     @property
     def done(self) -> int:
-        """The number up to which all transactions are answered, and will not be asked for."""
+        """The transaction number up to which all outcomes are reported and will not be queried again."""
         return self._transactions.done()
 
     def problems(self) -> str:
-        """Why no node could be reached, for people."""
+        """Return a message that explains why no node could be reached."""
         return self._links.targets.problems()
 
-    # --- what the user wants ---------------------------------------------------------------------
+    # --- calls from the application --------------------------------------------------------------
 
     def start(self, now_s: float) -> list[Effect]:
-        """Begin to connect."""
+        """Start connecting."""
         return self._settle(now_s)
 
     def submit(
@@ -137,13 +137,13 @@ class Session:
         timeout_s: float = 5.0,
         request_ids: Sequence[str] | None = None,
     ) -> list[Effect]:
-        """Hand transactions in; each is answered once, by a TellCommitted or TellFailed of that ticket.
+        """Submit transactions. Each gets exactly one DeliverCommitted or DeliverFailed effect with ``ticket``.
 
-        :param payloads: known to be bytes: whoever keeps their places for the answers has looked at each.
-        :param request_ids: names for them, one each; without, they are named by session and number.
-        :raises TypeError: another argument has another type.
-        :raises ValueError: nothing to submit, a timeout that is not positive, or not as many request ids as payloads;
-            as BadRequest: a payload above the nodes' limit, or a request id that is too long.
+        :param payloads: the payloads, which the caller has already checked to be bytes.
+        :param request_ids: one request ID for each payload. By default, IDs consist of the session name and a number.
+        :raises TypeError: another argument has the wrong type.
+        :raises ValueError: there are no payloads, the timeout is not positive, or the number of request IDs is wrong.
+        :raises BadRequest: a payload or a request ID is too long.
         """
         wait_s = arguments.seconds("the timeout", timeout_s)
         many = tuple(payloads)
@@ -151,84 +151,84 @@ class Session:
         self._check(many, names)
         self._transactions.submit(now_s, ticket, arguments.text("rm", rm), mode, wait_s, many, names)
         self._transactions.send(now_s)
-        return self._look_by(now_s, self._links.in_use_check_s(), self._transactions.next_s())
+        return self._effects_with_timer(now_s, self._links.in_use_check_s(), self._transactions.next_s())
 
     def _check(self, payloads: tuple[bytes, ...], names: tuple[str, ...] | None) -> None:
         if not payloads:
             raise ValueError("there is nothing to submit")
         if names is not None and len(names) != len(payloads):
-            raise ValueError(f"{len(payloads)} payloads have {len(names)} request ids")
+            raise ValueError(f"got {len(names)} request IDs for {len(payloads)} payloads")
         self.check_lengths(max(map(len, payloads)), names or ())
 
     def check_lengths(self, payload_bytes: int, request_ids: Iterable[str]) -> None:
-        """Refuse what the nodes would refuse, together with all that travels in the same message.
+        """Check lengths locally, because a node would reject the whole message, including its other transactions.
 
-        :raises BadRequest: the payload is above their limit, or a request id is too long, or empty.
+        :raises BadRequest: the payload exceeds the cluster's limit, or a request ID is empty or too long.
         """
         if self._payload_bytes_max is not None and payload_bytes > self._payload_bytes_max:
             raise BadRequest(
-                f"a payload of {payload_bytes} bytes is above limits.payload, {self._payload_bytes_max} bytes"
+                f"a payload of {payload_bytes} bytes exceeds limits.payload ({self._payload_bytes_max} bytes)"
             )
         for name in request_ids:
             if not 1 <= len(name) <= REQUEST_ID_CHARS_MAX:
-                raise BadRequest(f"a request id has 1 to {REQUEST_ID_CHARS_MAX} characters, this one has {len(name)}")
+                raise BadRequest(f"request ID must be 1 to {REQUEST_ID_CHARS_MAX} characters, got {len(name)}")
 
-    def ask(self, now_s: float, ticket: int, message: Question, timeout_s: float | None = 5.0) -> list[Effect]:
-        """Ask a node; a TellAnswer or a TellQueryFailed comes back.
+    def ask(self, now_s: float, ticket: int, message: QueryMessage, timeout_s: float | None = 5.0) -> list[Effect]:
+        """Send a query. It results in a DeliverResponse or DeliverQueryFailed effect with ``ticket``.
 
-        :param message: its ``query`` and ``timeout_ms`` are filled in here.
-        :param timeout_s: None: wait for ever.  Only for what has no ``timeout_ms``.
+        :param message: the query. Its ``query`` and ``timeout_ms`` fields are filled in here.
+        :param timeout_s: the timeout. None means no limit, and is allowed only for messages without ``timeout_ms``.
         :raises TypeError: the timeout is not a number.
-        :raises ValueError: it is not positive.
+        :raises ValueError: the timeout is not positive.
         """
         wait_s = None if timeout_s is None else arguments.seconds("the timeout", timeout_s)
         self._queries.ask(now_s, ticket, message, wait_s, self._links.in_use)
         return self._effects(now_s)
 
-    def follow(self, now_s: float, wall_s: float, ticket: int, after: int | None = None) -> list[Effect]:
-        """Have the events told, from now on, or those that the node in use has numbered above ``after``.
+    def subscribe(self, now_s: float, wall_s: float, ticket: int, after: int | None = None) -> list[Effect]:
+        """Subscribe to events, starting now or after event number ``after`` of the node in use.
 
-        :param wall_s: by the clock on the wall, seconds since 1970; events are dated by those of the nodes.
-        :raises TypeError: ``after`` is not a whole number.
-        :raises ValueError: it is negative.
+        :param wall_s: the current wall-clock time in seconds since the Unix epoch, for comparison with event times.
+        :raises TypeError: ``after`` is not an integer.
+        :raises ValueError: ``after`` is negative.
         """
         since = None if after is None else arguments.count("after", after)
-        self._queries.follow(now_s, wall_s, ticket, since, self._links.in_use)
+        self._queries.subscribe(now_s, wall_s, ticket, since, self._links.in_use)
         return self._effects(now_s)
 
     def forget(self, now_s: float, ticket: int) -> list[Effect]:
-        """Nobody listens to that query any more."""
+        """Cancel a query or subscription."""
         self._queries.forget(ticket, self._links.in_use)
         return self._effects(now_s)
 
     def close(self, now_s: float, reason: str = "the client was closed") -> list[Effect]:
-        """Tell everybody who waits, and hang up."""
+        """Fail all outstanding requests, and close all links."""
         self._closed = reason
         self._transactions.close(reason)
         self._queries.close(reason)
         for link in self._links.of_state(*LinkState):
-            self._links.hang_up(link, reason)
+            self._links.disconnect(link, reason)
         self._links.in_use = None
         return self._take()
 
-    # --- what happens ----------------------------------------------------------------------------
+    # --- network and timer inputs ----------------------------------------------------------------
 
     def opened(self, now_s: float, number: int) -> list[Effect]:
-        """The connection that was dialled stands."""
+        """Handle a connection that has been established."""
         link = self._links.find(number)
         if link is not None:
             self._links.on_opened(link)
         return self._effects(now_s)
 
     def closed(self, now_s: float, number: int, reason: str) -> list[Effect]:
-        """A connection could not be made, or is gone."""
+        """Handle a connection that was lost or could not be established."""
         link = self._links.find(number)
         if link is not None:
             self._lose(now_s, link, reason)
         return self._settle(now_s)
 
     def refused(self, now_s: float, number: int, reason: str) -> list[Effect]:
-        """One of both ends does not accept the other: to dial again soon would end in the same way."""
+        """Handle a connection on which one side rejected the other, so that an early redial would also fail."""
         link = self._links.find(number)
         if link is not None:
             self._links.on_refused(now_s, link, wire.Refused(reason))
@@ -236,7 +236,7 @@ class Session:
         return self._settle(now_s)
 
     def received(self, now_s: float, number: int, message: wire.ClientMessage) -> list[Effect]:
-        """A message from a node."""
+        """Handle a message from a node."""
         link = self._links.find(number)
         if link is None:
             return []
@@ -288,52 +288,52 @@ class Session:
         return self._answered(now_s, link)
 
     def _answered(self, now_s: float, link: NodeLink) -> list[Effect]:
-        """Something of what ``link`` owed may have come: there is room for more."""
+        """Send queued transactions after a response on ``link`` may have freed capacity."""
         if link.idle:
             link.busy_s = None
             if link.leaving:
                 return self._settle(now_s)
-        if self._transactions.send(now_s) or self._transactions.holds_back:
+        if self._transactions.send(now_s) or self._transactions.has_retries:
             return self._effects(now_s)
-        return self._take()  # nothing has to be looked at earlier than before
+        return self._take()  # the timer need not be moved forward
 
     def broken(self, now_s: float, number: int, reason: str) -> list[Effect]:
-        """What comes over a connection makes no sense: hang up."""
+        """Close a connection on which malformed data was received."""
         link = self._links.find(number)
         return self._break(now_s, link, reason) if link is not None else []
 
     def _break(self, now_s: float, link: NodeLink, reason: str) -> list[Effect]:
-        self._links.hang_up(link, reason)
+        self._links.disconnect(link, reason)
         self._lose(now_s, link, reason)
         return self._settle(now_s)
 
     def due(self, now_s: float) -> list[Effect]:
-        """The time of the timer has come."""
+        """Handle the expiry of the timer that SetTimer requested."""
         late_s = now_s - self._timer_s if self._timer_s is not None else 0.0
         self._timer_s = None
         if late_s > LATE_S:
-            self._links.was_stopped(now_s)
+            self._links.on_process_paused(now_s)
         for link in self._links.silent(now_s):
             reason = f"node {link.node_id} is silent" if link.node_id else _UNANSWERED
-            self._links.hang_up(link, reason)
+            self._links.disconnect(link, reason)
             self._lose(now_s, link, reason)
         self._transactions.on_time(now_s)
         self._queries.on_time(now_s, self._links.in_use)
         return self._settle(now_s)
 
-    # --- inside ------------------------------------------------------------------------------------
+    # --- internals ---------------------------------------------------------------------------------
 
     def _lose(self, now_s: float, link: NodeLink, reason: str) -> None:
         self._links.lose(now_s, link, reason)
         self._forget(link)
 
     def _forget(self, link: NodeLink) -> None:
-        """Nothing will come over that link any more."""
+        """Stop expecting responses on ``link``."""
         self._transactions.on_lost(link)
         self._queries.on_lost(link)
 
     def _settle(self, now_s: float) -> list[Effect]:
-        """The links may have changed: use the right one, and see to it that there are enough."""
+        """Choose the link to use after the links have changed, and dial any that are missing."""
         if self._closed:
             return self._take()
         before, link = self._links.in_use, self._links.choose(now_s)
@@ -350,10 +350,12 @@ class Session:
         return self._effects(now_s)
 
     def _effects(self, now_s: float) -> list[Effect]:
-        """What has gathered, and the timer, if it has to come earlier than it would."""
-        return self._look_by(now_s, self._links.next_s(), self._transactions.next_s(), self._queries.next_s())
+        """Return the pending effects, with a SetTimer if the timer must fire earlier than scheduled."""
+        return self._effects_with_timer(
+            now_s, self._links.next_s(), self._transactions.next_s(), self._queries.next_s()
+        )
 
-    def _look_by(self, now_s: float, *times: float | None) -> list[Effect]:
+    def _effects_with_timer(self, now_s: float, *times: float | None) -> list[Effect]:
         wanted_s = min([time_s for time_s in times if time_s is not None], default=None)
         if wanted_s is not None and (self._timer_s is None or wanted_s < self._timer_s):
             self._timer_s = max(wanted_s, now_s)

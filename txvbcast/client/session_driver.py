@@ -1,4 +1,4 @@
-"""What the Twisted client and the blocking one have in common: both drive a session.
+"""The base class that runs a session for the Twisted, asyncio and blocking clients.
 
 The node's counterpart is :mod:`txvbcast.node.driver`.
 """
@@ -25,11 +25,11 @@ from txvbcast.wire import arguments
 from txvbcast.wire import client_messages as wire
 from txvbcast.wire.codec import CLIENTS, FrameDecoder
 
-#: How long ``connect`` tries.
+#: The default timeout of ``connect``.
 CONNECT_S: Final = 10.0
-#: What calls after ``close`` are told.
+#: The reason with which calls fail after ``close``.
 CLOSED: Final = "the client is closed"
-#: Ids of leases are numbers that every reader of JSON can hold.
+#: The largest generated lease ID, which every JSON parser can represent exactly.
 LEASE_IDS: Final = (1 << 53) - 1
 
 
@@ -43,12 +43,12 @@ def new_session(
     program: str,
     tls: ClientCredentials | None,
 ) -> Session:
-    """A session with the options of ``connect``.
+    """Create a session from the arguments of ``connect``.
 
-    :param check_endpoint: raises ValueError for what the client cannot dial.
-    :param patience: the earlier name of ``silence_timeout``; counts if it is given.
-    :raises TypeError: an argument has another type.
-    :raises ValueError: no endpoint, or one that cannot be dialled; a time that is not positive.
+    :param check_endpoint: raises ValueError for an endpoint that the client cannot dial.
+    :param patience: the former name of ``silence_timeout``. It takes precedence if given.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: there is no endpoint, an endpoint is invalid, or a duration is not positive.
     """
     if not isinstance(tls, ClientCredentials | None):
         raise TypeError(f"tls must be txvbcast.client.Credentials, got {type(tls).__name__}")
@@ -69,28 +69,28 @@ def _new_name() -> str:
 
 
 def new_lease_id() -> int:
-    """One that nobody has."""
+    """Return a random lease ID, which is almost certainly unused."""
     return secrets.randbelow(LEASE_IDS) + 1
 
 
-def this_program() -> str:
-    """Who has a lock, for those who wait for it."""
+def describe_holder() -> str:
+    """Describe this process as a lock holder, for clients that are waiting for the lock."""
     return f"{socket.gethostname()}, process {os.getpid()}"
 
 
 class SessionDriver:
-    """Tells a session what happens, and carries out the effects that it returns, in their order.
+    """The driver that feeds inputs to a session and executes the returned effects in order.
 
-    :param now_s: the clock that the session lives by.
-    :param carry_out: how each kind of effect is carried out.
+    :param now_s: the session's clock.
+    :param handlers: the function that executes each type of effect.
     """
 
     def __init__(
-        self, session: Session, now_s: Callable[[], float], carry_out: dict[type, Callable[[Any], None]]
+        self, session: Session, now_s: Callable[[], float], handlers: dict[type, Callable[[Any], None]]
     ) -> None:
         self._session = session
         self._now_s = now_s
-        self._do = carry_out
+        self._handlers = handlers
         self._tickets = itertools.count(1)
         self._effects: deque[Effect] = deque()
         self._busy = False
@@ -99,62 +99,62 @@ class SessionDriver:
 
     @property
     def node_id(self) -> int:
-        """The node in use, 0 when there is none now."""
+        """The ID of the node in use, or 0 while there is none."""
         return self._session.node_id
 
     @property
     def cluster_id(self) -> str:
-        """The cluster's id."""
+        """The ID of the cluster."""
         return self._session.cluster_id
 
     @property
     def session(self) -> str:
-        """This client's name in request ids, which are ``session#number``, with numbers from 1."""
+        """This client's name in request IDs, which have the form ``session#number``, numbered from 1."""
         return self._session.name
 
     def on_data(self, number: int, decoder: FrameDecoder[wire.ClientMessage], data: bytes) -> None:
-        """A node has sent something."""
+        """Process data received on link ``number``. Applications do not need to call this."""
         try:
             for message in decoder.feed(data):
-                self._carry_out(self._session.received(self._now_s(), number, message))
+                self._run_effects(self._session.received(self._now_s(), number, message))
         except RemoteProtocolError as error:
-            self._carry_out(self._session.broken(self._now_s(), number, _not_understood(error, data)))
+            self._run_effects(self._session.broken(self._now_s(), number, _explain_protocol_error(error, data)))
 
-    def _start_session(self, followers: Iterable[int]) -> None:
-        """Connect.
+    def _start_session(self, subscribers: Iterable[int]) -> None:
+        """Start connecting.
 
-        :param followers: tickets of those who followed events before this process was forked: they go on.
+        :param subscribers: the tickets of the subscriptions from before a fork, which are resumed.
         """
         self._started = True
-        self._carry_out(self._session.start(self._now_s()))
-        for ticket in followers:
-            self._carry_out(self._session.follow(self._now_s(), time.time(), ticket))
+        self._run_effects(self._session.start(self._now_s()))
+        for ticket in subscribers:
+            self._run_effects(self._session.subscribe(self._now_s(), time.time(), ticket))
 
     def _leave_session(self) -> None:
-        """This process was forked, and the session is the parent's: the next call starts one of its own."""
+        """Abandon the parent's session after a fork. The next call starts a new one."""
         self._effects.clear()
-        self._session.begin_anew(_new_name())
+        self._session.restart_after_fork(_new_name())
         self._started = False
 
-    def _carry_out(self, wanted: list[Effect]) -> None:
-        self._effects.extend(wanted)
+    def _run_effects(self, pending: list[Effect]) -> None:
+        self._effects.extend(pending)
         if self._busy:
-            return  # an effect has led to these: they follow in their turn
+            return  # re-entrant call: the outer loop runs these effects in order
         self._busy = True
         try:
             while self._effects:
                 effect = self._effects.popleft()
-                self._do[type(effect)](effect)
+                self._handlers[type(effect)](effect)
         finally:
             self._busy = False
 
     def _query_error(self, effect: effects.DeliverQueryFailed) -> SubmissionError:
-        """What whoever asked is told."""
+        """Return the exception for a failed query."""
         return attrs.evolve(effect.failure, closed=self._closed).error()
 
 
-def _not_understood(error: RemoteProtocolError, data: bytes) -> str:
-    """Why a connection makes no sense, on which ``data`` came."""
+def _explain_protocol_error(error: RemoteProtocolError, data: bytes) -> str:
+    """Explain a protocol error, and recognize from ``data`` if the client has reached an HTTP port."""
     if data.startswith(b"HTTP/"):
-        return f"it is a port for HTTP (listen.http of a node?), and this is a client for {CLIENTS.port}"
+        return f"this is an HTTP port (a node's listen.http?), but the client needs {CLIENTS.port}"
     return str(error)

@@ -1,4 +1,4 @@
-"""What a transaction on several keys compares and does; :meth:`Client.txn` takes them."""
+"""Builders for the conditions and operations ("steps") of a multi-key transaction; see :meth:`Client.txn`."""
 
 from __future__ import annotations
 
@@ -20,13 +20,15 @@ def when(
     value: bytes | str | None = None,
     relation: str = "=",
 ) -> Compare:
-    """A condition on one fact of a key, or of every key that starts with ``prefix``.
+    """Build a condition on one attribute of a key, or of every key that starts with ``prefix``.
 
-    A key that is not there has version 0, and zeros for all other numbers; no condition on a value holds for it.
+    Give exactly one of the attributes ``version``, ``revision``, ``create_revision``, ``writes``, ``lease`` and
+    ``value``. For a missing key, all numeric attributes are 0, and no condition on ``value`` holds.
 
     :param relation: ``=``, ``!=``, ``<`` or ``>``.
-    :raises TypeError: an argument has another type.
-    :raises ValueError: not exactly one of ``key`` and ``prefix``, or of the facts, is given; no such relation.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: there is not exactly one attribute and exactly one of ``key`` and ``prefix``, or the relation is
+        unknown.
     """
     numbers = {
         Target.SEQ: version,
@@ -42,54 +44,57 @@ def when(
         given.append((Target.VALUE, _bytes(value)))
     if len(given) != 1:
         raise ValueError(
-            "a condition is on exactly one of version, revision, create_revision, writes, lease and value, "
-            f"here are {len(given)}"
+            "a condition needs exactly one of version, revision, create_revision, writes, lease and value, "
+            f"got {len(given)}"
         )
     if (key is None) == (prefix is None):
-        raise ValueError("a condition is on a key, or on all keys with a prefix: give one of both")
-    span = range_of(_key(key)) if key is not None else range_of_prefix(arguments.text("prefix", prefix or "").encode())
-    return Compare(*span, given[0][0], Relation(relation), given[0][1])
+        raise ValueError("a condition needs exactly one of key and prefix")
+    key_range = (
+        range_of(_key(key)) if key is not None else range_of_prefix(arguments.text("prefix", prefix or "").encode())
+    )
+    return Compare(*key_range, given[0][0], Relation(relation), given[0][1])
 
 
 def put(key: str, value: bytes | str, lease: int = 0) -> PutOp:
-    """Sets a key; with the id of a lease it is deleted when that ends.
+    """Build an operation that sets a key.
 
-    :raises TypeError: an argument has another type.
-    :raises ValueError: the key cannot be one.
+    :param lease: the ID of a lease whose expiry deletes the key, or 0 for none.
+    :raises TypeError: an argument has the wrong type.
+    :raises ValueError: the key or lease ID is invalid.
     """
     return PutOp(_key(key), _bytes(value), _number("lease", lease))
 
 
 def get(key: str) -> RangeOp:
-    """Reads a key.
+    """Build an operation that reads a key.
 
-    :raises TypeError: it is not a str.
-    :raises ValueError: it cannot be a key.
+    :raises TypeError: the key is not a str.
+    :raises ValueError: the key is invalid.
     """
     return RangeOp(*range_of(_key(key)))
 
 
 def items(prefix: str) -> RangeOp:
-    """Reads the keys that start with ``prefix``, up to 1000.
+    """Build an operation that reads up to 1000 keys that start with ``prefix``.
 
-    :raises TypeError: it is not a str.
+    :raises TypeError: the prefix is not a str.
     """
     return RangeOp(*range_of_prefix(arguments.text("prefix", prefix).encode()))
 
 
 def delete(key: str) -> DeleteRangeOp:
-    """Removes a key.
+    """Build an operation that deletes a key.
 
-    :raises TypeError: it is not a str.
-    :raises ValueError: it cannot be a key.
+    :raises TypeError: the key is not a str.
+    :raises ValueError: the key is invalid.
     """
     return DeleteRangeOp(*range_of(_key(key)))
 
 
 def delete_prefix(prefix: str) -> DeleteRangeOp:
-    """Removes all keys that start with ``prefix``.
+    """Build an operation that deletes all keys that start with ``prefix``.
 
-    :raises TypeError: it is not a str.
+    :raises TypeError: the prefix is not a str.
     """
     return DeleteRangeOp(*range_of_prefix(arguments.text("prefix", prefix).encode()))
 

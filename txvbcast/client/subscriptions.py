@@ -1,4 +1,4 @@
-"""Events that wait for whoever follows them."""
+"""Buffer events until their subscriber reads them."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import msgspec
 from txvbcast.client.effects import Event
 from txvbcast.errors import SubmissionError
 
-#: How many may wait; then the oldest are dropped, and counted.
+#: The maximum number of buffered events. Beyond it, the oldest are dropped and counted in ``Event.missed``.
 EVENTS_WAITING_MAX: Final = 10_000
 
 
 class EventBuffer:
-    """Events that were told and not asked for yet.
+    """The events that a subscription has received and the application has not read yet.
 
-    :ivar error: why no more will come, None while more may.
+    :ivar error: the error that ended the subscription, or None while it is active.
     """
 
     def __init__(self) -> None:
@@ -25,7 +25,7 @@ class EventBuffer:
         self._events: deque[Event] = deque()
 
     def add(self, event: Event) -> None:
-        """One more."""
+        """Append an event, and drop the oldest if the buffer is full."""
         self._events.append(event)
         if len(self._events) > EVENTS_WAITING_MAX:
             dropped, first = self._events.popleft(), self._events[0]
@@ -33,13 +33,13 @@ class EventBuffer:
 
     @property
     def ready(self) -> bool:
-        """Whether :meth:`take` has something to say."""
+        """Whether :meth:`take` would return an event or raise an error."""
         return bool(self._events) or self.error is not None
 
     def take(self) -> Event | None:
-        """The next one, None if there is none now.
+        """Remove and return the next event, or return None if the buffer is empty.
 
-        :raises SubmissionError: there will be no more.
+        :raises SubmissionError: the buffer is empty and the subscription has ended.
         """
         if self._events:
             return self._events.popleft()

@@ -1,4 +1,4 @@
-"""Where nodes may be found: the addresses that the user gave, and those that nodes told."""
+"""The addresses that a client can dial: those that the application gave, and those discovered from nodes."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from zlib_ng.zlib_ng import crc32
 from txvbcast.config.addresses import parse_address
 from txvbcast.wire.client_messages import NodeLine
 
-#: How long an address is left alone after it failed: at first, and at most.
+#: The initial and the maximum backoff after an address has failed.
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
-#: The same after a node refused this client: it would have to be configured anew.
+#: The backoff after a node has rejected this client, which is unlikely to change without reconfiguration.
 REFUSED_PAUSE_S: Final = 5.0
-#: Addresses that are known at most.
+#: The maximum number of known addresses.
 TARGETS_MAX: Final = 1024
 
 
 @attrs.define(eq=False)
 class DialTarget:
-    """One address.
+    """One address that a client can dial, with its backoff state.
 
-    :ivar given: by the user; otherwise told by a node.
-    :ivar node_id: who answers there, 0 while that is not known.
-    :ivar rank: the lower ones are tried first.
-    :ivar failures: without a Welcome in between.
-    :ivar not_before_s: when it may be tried again.
-    :ivar problem: what came of the last try, empty if it was none.
-    :ivar refused: the last try ended with the node's No.
+    :ivar given: whether the application gave the address, as opposed to a node.
+    :ivar node_id: the ID of the node at the address, or 0 if unknown.
+    :ivar rank: the dial order, lowest first.
+    :ivar failures: the number of failures since the last Welcome.
+    :ivar not_before_s: the earliest time for the next attempt.
+    :ivar problem: the error of the last attempt, or an empty string.
+    :ivar refused: whether the node rejected the last attempt.
     """
 
     address: str
@@ -43,37 +43,38 @@ class DialTarget:
     refused: bool = False
 
     def failed(self, now_s: float, problem: str) -> None:
-        """It did not work: try again after a pause that doubles."""
+        """Record a failed attempt, and back off exponentially."""
         pause_s = min(PAUSE_S * 2.0**self.failures, PAUSE_S_MAX)
         self.failures = min(self.failures + 1, 16)
-        self._rest(now_s + pause_s, problem)
+        self._back_off(now_s + pause_s, problem)
 
-    def said_no(self, now_s: float, reason: str) -> None:
-        """The node refused this client."""
+    def rejected(self, now_s: float, reason: str) -> None:
+        """Record that the node rejected this client."""
         self.refused = True
-        self._rest(now_s + REFUSED_PAUSE_S, f"refused: {reason}")
+        self._back_off(now_s + REFUSED_PAUSE_S, f"refused: {reason}")
 
     def leaves(self, now_s: float, reason: str) -> None:
-        """Its node will be away for a while; it is looked for every now and then, should there be no other one."""
-        self._rest(now_s + PAUSE_S_MAX, f"its node left: {reason}")
+        """Record that the node is leaving. It is still retried occasionally, in case no other node is available."""
+        self._back_off(now_s + PAUSE_S_MAX, f"the node left: {reason}")
 
     def answered(self, node_id: int) -> None:
-        """A node is there and takes transactions."""
+        """Record a successful connection, and reset the backoff."""
         self.node_id = node_id
         self.failures = 0
         self.problem = ""
         self.refused = False
 
-    def _rest(self, until_s: float, problem: str) -> None:
+    def _back_off(self, until_s: float, problem: str) -> None:
         self.not_before_s = until_s
         self.problem = problem
 
 
 class DialTargets:
-    """All addresses that are known.
+    """All node addresses that a client knows.
 
-    :param addresses: the user's, the best one first.
-    :param session: spreads the clients of one node over the others when it leaves.
+    :param addresses: the application's addresses, in order of preference.
+    :param session: the session name, which seeds the order of discovered addresses. This spreads the clients of a
+        leaving node over the others.
     :raises ValueError: there is no address.
     """
 
@@ -81,30 +82,30 @@ class DialTargets:
         self._session = session
         self._all = {address: DialTarget(address, True, rank) for rank, address in enumerate(addresses)}
         if not self._all:
-            raise ValueError("connect to which nodes? At least one address is needed, such as tcp:192.0.2.1:8411")
+            raise ValueError("at least one endpoint is required, such as tcp:192.0.2.1:8411")
 
     def learn(self, lines: Iterable[NodeLine]) -> None:
-        """Take over what a node says of the cluster's nodes; what was said before, and is not now, is gone.
+        """Replace the discovered addresses with those that a node has just reported.
 
-        A node that answers at an address of the user's needs no other one.
+        No address is added for a node that is reachable at one of the application's addresses.
         """
         known = {target.node_id for target in self._all.values() if target.given and not target.problem}
-        told = {endpoint(line.client): line.node_id for line in lines if line.client}
-        for address, node_id in told.items():
+        discovered = {endpoint(line.client): line.node_id for line in lines if line.client}
+        for address, node_id in discovered.items():
             target = self._all.get(address)
             if target is not None:
                 target.node_id = node_id
             elif node_id not in known and len(self._all) < TARGETS_MAX:
                 self._all[address] = DialTarget(address, False, self._spread(address), node_id)
         for address, target in tuple(self._all.items()):
-            if not target.given and (address not in told or target.node_id in known):
+            if not target.given and (address not in discovered or target.node_id in known):
                 del self._all[address]
 
     def _spread(self, address: str) -> int:
         return TARGETS_MAX + crc32(f"{self._session} {address}".encode())
 
     def best(self, now_s: float, taken: set[DialTarget], node_ids: set[int]) -> DialTarget | None:
-        """The address to try next, if any: none that is ``taken``, and no other one of the nodes ``node_ids``."""
+        """Return the address to dial next, or None. Addresses in ``taken`` or of the nodes ``node_ids`` are skipped."""
         free = [
             target
             for target in self._all.values()
@@ -113,7 +114,7 @@ class DialTargets:
         return min(free, key=lambda target: (target.failures, target.rank), default=None)
 
     def next_s(self, taken: set[DialTarget], node_ids: set[int]) -> float | None:
-        """When the first of the addresses that :meth:`best` could give may be tried."""
+        """Return the earliest time at which :meth:`best` can return an address, or None."""
         times = [
             target.not_before_s
             for target in self._all.values()
@@ -122,26 +123,26 @@ class DialTargets:
         return min(times, default=None)
 
     def all_failed(self, but: set[DialTarget]) -> bool:
-        """Whether none of the addresses but these has answered when it was tried last."""
+        """Return whether the last attempt failed for every address that is not in ``but``."""
         return all(target.problem for target in self._all.values() if target not in but)
 
     @property
     def all_refused(self) -> bool:
-        """Whether every address was tried, and its node said No."""
+        """Whether the node at every address has rejected this client."""
         return all(target.refused for target in self._all.values())
 
     def problems(self) -> str:
-        """What came of the addresses, for people."""
+        """Return a message that lists the last error of each address."""
         lines = [f"{target.address}: {target.problem}" for target in self._all.values() if target.problem]
         return "; ".join(lines) or (
-            f"no answer yet from {', '.join(self._all)}; is that a node's port for clients (listen.client)?"
+            f"no response yet from {', '.join(self._all)}; is that a node's native client port (listen.client)?"
         )
 
 
 def endpoint(client: str) -> str:
-    """A node's ``host:port`` as an endpoint string, in which colons of a host are quoted.
+    """Convert a node's ``host:port`` to an endpoint string, escaping colons in the host.
 
-    :raises ValueError: it is no such address.
+    :raises ValueError: the address is invalid.
     """
     address = parse_address(client)
     host = address.host.replace("\\", "\\\\").replace(":", "\\:")

@@ -1,4 +1,4 @@
-"""TLS between a program and a node, without a socket: bytes come in, and bytes go out."""
+"""The client side of a TLS connection, over memory buffers instead of a socket."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ _READ_BYTES: Final = 256 * 1024
 
 
 class TlsChannel:
-    """The program's end of one connection.  What :meth:`take` gives has to be sent after every other call.
+    """The client end of one TLS connection. After every other call, send the bytes that :meth:`take` returns.
 
-    :ivar is_open: the handshake is done, and a node is at the other end.
+    :ivar is_open: whether the handshake is complete and the other end is verified to be a node.
     """
 
     def __init__(self, credentials: ClientCredentials) -> None:
@@ -25,27 +25,27 @@ class TlsChannel:
         self.receive(b"")
 
     def receive(self, data: bytes) -> bytes:
-        """What the node has said, in the bytes that came and those before.
+        """Process received bytes, and return the plaintext that has become available.
 
-        :raises ssl.SSLError: TLS has failed, or no node is there.
+        :raises ssl.SSLError: TLS failed, or the other end is not a node.
         """
         self._incoming.write(data)
-        said = []
+        plaintext = []
         with suppress(ssl.SSLWantReadError):
             if not self.is_open:
                 self._tls.do_handshake()
                 self._credentials.check(self._tls)
                 self.is_open = True
-            while piece := self._tls.read(_READ_BYTES):
-                said.append(piece)
-        return b"".join(said)
+            while chunk := self._tls.read(_READ_BYTES):
+                plaintext.append(chunk)
+        return b"".join(plaintext)
 
     def write(self, data: bytes) -> None:
-        """Say something, once it is open."""
+        """Encrypt ``data`` for sending. The channel must be open."""
         view = memoryview(data)
         while view:
             view = view[self._tls.write(view) :]
 
     def take(self) -> bytes:
-        """What is to be sent to the node now."""
+        """Remove and return the encrypted bytes that are ready to be sent."""
         return self._outgoing.read()

@@ -1,15 +1,15 @@
-"""All transactions of a client that are not answered yet: what is sent when, and what the user is told.
+"""Track a client's unanswered transactions: when to send or resend them, and which outcome to report.
 
-What happens here happens to runs of transactions, with slices of bytes; only failures are looked at one by one.
+For speed, the code works on ranges of transactions with byte slices. Only failures are examined individually.
 
-The rules of truth:
+Outcomes follow these rules:
 
 - The first Committed counts.
-- A failure is told when no attempt is left that may yet commit the transaction.  An attempt on a
-  link that was lost, or that was answered with "unknown", may do so for ever: it leaves a *doubt*.
-- A transaction that failed in doubt is sent again after a pause: if it was committed by the
-  earlier attempt the answer says so, else it is committed now.  It takes effect once.
-- At the deadline: what was never sent has not happened; the rest is unknown.
+- A failure is reported only when no attempt can still commit the transaction. An attempt whose link was lost, or whose
+  outcome is unknown, may commit it at any time, and leaves the transaction *in doubt*.
+- A transaction that fails while in doubt is resent after a delay. The response then reports the earlier commit, or the
+  transaction is committed now. Either way it is applied once.
+- At the deadline, a transaction that was never sent fails definitively. The outcome of the others is unknown.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import Final
 
-from txvbcast.client.batch import HELD, SENT, TOLD, WAITS, Attempt, Batch
+from txvbcast.client.batch import HELD, QUEUED, REPORTED, SENT, Attempt, Batch
 from txvbcast.client.effects import DeliverCommitted, DeliverFailed, Effect, Send
 from txvbcast.client.failures import CallFailure
 from txvbcast.client.link import NodeLink
@@ -27,31 +27,31 @@ from txvbcast.errors import RemoteProtocolError
 from txvbcast.wire.client_messages import Committed, Failed, FailureKind, Submit
 from txvbcast.wire.messages import Mode
 
-#: Bytes of payloads in one Submit, unless a single payload is longer.
+#: The maximum payload bytes in one Submit, unless a single payload is larger.
 SUBMIT_BYTES_MAX: Final = 1024 * 1024
-#: How long after the deadline the node's own word is waited for: it is better than "unknown".
+#: How long to wait after the deadline for the node's response, which is more useful than an unknown outcome.
 GRACE_S: Final = 0.25
-#: How soon a transaction that failed in doubt is sent again; doubled each time, up to the link's silence timeout.
-AGAIN_S: Final = 0.05
-#: So many may wait beside a node that has all that it takes on: enough to have the next ones at hand, and no queue.
-BESIDE_MAX: Final = 512
-#: The numbers sent are at most so many above those of which all is told.  Nodes remember some 65 thousand answers;
-#: one that they had to forget would make an unanswered transaction below it one that is over.
+#: The initial delay before resending a transaction in doubt. It doubles, up to the link's silence timeout.
+RETRY_DELAY_S: Final = 0.05
+#: The maximum number of transactions queued beyond the node's limit: enough to keep the node busy, but no backlog.
+QUEUED_MAX: Final = 512
+#: How far transaction numbers may run ahead of the oldest unreported one. Nodes remember about 65,000 results; if they
+#: had to evict one, they would treat any unanswered transaction with a lower number as finished.
 NUMBERS_OPEN_MAX: Final = 32_768
-#: A number whose outcome was told as unknown can be asked for until so many more have been given away.
-ASKABLE_NUMBERS: Final = 1000
+#: A transaction with an unknown outcome can be queried until this many further numbers have been assigned.
+QUERYABLE_NUMBERS: Final = 1000
 
-_LATE: Final = "no answer in time"
+_LATE: Final = "no response in time"
 
 
 class Transactions:
-    """All transactions of a client that are not answered.
+    """All unanswered transactions of a client.
 
-    :param session: names them, with their numbers.
-    :param waiting_max: how many may wait while no node is in use; beside a node that has all that it takes on, no
-        more than :data:`BESIDE_MAX` of them.
-    :param waiting_bytes_max: bytes of payloads, of all that are unanswered.
-    :param out: where effects go.
+    :param session: the session name, which forms a request ID together with a transaction's number.
+    :param waiting_max: the maximum number of transactions queued while no node is in use. With a node in use, at most
+        :data:`QUEUED_MAX` are queued beyond its limit.
+    :param waiting_bytes_max: the maximum total size of unanswered payloads.
+    :param out: the list to which effects are appended.
     """
 
     def __init__(self, session: str, waiting_max: int, waiting_bytes_max: int, out: list[Effect]) -> None:
@@ -61,19 +61,19 @@ class Transactions:
         self._out = out
         self._in_use: NodeLink | None = None
         self._batches: OrderedDict[int, Batch] = OrderedDict()
-        self._numbered: deque[Batch] = deque()  # in order of their numbers; those that are told go when they are first
-        self._askable: deque[int] = deque()  # the numbers that were told as unknown
-        self._queue: deque[tuple[Batch, int, int]] = deque()  # runs to be sent; what is in another state is skipped
+        self._numbered: deque[Batch] = deque()  # by number; finished batches are removed from the front
+        self._queryable: deque[int] = deque()  # numbers whose outcome was reported as unknown
+        self._queue: deque[tuple[Batch, int, int]] = deque()  # ranges to send; only QUEUED transactions count
         self._held: dict[int, Batch] = {}
-        self._again_at_s: float | None = None
-        self._pause_s = AGAIN_S
-        self._look_s: float | None = None  # at deadlines
+        self._retry_at_s: float | None = None
+        self._pause_s = RETRY_DELAY_S
+        self._check_s: float | None = None  # the next deadline check
         self._next_number = 1
         self._attempts = 0
         self.unanswered = 0
         self._unanswered_bytes = 0
 
-    # --- what the user hands in ----------------------------------------------------------------
+    # --- submitting ----------------------------------------------------------------------------
 
     def submit(
         self,
@@ -85,8 +85,8 @@ class Transactions:
         payloads: tuple[bytes, ...],
         request_ids: tuple[str, ...] | None,
     ) -> None:
-        """Take on what there is room for, from the front; the rest is told Overloaded."""
-        count = min(self._room(), len(payloads))
+        """Accept as many transactions as the limits allow, in order, and fail the rest with Overloaded."""
+        count = min(self._capacity(), len(payloads))
         fitting = self._fitting(payloads[:count])
         if fitting:
             taken = list(payloads[:fitting])
@@ -98,15 +98,15 @@ class Transactions:
             )  # fmt: skip
             self._take(batch)
         if fitting < len(payloads):
-            full = f"{self.unanswered} transactions"
+            full = f"{self.unanswered} outstanding transactions"
             if fitting < count:
-                full = f"{self._unanswered_bytes} bytes of payloads, of at most {self._waiting_bytes_max},"
-            reason = f"{full} of this client are not answered yet: wait for answers before you submit more"
+                full = f"{self._unanswered_bytes} bytes of outstanding payloads (limit {self._waiting_bytes_max})"
+            reason = f"this client has {full}: wait for results before submitting more"
             failure = CallFailure(FailureKind.OVERLOADED, reason)
             self._out.append(DeliverFailed(ticket, tuple(range(fitting, len(payloads))), failure))
 
     def _take(self, batch: Batch) -> None:
-        count = batch.untold
+        count = batch.unreported
         self._batches[batch.ticket] = batch
         if batch.request_ids is None:
             self._next_number += count
@@ -114,25 +114,25 @@ class Transactions:
         self.unanswered += count
         self._unanswered_bytes += batch.payload_bytes
         self._queue.append((batch, 0, count))
-        self._look_at(batch.deadline_s)
+        self._check_at(batch.deadline_s)
 
-    def _room(self) -> int:
-        """How many more can be taken on."""
+    def _capacity(self) -> int:
+        """Return the number of further transactions that can be accepted."""
         link, waiting_max = self._in_use, self._waiting_max
-        unanswered_max = waiting_max if link is None else link.outstanding_max + min(BESIDE_MAX, waiting_max)
+        unanswered_max = waiting_max if link is None else link.outstanding_max + min(QUEUED_MAX, waiting_max)
         return max(0, unanswered_max - self.unanswered)
 
     def _fitting(self, payloads: tuple[bytes, ...]) -> int:
-        """How many of these can be taken on by their bytes."""
-        room_bytes = self._waiting_bytes_max - self._unanswered_bytes
-        if sum(map(len, payloads)) <= room_bytes:
+        """Return how many of the leading ``payloads`` fit within the byte limit."""
+        free_bytes = self._waiting_bytes_max - self._unanswered_bytes
+        if sum(map(len, payloads)) <= free_bytes:
             return len(payloads)
-        return sum(needed <= room_bytes for needed in accumulate(map(len, payloads)))
+        return sum(needed <= free_bytes for needed in accumulate(map(len, payloads)))
 
     # --- sending ---------------------------------------------------------------------------------
 
     def send(self, now_s: float) -> bool:
-        """Send what waits, as far as the node in use takes it on; whether there was anything to look at."""
+        """Send queued transactions, up to the limit of the node in use. Return whether any were queued."""
         link = self._in_use
         if not self._queue:
             return False
@@ -141,8 +141,10 @@ class Transactions:
             batch, start, end = self._queue.popleft()
             if now_s >= batch.deadline_s:
                 continue
-            for run_start, run_end in batch.in_state(WAITS, start, end):
-                stop = self._cut(batch, run_start, min(run_end, run_start + link.outstanding_max - link.outstanding))
+            for run_start, run_end in batch.in_state(QUEUED, start, end):
+                stop = self._message_end(
+                    batch, run_start, min(run_end, run_start + link.outstanding_max - link.outstanding)
+                )
                 if batch.first + stop - done > NUMBERS_OPEN_MAX:
                     self._queue.appendleft((batch, run_start, end))
                     return True
@@ -152,15 +154,15 @@ class Transactions:
                 break
         return True
 
-    def _cut(self, batch: Batch, start: int, end: int) -> int:
-        """How far one message can go."""
+    def _message_end(self, batch: Batch, start: int, end: int) -> int:
+        """Return the end of the longest range from ``start`` that fits in one message."""
         if batch.payload_bytes <= SUBMIT_BYTES_MAX:
             return end
         size = 0
-        for place in range(start, end):
-            size += len(batch.payloads[place])
-            if size > SUBMIT_BYTES_MAX and place > start:
-                return place
+        for offset in range(start, end):
+            size += len(batch.payloads[offset])
+            if size > SUBMIT_BYTES_MAX and offset > start:
+                return offset
         return end
 
     def _send(self, now_s: float, link: NodeLink, batch: Batch, start: int, end: int, done: int) -> None:
@@ -191,47 +193,47 @@ class Transactions:
         )
 
     def done(self) -> int:
-        """The number up to which the user has been told everything, and will not ask again."""
+        """Return the number up to which all outcomes are reported and will not be queried again."""
         numbered = self._numbered
-        while numbered and not numbered[0].untold:
+        while numbered and not numbered[0].unreported:
             numbered.popleft()
-        done = numbered[0].first + numbered[0].first_untold - 1 if numbered else self._next_number - 1
-        askable = self._askable
-        while askable and askable[0] + ASKABLE_NUMBERS < self._next_number:
-            askable.popleft()
-        return min(done, min(askable) - 1) if askable else done
+        done = numbered[0].first + numbered[0].first_unreported - 1 if numbered else self._next_number - 1
+        queryable = self._queryable
+        while queryable and queryable[0] + QUERYABLE_NUMBERS < self._next_number:
+            queryable.popleft()
+        return min(done, min(queryable) - 1) if queryable else done
 
-    # --- what nodes answer -------------------------------------------------------------------------
+    # --- responses ---------------------------------------------------------------------------------
 
     def on_committed(self, link: NodeLink, message: Committed) -> None:
-        """Some are committed.
+        """Report the committed transactions in ``message``, except those that were already reported.
 
-        :raises RemoteProtocolError: the batch has no such places.
+        :raises RemoteProtocolError: the message refers to offsets outside the batch.
         """
         attempt = link.attempts.get(message.batch)
         if attempt is None:
-            return  # answered already
+            return  # already answered
         count = len(message.results)
         self._settle(link, attempt, message.place, count)
         batch = attempt.batch
         start = attempt.start + message.place
-        if batch.states.count(TOLD, start, start + count) == 0:
+        if batch.states.count(REPORTED, start, start + count) == 0:
             self._tell_committed(batch, start, message.seq, message.index, message.results)
             return
-        for place in range(start, start + count):
-            if batch.states[place] != TOLD:
-                offset = place - start
-                result = message.results[offset : offset + 1]
-                self._tell_committed(batch, place, message.seq, message.index + offset, result)
+        for offset in range(start, start + count):
+            if batch.states[offset] != REPORTED:
+                delta = offset - start
+                result = message.results[delta : delta + 1]
+                self._tell_committed(batch, offset, message.seq, message.index + delta, result)
 
-    def _tell_committed(self, batch: Batch, place: int, seq: int, index: int, results: tuple[bytes, ...]) -> None:
-        self._out.append(DeliverCommitted(batch.ticket, place, seq, index, results))
-        self._told(batch, place, len(results))
+    def _tell_committed(self, batch: Batch, offset: int, seq: int, index: int, results: tuple[bytes, ...]) -> None:
+        self._out.append(DeliverCommitted(batch.ticket, offset, seq, index, results))
+        self._told(batch, offset, len(results))
 
     def on_failed(self, now_s: float, link: NodeLink, message: Failed) -> None:
-        """Some failed, or the node does not know.
+        """Report the transactions in ``message`` that have failed definitively, and schedule a retry of the others.
 
-        :raises RemoteProtocolError: the batch has no such places.
+        :raises RemoteProtocolError: the message refers to offsets outside the batch.
         """
         attempt = link.attempts.get(message.batch)
         if attempt is None:
@@ -239,89 +241,93 @@ class Transactions:
         batch = attempt.batch
         failure = CallFailure(message.kind, message.reason, message.who)
         failed: list[int] = []
-        for first, behind in _runs(message.places):
-            self._settle(link, attempt, first, behind - first)
-            start, end = attempt.start + first, attempt.start + behind
+        for first, stop in _ranges(message.places):
+            self._settle(link, attempt, first, stop - first)
+            start, end = attempt.start + first, attempt.start + stop
             if failure.kind is FailureKind.OUTCOME_UNKNOWN:
                 batch.doubts[start:end] = b"\1" * (end - start)
-            if not batch.attempts and batch.doubts.find(1, start, end) < 0 and batch.states.find(TOLD, start, end) < 0:
-                failed.extend(range(start, end))  # a flood's: nothing to be looked at one by one
+            if (
+                not batch.attempts
+                and batch.doubts.find(1, start, end) < 0
+                and batch.states.find(REPORTED, start, end) < 0
+            ):
+                failed.extend(range(start, end))  # fast path under overload: no need to check each one
             else:
-                failed.extend(self._failed_for_good(link, batch, start, end, failure))
-        self._tell_failed(batch, failed, failure)
+                failed.extend(self._definitely_failed(link, batch, start, end, failure))
+        self._deliver_failed(batch, failed, failure)
         if batch.states.find(HELD) >= 0:
             self._hold(now_s, link, batch)
 
-    def _failed_for_good(
+    def _definitely_failed(
         self, link: NodeLink, batch: Batch, start: int, end: int, failure: CallFailure
     ) -> Iterator[int]:
-        """Those of a run that no attempt may commit any more; the others that this link was to answer are held back."""
-        for place in range(start, end):
-            if batch.states[place] == TOLD:
+        """Yield the offsets in a range that no attempt can still commit. Hold the others of this link for a retry."""
+        for offset in range(start, end):
+            if batch.states[offset] == REPORTED:
                 continue
-            if not batch.may_commit(place):
-                yield place
-            elif batch.states[place] == SENT and link is self._in_use:
-                batch.states[place] = HELD
-                batch.failures[place] = failure
+            if not batch.may_commit(offset):
+                yield offset
+            elif batch.states[offset] == SENT and link is self._in_use:
+                batch.states[offset] = HELD
+                batch.failures[offset] = failure
 
     def _hold(self, now_s: float, link: NodeLink, batch: Batch) -> None:
-        """Send again after a pause what failed in doubt; tell it now if that would be too late."""
+        """Schedule a retry of the transactions in doubt, or report them as unknown if the deadline is too close."""
         if now_s + self._pause_s >= batch.deadline_s and not batch.attempts:
             self._doubt(batch, _LATE)
             return
         self._held[batch.ticket] = batch
-        if self._again_at_s is None:
-            self._again_at_s = now_s + self._pause_s
+        if self._retry_at_s is None:
+            self._retry_at_s = now_s + self._pause_s
             self._pause_s = min(2 * self._pause_s, link.silence_timeout_s)
 
-    def _settle(self, link: NodeLink, attempt: Attempt, place: int, count: int) -> None:
-        """The node has answered these places of an attempt."""
-        end = place + count
-        if not 0 <= place < end <= len(attempt.waiting):
+    def _settle(self, link: NodeLink, attempt: Attempt, offset: int, count: int) -> None:
+        """Mark a range of an attempt's transactions as answered."""
+        end = offset + count
+        if not 0 <= offset < end <= len(attempt.waiting):
             raise RemoteProtocolError(
-                f"node {link.node_id} answers places {place} to {end - 1} of a batch of {len(attempt.waiting)}"
+                f"node {link.node_id} answered offsets {offset} to {end - 1} of a batch of {len(attempt.waiting)}"
             )
-        answered = attempt.waiting.count(1, place, end)
+        answered = attempt.waiting.count(1, offset, end)
         link.outstanding -= answered
-        attempt.waiting[place:end] = bytes(count)
+        attempt.waiting[offset:end] = bytes(count)
         if answered and attempt.waiting.find(1) < 0:
             del link.attempts[attempt.number]
             attempt.batch.attempts.remove(attempt)
 
-    def _tell_failed(self, batch: Batch, places: list[int], failure: CallFailure) -> None:
-        if not places:
+    def _deliver_failed(self, batch: Batch, offsets: list[int], failure: CallFailure) -> None:
+        if not offsets:
             return
         names: tuple[str, ...] = ()
         if failure.kind is FailureKind.OUTCOME_UNKNOWN:
-            names = tuple(self._name(batch, place) for place in places)
+            names = tuple(self._name(batch, offset) for offset in offsets)
             if batch.request_ids is None:
-                self._askable.extend(batch.first + place for place in places[-ASKABLE_NUMBERS:])
-        self._out.append(DeliverFailed(batch.ticket, tuple(places), failure, names))
-        for start, end in _runs(places):
+                self._queryable.extend(batch.first + offset for offset in offsets[-QUERYABLE_NUMBERS:])
+        self._out.append(DeliverFailed(batch.ticket, tuple(offsets), failure, names))
+        for start, end in _ranges(offsets):
             if batch.failures:
-                for place in range(start, end):
-                    batch.failures.pop(place, None)
+                for offset in range(start, end):
+                    batch.failures.pop(offset, None)
             self._told(batch, start, end - start)
 
-    def _name(self, batch: Batch, place: int) -> str:
+    def _name(self, batch: Batch, offset: int) -> str:
         if batch.request_ids is not None:
-            return batch.request_ids[place]
-        return f"{self._session}#{batch.first + place}"
+            return batch.request_ids[offset]
+        return f"{self._session}#{batch.first + offset}"
 
-    def _told(self, batch: Batch, place: int, count: int) -> None:
-        batch.set_state(TOLD, place, place + count)
-        self._unanswered_bytes -= batch.drop_payloads(place, count)
-        batch.untold -= count
+    def _told(self, batch: Batch, offset: int, count: int) -> None:
+        batch.set_state(REPORTED, offset, offset + count)
+        self._unanswered_bytes -= batch.drop_payloads(offset, count)
+        batch.unreported -= count
         self.unanswered -= count
-        if batch.untold == 0:
+        if batch.unreported == 0:
             del self._batches[batch.ticket]
             self._held.pop(batch.ticket, None)
 
-    # --- links come and go ---------------------------------------------------------------------------
+    # --- link changes --------------------------------------------------------------------------------
 
     def use(self, link: NodeLink | None) -> None:
-        """This link is in use from now on: what was sent over another one has to be sent again."""
+        """Switch to ``link``, and queue the transactions that were sent on another link for resending."""
         self._in_use = link
         runs = [
             (batch, start, end)
@@ -329,11 +335,11 @@ class Transactions:
             for start, end in batch.in_state(SENT, 0, len(batch.states))
         ]
         for batch, start, end in runs:
-            batch.set_state(WAITS, start, end)
+            batch.set_state(QUEUED, start, end)
         self._queue.extendleft(reversed(runs))
 
     def on_lost(self, link: NodeLink) -> None:
-        """What was sent over this link and not answered may be committed, and nobody will say so."""
+        """Mark the unanswered transactions of a lost link as in doubt, since they may commit without a response."""
         for attempt in link.attempts.values():
             batch = attempt.batch
             batch.attempts.remove(attempt)
@@ -343,83 +349,83 @@ class Transactions:
 
     # --- time ------------------------------------------------------------------------------------------
 
-    def _look_at(self, at_s: float) -> None:
-        self._look_s = at_s if self._look_s is None else min(at_s, self._look_s)
+    def _check_at(self, at_s: float) -> None:
+        self._check_s = at_s if self._check_s is None else min(at_s, self._check_s)
 
     @property
-    def holds_back(self) -> bool:
-        """Whether something is to be sent again after a pause."""
-        return self._again_at_s is not None
+    def has_retries(self) -> bool:
+        """Whether a delayed retry is scheduled."""
+        return self._retry_at_s is not None
 
     def next_s(self) -> float | None:
-        """When to look again."""
-        if self._again_at_s is None or self._look_s is None:
-            return self._look_s if self._again_at_s is None else self._again_at_s
-        return min(self._look_s, self._again_at_s)
+        """Return the time of the next retry or deadline check, or None if there is none."""
+        if self._retry_at_s is None or self._check_s is None:
+            return self._check_s if self._retry_at_s is None else self._retry_at_s
+        return min(self._check_s, self._retry_at_s)
 
     def on_time(self, now_s: float) -> None:
-        """Send again what was held back, and give up what is late."""
-        if self._again_at_s is not None and now_s >= self._again_at_s:
-            self._send_again()
-        if self._look_s is not None and now_s >= self._look_s:
+        """Queue the retries that are due, and fail the transactions whose deadline has passed."""
+        if self._retry_at_s is not None and now_s >= self._retry_at_s:
+            self._retry()
+        if self._check_s is not None and now_s >= self._check_s:
             self._expire(now_s)
 
-    def _send_again(self) -> None:
-        self._again_at_s = None
+    def _retry(self) -> None:
+        self._retry_at_s = None
         if not self._held:
-            self._pause_s = AGAIN_S
+            self._pause_s = RETRY_DELAY_S
         for batch in self._held.values():
             for start, end in batch.in_state(HELD, 0, len(batch.states)):
-                batch.set_state(WAITS, start, end)
+                batch.set_state(QUEUED, start, end)
                 self._queue.append((batch, start, end))
         self._held.clear()
 
     def _expire(self, now_s: float) -> None:
-        self._look_s = None
+        self._check_s = None
         for batch in tuple(self._batches.values()):
             if now_s >= batch.deadline_s:
                 self._give_up(batch, "no node could be reached in time")
             if now_s >= batch.deadline_s + GRACE_S:
                 self._doubt(batch, _LATE)
-            elif batch.untold:
-                self._look_at(batch.deadline_s if now_s < batch.deadline_s else batch.deadline_s + GRACE_S)
+            elif batch.unreported:
+                self._check_at(batch.deadline_s if now_s < batch.deadline_s else batch.deadline_s + GRACE_S)
 
     def _give_up(self, batch: Batch, reason: str, closed: bool = False) -> None:
-        """Tell what was never sent that it has not happened."""
-        places = [place for place in _places(batch, WAITS) if not batch.may_commit(place)]
-        self._tell_failed(
-            batch, places, CallFailure(FailureKind.NO_QUORUM, f"{reason}: nothing was sent", closed=closed)
+        """Fail the transactions of ``batch`` that were never sent with NoQuorum."""
+        offsets = [offset for offset in _offsets(batch, QUEUED) if not batch.may_commit(offset)]
+        self._deliver_failed(
+            batch, offsets, CallFailure(FailureKind.NO_QUORUM, f"{reason}: nothing was sent", closed=closed)
         )
 
     def _doubt(self, batch: Batch, reason: str) -> None:
-        """Tell the rest that its outcome is unknown."""
-        heard: dict[CallFailure | None, list[int]] = {}
-        for state in (WAITS, SENT, HELD):
-            for place in _places(batch, state):
-                heard.setdefault(batch.failures.get(place), []).append(place)
-        for failure, places in heard.items():
-            text = reason if failure is None else f"{reason}; the last that was heard: {failure.reason}"
-            self._tell_failed(
-                batch, places, CallFailure(FailureKind.OUTCOME_UNKNOWN, text, failure.who if failure else ())
+        """Fail all remaining transactions of ``batch`` with OutcomeUnknown."""
+        by_failure: dict[CallFailure | None, list[int]] = {}
+        for state in (QUEUED, SENT, HELD):
+            for offset in _offsets(batch, state):
+                by_failure.setdefault(batch.failures.get(offset), []).append(offset)
+        for failure, offsets in by_failure.items():
+            text = reason if failure is None else f"{reason}; last error: {failure.reason}"
+            self._deliver_failed(
+                batch, offsets, CallFailure(FailureKind.OUTCOME_UNKNOWN, text, failure.who if failure else ())
             )
 
     def close(self, reason: str) -> None:
-        """Tell everybody."""
+        """Fail all unanswered transactions with ``reason``."""
         for batch in tuple(self._batches.values()):
             self._give_up(batch, reason, closed=True)
             self._doubt(batch, reason)
 
 
-def _runs(places: Sequence[int]) -> Iterator[tuple[int, int]]:
-    """The runs of places side by side, in order: the first of each, and the one behind its last."""
-    rising = sorted(set(places))
-    while rising:
-        first, count = rising[0], len(rising)
-        if rising[-1] - first != count - 1:
-            count = next(offset for offset, place in enumerate(rising) if place != first + offset)
+def _ranges(offsets: Sequence[int]) -> Iterator[tuple[int, int]]:
+    """Group offsets into consecutive ranges, and yield the start and exclusive end of each, in order."""
+    ascending = sorted(set(offsets))
+    while ascending:
+        first, count = ascending[0], len(ascending)
+        if ascending[-1] - first != count - 1:
+            count = next(delta for delta, offset in enumerate(ascending) if offset != first + delta)
         yield first, first + count
-        del rising[:count]
+        del ascending[:count]
 
 
-def _places(batch: Batch, state: int) -> Iterable[int]:
-    return [place for start, end in batch.in_state(state, 0, len(batch.states)) for place in range(start, end)]
+def _offsets(batch: Batch, state: int) -> Iterable[int]:
+    return [offset for start, end in batch.in_state(state, 0, len(batch.states)) for offset in range(start, end)]

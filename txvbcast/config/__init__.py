@@ -1,4 +1,4 @@
-"""The configuration of a node; here are the settings themselves, which need nothing else to be loaded."""
+"""Node configuration. This module exports the settings classes, which can be imported without the YAML loader."""
 
 from txvbcast.config.settings import (
     ANY_EVENT,

@@ -1,4 +1,4 @@
-"""Addresses as people write them, ``HOST:PORT``, and which of them a node can use."""
+"""Parse and validate ``HOST:PORT`` addresses."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from txvbcast.config import Address
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?", re.ASCII)
 _BRACKETED: Final = re.compile(r"\[(?P<host>[^\[\]]*)\]:(?P<port>.*)", re.ASCII)
 _INTERFACE: Final = re.compile(r"[A-Za-z0-9._-]{1,15}", re.ASCII)
-# Of a URL, or of an endpoint as Twisted writes it; "tcp:8410" is a host of that name.
+# The scheme of a URL or a Twisted endpoint string. In "tcp:8410", "tcp" is a host name.
 _SCHEME: Final = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*://|(tcp|tcp4|tcp6|udp|http|https):(?=.*:))", re.ASCII)
 _PORT: Final = re.compile(r"[0-9]{1,5}", re.ASCII)
 
 
 def parse_address(text: str) -> Address:
-    """The address in ``HOST:PORT``, where an IPv6 host stands in brackets: ``[::1]:8410``.
+    """Parse ``HOST:PORT``. An IPv6 host must be in brackets, as in ``[::1]:8410``.
 
-    :raises ValueError: what is wrong with it.
+    :raises ValueError: the address is invalid. The message says why.
     """
     scheme = _SCHEME.match(text)
     if scheme:
-        raise ValueError(f"expected HOST:PORT alone, got {text!r}{_written_alone(text[scheme.end() :])}")
+        raise ValueError(f"expected HOST:PORT without a scheme, got {text!r}{_address_hint(text[scheme.end() :])}")
     bracketed = _BRACKETED.fullmatch(text)
     if bracketed:
         host, port = bracketed["host"], bracketed["port"]
@@ -32,7 +32,7 @@ def parse_address(text: str) -> Address:
     else:
         host, colon, port = text.rpartition(":")
         if _is_ipv6(host) or _is_ipv6(text):
-            raise ValueError(f"an IPv6 address must stand in brackets, as in [2001:db8::1]:8410, got {text!r}")
+            raise ValueError(f"an IPv6 address must be in brackets, as in [2001:db8::1]:8410, got {text!r}")
         if not colon or ":" in host:
             raise ValueError(f"expected HOST:PORT, such as 192.0.2.1:8410, got {text!r}")
     if not _PORT.fullmatch(port):
@@ -42,8 +42,8 @@ def parse_address(text: str) -> Address:
     return address
 
 
-def _written_alone(text: str) -> str:
-    """How to write the address that a URL begins with; empty if there is none."""
+def _address_hint(text: str) -> str:
+    """Return a hint with the ``HOST:PORT`` that ``text`` starts with, or an empty string if there is none."""
     try:
         return f": write {parse_address(text.partition('/')[0])}"
     except ValueError:
@@ -51,9 +51,9 @@ def _written_alone(text: str) -> str:
 
 
 def check_address(address: Address) -> None:
-    """Whether a node could listen there or be reached there.
+    """Check that a node could listen on ``address`` or be reached there.
 
-    :raises ValueError: what is wrong with it.
+    :raises ValueError: the host or port is invalid. The message says why.
     """
     check_host(address.host)
     if not 1 <= address.port <= 65535:
@@ -61,23 +61,23 @@ def check_address(address: Address) -> None:
 
 
 def check_host(host: str) -> None:
-    """Whether ``host`` is a host name or an IPv4 or IPv6 address (without brackets) of one machine, or a wildcard.
+    """Check that ``host`` is a host name, a unicast IP address (without brackets) or a wildcard address.
 
-    :raises ValueError: what is wrong with it.
+    :raises ValueError: the host is invalid. The message says why.
     """
     ip = _ip_address(host)
     if ip is None:
         _check_host_name(host)
     elif "%" in host and not _INTERFACE.fullmatch(host.partition("%")[2]):
-        raise ValueError(f"{host!r} has no name of a network interface after the %")
+        raise ValueError(f"{host!r} has no valid network interface name after the %")
     elif ip.is_multicast:
-        raise ValueError(f"{host} is a multicast address; nodes talk to each other one by one")
+        raise ValueError(f"{host} is a multicast address; nodes need unicast addresses")
     elif host == "255.255.255.255":
-        raise ValueError(f"{host} is the broadcast address; nodes talk to each other one by one")
+        raise ValueError(f"{host} is the broadcast address; nodes need unicast addresses")
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether ``host`` means every address of a machine: ``0.0.0.0`` or ``::``."""
+    """Return whether ``host`` is a wildcard address: ``0.0.0.0`` or ``::``."""
     ip = _ip_address(host)
     return ip is not None and ip.is_unspecified
 
@@ -104,26 +104,27 @@ def _check_host_name(host: str) -> None:
         raise ValueError(f"{host!r} is not a valid host name")
 
 
-def reached_by(told: str, host: str) -> str:
-    """``HOST:PORT`` as another machine uses it: where a wildcard was told, ``host``, under which that machine is known.
+def reached_by(advertised: str, host: str) -> str:
+    """Return the ``HOST:PORT`` at which other machines can reach an advertised address.
 
-    :param told: another program's word, which may be anything.
-    :return: empty when ``told`` is not an address.
+    :param advertised: the address that a remote process reported. It may be any string.
+    :param host: the host by which that process is known, which replaces a wildcard.
+    :return: an empty string if ``advertised`` is not a valid address.
     """
     try:
-        address = parse_address(told)
+        address = parse_address(advertised)
     except ValueError:
         return ""
     return str(Address(_unmapped(host), address.port) if is_wildcard(address.host) else address)
 
 
 def _unmapped(host: str) -> str:
-    """An IPv4 address as IPv4 writes it: a socket for both families names it in the form of IPv6."""
+    """Convert an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to plain IPv4."""
     ip = _ip_address(host)
     return str(ip.ipv4_mapped) if isinstance(ip, ipaddress.IPv6Address) and ip.ipv4_mapped else host
 
 
-def same_place(address: Address) -> tuple[str, int]:
-    """Equal for two spellings of one address."""
+def address_key(address: Address) -> tuple[str, int]:
+    """Return a key that is equal for all spellings of one address."""
     ip = _ip_address(address.host)
     return (str(ip) if ip else address.host.removesuffix(".").lower(), address.port)

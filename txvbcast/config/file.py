@@ -1,7 +1,7 @@
-"""The YAML file of a node, read into a :class:`~txvbcast.config.Config`.
+"""Load a node's YAML file into a :class:`~txvbcast.config.Config`.
 
-Reading goes in two steps, each of which reports all that it finds: first which keys there are and what each
-value says, then, if that is right, how the values go together (:mod:`txvbcast.config.validation`).
+Loading has two passes, and each reports all the problems that it finds. The first checks the keys and individual
+values. If that succeeds, the second checks the values against each other (:mod:`txvbcast.config.validation`).
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ from txvbcast.config import (
 )
 from txvbcast.config.addresses import parse_address
 from txvbcast.config.schema import (
+    BOOLEAN,
     NUMBER,
     OPTIONS,
     TEXT,
-    TRUTH,
     WHOLE,
     InvalidValue,
     Key,
@@ -68,53 +68,51 @@ from txvbcast.config.units import DURATION_WANTED, SIZE_WANTED, parse_duration, 
 from txvbcast.config.validation import ConfigProblem, problems
 from txvbcast.errors import ConfigError
 
-#: A longer file is refused unread.
+#: Larger files are rejected without being parsed.
 FILE_BYTES_MAX: Final = 1 << 20
 
 
 def load(path: Path) -> Config:
-    """The configuration in the file ``path``; a relative ``data_dir`` is relative to the file's folder.
+    """Load and validate the configuration file ``path``.
 
-    :raises ConfigError: it cannot be read or used; a line for each problem.
+    Relative paths in it, such as ``data_dir``, are resolved against the file's directory.
+
+    :raises ConfigError: the file is unreadable or invalid. The message has one line per problem.
     """
     try:
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except IsADirectoryError:
-        raise ConfigError(
-            f"{path}: is a directory: name the YAML file of one node, such as {path}/node1.yaml"
-        ) from None
+        raise ConfigError(f"{path}: is a directory: give one node's YAML file, such as {path}/node1.yaml") from None
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
     if len(content) > FILE_BYTES_MAX:
-        raise ConfigError(f"{path}: is longer than {FILE_BYTES_MAX} bytes: this is hardly a node's configuration")
+        raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes, the limit for a configuration file")
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
         text = content.decode("utf-16" if is_utf16 else "utf-8")
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
         byte = f"the byte 0x{content[error.start]:02x}"
-        raise ConfigError(
-            f"{path}:{line}: is not UTF-8, which has no place for {byte} here: save it as UTF-8"
-        ) from error
+        raise ConfigError(f"{path}:{line}: is not UTF-8: {byte} is invalid here; save the file as UTF-8") from error
     return attrs.evolve(parse(text, str(path)), file=path.absolute())
 
 
 def parse(text: str, where: str) -> Config:
-    """The configuration in ``text``.
+    """Parse and validate a configuration given as YAML text.
 
-    :param where: the file's name, for errors and for a relative ``data_dir``.
-    :raises ConfigError: it cannot be used; a line for each problem.
+    :param where: the file's name, for error messages and for resolving relative paths.
+    :raises ConfigError: the configuration is invalid. The message has one line per problem.
     """
     root = compose(text, where, _FILE)
     try:
         values: Any = _FILE.read(root)
-    except InvalidValue as refused:
-        raise ConfigError(f"{where}:{root.line}: {refused}") from refused
+    except InvalidValue as error:
+        raise ConfigError(f"{where}:{root.line}: {error}") from error
     root.report.raise_if_any()
     folder = Path(where).parent.absolute()
     config = _build(values, folder)
-    for problem in [*problems(config), *_doubtful_paths(values, folder)]:
+    for problem in [*problems(config), *_suspicious_paths(values, folder)]:
         path = root.report.as_written(problem.path)
         root.report.add(root.report.line_of(path), path, problem.text)
     root.report.raise_if_any()
@@ -139,7 +137,7 @@ def _path_of(what: str) -> Kind:
     return scalar(parse, wanted, "str")
 
 
-#: What ``hooks[].member`` may say for this node.
+#: The value of ``hooks[].member`` that stands for this node.
 _SELF: Final = "self"
 _MEMBER_WANTED: Final = f"the id of a member, or {_SELF}"
 _MEMBER_DIGITS: Final = re.compile(r"[1-9][0-9]{0,4}", re.ASCII)
@@ -174,7 +172,7 @@ _FILE: Final = section(
         ),
         "node": Key(
             section(
-                {"id": Key(WHOLE, required=True), "name": Key(TEXT), "vms": Key(list_of(TEXT)), "witness": Key(TRUTH)}
+                {"id": Key(WHOLE, required=True), "name": Key(TEXT), "vms": Key(list_of(TEXT)), "witness": Key(BOOLEAN)}
             ),
             required=True,
         ),
@@ -194,9 +192,9 @@ _FILE: Final = section(
             ),
             required=True,
         ),
-        "data_dir": Key(_path_of("folder"), required=True),
+        "data_dir": Key(_path_of("directory"), required=True),
         "security": Key(section({name: Key(_path_of("file"), required=True) for name in ("ca", "cert", "key")})),
-        "insecure": Key(TRUTH),
+        "insecure": Key(BOOLEAN),
         "heartbeat": Key(
             section(
                 {
@@ -210,8 +208,8 @@ _FILE: Final = section(
             section({"normal": Key(_DURATION, "normal_s"), "inactive": Key(_DURATION, "inactive_s")})
         ),
         "inactivity": Key(section({"margin": Key(NUMBER), "max": Key(_DURATION, "max_s"), "at_once": Key(WHOLE)})),
-        "quorum": Key(section({"planned_floor": Key(WHOLE), "last_man_standing": Key(TRUTH)})),
-        "master": Key(section({"handback": Key(TRUTH), "handback_delay": Key(_DURATION, "handback_delay_s")})),
+        "quorum": Key(section({"planned_floor": Key(WHOLE), "last_man_standing": Key(BOOLEAN)})),
+        "master": Key(section({"handback": Key(BOOLEAN), "handback_delay": Key(_DURATION, "handback_delay_s")})),
         "queue": Key(section({"max_bytes": Key(_SIZE), "max_age": Key(_DURATION, "max_age_s")})),
         "snapshot_every": Key(_SIZE, aliases=("state_every",)),
         "corruption_check_interval": Key(_INTERVAL),
@@ -248,7 +246,7 @@ _FILE: Final = section(
             section(
                 {
                     "level": Key(one_of(LOG_LEVELS)),
-                    "levels": Key(mapping_of(one_of(LOG_LEVELS), tuple(LOG_PARTS), "part of the program")),
+                    "levels": Key(mapping_of(one_of(LOG_LEVELS), tuple(LOG_PARTS), "log component")),
                     "format": Key(one_of(LOG_FORMATS)),
                     "file": Key(_path_of("file")),
                     "to": Key(one_of(LOG_STREAMS)),
@@ -276,8 +274,8 @@ _FILE: Final = section(
 _VARIABLE: Final = re.compile(r"\$(\w+|\{\w+\}|\([^)]*\))", re.ASCII)
 
 
-def _doubtful_paths(values: Mapping[str, Any], folder: Path) -> Iterator[ConfigProblem]:
-    """Paths that are hardly meant as they are written; something that is there may be called so."""
+def _suspicious_paths(values: Mapping[str, Any], folder: Path) -> Iterator[ConfigProblem]:
+    """Yield a problem for each path with a shell variable or unprintable character, unless that path exists."""
     named = {"data_dir": values["data_dir"], "log.file": values.get("log", {}).get("file")}
     named["cluster.bootstrap_permit"] = values["cluster"].get("bootstrap_permit")
     named |= {f"security.{name}": path for name, path in values.get("security", {}).items()}
@@ -285,12 +283,12 @@ def _doubtful_paths(values: Mapping[str, Any], folder: Path) -> Iterator[ConfigP
         if path is None or os.path.exists(folder / path):  # False for a name that is too long
             continue
         if found := _VARIABLE.search(str(path)):
-            yield ConfigProblem(key, f"{found[0]} is not replaced by its value here: write the path out")
+            yield ConfigProblem(key, f"{found[0]} is not expanded in this file: write the full path")
         if not str(path).isprintable():
             yield ConfigProblem(key, f"expected a path of printable characters, got {str(path)!r}")
 
 
-# --- values to the tree ----------------------------------------------------------------
+# --- building the Config ---------------------------------------------------------------
 
 
 def _build(values: Mapping[str, Any], folder: Path) -> Config:
@@ -349,7 +347,7 @@ def _protocol(
 
 
 def _heartbeat(preset: str = "lan", **explicit: float) -> HeartbeatConfig:
-    """The preset, but for what is said; a timeout that is not said goes along with a long interval."""
+    """Apply explicit values to a preset. Without an explicit timeout, a long interval raises the timeout."""
     chosen = attrs.evolve(HEARTBEAT_PRESETS[preset], **explicit)
     least_s = TIMEOUT_INTERVALS * chosen.interval_s
     if "timeout_s" in explicit or chosen.timeout_s >= least_s:
@@ -358,7 +356,7 @@ def _heartbeat(preset: str = "lan", **explicit: float) -> HeartbeatConfig:
 
 
 def _limits(**explicit: Any) -> LimitsConfig:
-    """A limit for payloads that is not said goes along with small flights."""
+    """Build the limits. Without an explicit payload limit, the default is capped at ``flight_bytes``."""
     limits = LimitsConfig(**explicit)
     if "payload" in explicit:
         return limits

@@ -1,6 +1,6 @@
-"""Which settings a node takes over while it runs, and which wait for its next start.
+"""Which settings can be reloaded while a node runs, and which require a restart.
 
-Those can be taken over that are looked up each time when something is decided.
+A setting is reloadable if the node reads it each time it is used.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ import attrs
 
 from txvbcast.config import Config
 
-#: Where the tree has what a key of the YAML file says, of the settings that are taken over.
-AT_ONCE: Final[Mapping[str, str]] = {
+#: The reloadable settings. Maps each YAML key to its attribute path in :class:`Config`.
+RELOADABLE: Final[Mapping[str, str]] = {
     "security": "security",
     "insecure": "insecure",
     "response_timeout": "protocol.response_timeout",
@@ -32,8 +32,8 @@ AT_ONCE: Final[Mapping[str, str]] = {
     "limits.flights": "protocol.limits.flights",
 }
 
-#: The same of all others.
-AT_START: Final[Mapping[str, str]] = {
+#: The settings that require a restart, in the same form.
+RESTART_REQUIRED: Final[Mapping[str, str]] = {
     "cluster.name": "cluster_name",
     "cluster.id": "cluster_id",
     "cluster.bootstrap_permit": "bootstrap_permit",
@@ -61,9 +61,10 @@ AT_START: Final[Mapping[str, str]] = {
 
 @attrs.frozen
 class Reloaded:
-    """What has become of the settings that are not as they were: their keys.
+    """The result of a configuration reload.
 
-    :ivar changed: they count from now on; waiting: from the next start on.
+    :ivar changed: the keys of the changed settings that took effect.
+    :ivar waiting: the keys of the changed settings that take effect after a restart.
     """
 
     changed: tuple[str, ...]
@@ -71,22 +72,22 @@ class Reloaded:
 
 
 def taken_over(before: Config, fresh: Config) -> Config:
-    """``before``, with what can change while its node runs as ``fresh`` has it."""
+    """Return ``before`` with its reloadable settings replaced by those of ``fresh``."""
     config = before
-    for key, place in AT_ONCE.items():
+    for key, path in RELOADABLE.items():
         if key in ("security", "insecure") and (before.security is None) != (fresh.security is None):
-            continue  # a node that has begun without TLS knows none, and one that has begun with it needs its files
-        config = _with(config, place, attrgetter(place)(fresh))
+            continue  # adding or removing the TLS credentials requires a restart
+        config = _with(config, path, attrgetter(path)(fresh))
     return config
 
 
 def differences(one: Config, other: Config) -> tuple[str, ...]:
-    """The keys of the settings in which two configurations differ."""
-    places = {**AT_ONCE, **AT_START}
-    return tuple(key for key, place in places.items() if attrgetter(place)(one) != attrgetter(place)(other))
+    """Return the YAML keys of the settings in which two configurations differ."""
+    paths = {**RELOADABLE, **RESTART_REQUIRED}
+    return tuple(key for key, path in paths.items() if attrgetter(path)(one) != attrgetter(path)(other))
 
 
-def _with(part: Any, place: str, value: object) -> Any:
-    """A part of the tree, with another value at that place."""
-    name, _, inner = place.partition(".")
+def _with(part: Any, path: str, value: object) -> Any:
+    """Return a copy of ``part`` with the attribute at the dotted ``path`` set to ``value``."""
+    name, _, inner = path.partition(".")
     return attrs.evolve(part, **{name: _with(getattr(part, name), inner, value) if inner else value})

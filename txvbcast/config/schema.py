@@ -1,7 +1,7 @@
-"""Reads YAML by a description of its keys, and names file, line and key of whatever is wrong.
+"""Parse YAML against a schema, and report the file, line and key of each problem.
 
-A :class:`Kind` says what a key may hold; :func:`section` puts kinds together into mappings.  Problems are
-gathered in a :class:`ProblemReport`, so that one reading tells of all of them.
+A :class:`Kind` describes the values that a key accepts, and :func:`section` combines kinds into mappings. Problems are
+collected in a :class:`ProblemReport`, so that one pass reports all of them.
 """
 
 from __future__ import annotations
@@ -17,40 +17,41 @@ import yaml
 
 from txvbcast.errors import ConfigError
 
-#: How deep mappings and lists may be nested.
+#: Maximum nesting depth of mappings and lists.
 DEPTH_MAX: Final = 16
 
-#: How many problems one error tells of.
+#: Maximum number of problems listed in one error.
 PROBLEMS_TOLD_MAX: Final = 20
 
-#: How much of a wrong value is quoted.
+#: Maximum number of characters quoted from an invalid value.
 QUOTED_CHARS_MAX: Final = 60
 
-#: The most that is told of what a parser said, since that may quote the whole file.
+#: Maximum length of a parser's message, which might otherwise quote the whole file.
 DETAIL_CHARS_MAX: Final = 500
 
 
 class InvalidValue(Exception):
-    """A value is not what was wanted; the text says both."""
+    """A value does not match the schema. The message gives the expected and the actual value."""
 
 
 class ProblemReport:
-    """The problems so far, and the line of every key.
+    """The problems found in one file, and the line number of each key.
 
     :param where: the file's name.
-    :param text: what is in it; kind: what it should hold.
+    :param text: the file's content.
+    :param kind: the file's schema.
     """
 
     def __init__(self, where: str, text: str, kind: Kind) -> None:
         self._where = where
-        self._homes = tuple(_homes(kind))
+        self._key_sections = tuple(_key_sections(kind))
         self._text = text.splitlines()
         self._lines: dict[str, int] = {}
         self._problems: list[tuple[int, str]] = []
         self._aliases: dict[str, str] = {}
 
     def note(self, path: str, line: int) -> None:
-        """Remember where a key stands."""
+        """Record the line number of a key."""
         self._lines.setdefault(path, line)
 
     def note_alias(self, path: str, alias_path: str) -> None:
@@ -62,25 +63,25 @@ class ProblemReport:
         return self._aliases.get(path, path)
 
     def line_of(self, path: str) -> int:
-        """The line of a key, or of the nearest one around it that is in the file."""
+        """Return the line number of a key, or of its nearest ancestor that is in the file."""
         while path and path not in self._lines:
             path = path[: max(path.rfind("."), path.rfind("["), 0)]
         return self._lines[path]
 
-    def homes_of(self, name: str) -> list[str]:
-        """The paths of the sections that have a key of this name."""
-        return [path for key, path in self._homes if key == name]
+    def sections_with(self, name: str) -> list[str]:
+        """Return the paths of the sections that accept a key of this name."""
+        return [path for key, path in self._key_sections if key == name]
 
     def add(self, line: int, path: str, text: str) -> None:
-        """One more problem."""
+        """Record a problem with the key ``path``."""
         about = f"{path}: {text}" if path else text
         hint = lookalike("".join(self._text[line - 1 : line]))
         self._problems.append((line, f"{self._where}:{line}: {about}{hint}"))
 
     def raise_if_any(self) -> None:
-        """Tell of the problems, in the file's order.
+        """Raise an error if any problems were recorded.
 
-        :raises ConfigError: there are some; a line for each.
+        :raises ConfigError: with one line per problem, in file order.
         """
         if not self._problems:
             return
@@ -92,7 +93,7 @@ class ProblemReport:
 
 @attrs.frozen
 class Location:
-    """A value in the file, the path and line of its key, and the report about both."""
+    """A YAML value together with its key's path and line number, and the report that collects its problems."""
 
     node: yaml.Node
     path: str
@@ -102,29 +103,31 @@ class Location:
     def __attrs_post_init__(self) -> None:
         self.report.note(self.path, self.line)
 
-    def wrong(self, text: str) -> None:
+    def reject(self, text: str) -> None:
         """Report a problem with this value."""
         self.report.add(self.line, self.path, text)
 
     def path_of(self, name: str) -> str:
-        """The path of a key of this mapping."""
+        """Return the path of the key ``name`` in this mapping."""
         shown = _shown(name)
         return f"{self.path}.{shown}" if self.path else shown
 
     def key(self, key: yaml.ScalarNode, node: yaml.Node) -> Location:
-        """A value of this mapping."""
+        """Return the location of a value in this mapping."""
         return Location(node, self.path_of(str(key.value)), _line(key), self.report)
 
-    def item(self, place: int, node: yaml.Node) -> Location:
-        """An item of this list."""
-        return Location(node, f"{self.path}[{place}]", _line(node), self.report)
+    def item(self, index: int, node: yaml.Node) -> Location:
+        """Return the location of an item in this list."""
+        return Location(node, f"{self.path}[{index}]", _line(node), self.report)
 
 
 @attrs.frozen
 class Kind:
-    """What a key may hold: ``wanted`` in words; ``read`` makes the value or raises :class:`InvalidValue`.
+    """The schema of one value.
 
-    :ivar keys: of a section, or of each section in a list.
+    :ivar wanted: a description of the expected value, for error messages.
+    :ivar read: a function that returns the parsed value or raises :class:`InvalidValue`.
+    :ivar keys: the keys of a section, or of each section in a list.
     """
 
     wanted: str
@@ -146,32 +149,34 @@ class Key:
     aliases: tuple[str, ...] = ()
 
 
-def _homes(kind: Kind, path: str = "") -> Iterator[tuple[str, str]]:
-    """Each key in a section of this kind, however deep, and the path of the section that it stands in."""
+def _key_sections(kind: Kind, path: str = "") -> Iterator[tuple[str, str]]:
+    """Yield each key of a schema, at any depth, with the path of its section."""
     for name, key in kind.keys.items():
         for spelling in (name, *key.aliases):
             yield spelling, path
-        yield from _homes(key.kind, f"{path}.{name}" if path else name)
+        yield from _key_sections(key.kind, f"{path}.{name}" if path else name)
 
 
 # --- text to nodes ---------------------------------------------------------------------
 
 
 class _Loader(yaml.SafeLoader):
-    """Composes nodes; refuses what could make a short file mean an endless one."""
+    """A YAML loader that rejects aliases and deep nesting, with which a short file could exhaust memory or the
+    stack.
+    """
 
     depth = 0
 
     def fetch_more_tokens(self) -> None:
-        """The next tokens; a number in them that is out of range is an error like any other."""
+        """Scan more tokens, and report out-of-range numbers in them as YAML errors."""
         try:
             super().fetch_more_tokens()
-        except (ValueError, OverflowError) as error:  # of chr and int, which PyYAML lets through
-            problem = "an escape is beyond U+10FFFF, or a version number is endless"
+        except (ValueError, OverflowError) as error:  # raised by chr() and int(); PyYAML does not catch them
+            problem = "an escape is beyond U+10FFFF, or a version number is too long"
             raise yaml.MarkedYAMLError(problem=problem, problem_mark=self.get_mark()) from error
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
-        """The next node, with all in it."""
+        """Compose the next node, rejecting aliases and excessive depth."""
         mark = self.peek_event().start_mark  # type: ignore[no-untyped-call]
         if self.check_event(yaml.AliasEvent):
             raise yaml.MarkedYAMLError(problem="an alias (*name) is not supported, write it out", problem_mark=mark)
@@ -184,10 +189,11 @@ class _Loader(yaml.SafeLoader):
 
 
 def compose(text: str, where: str, kind: Kind) -> Location:
-    """The root of the YAML ``text``, with a new report for the file ``where``.
+    """Parse ``text`` as YAML, and return the location of its root, with an empty report.
 
-    :param kind: what it should hold.
-    :raises ConfigError: it is not YAML, or empty.
+    :param where: the file's name.
+    :param kind: the file's schema.
+    :raises ConfigError: the text is empty or not valid YAML.
     """
     try:
         node = _Loader(text).get_single_node()
@@ -199,19 +205,19 @@ def compose(text: str, where: str, kind: Kind) -> Location:
         advice = "remove it" if error.character else "save the file as UTF-8"
         raise ConfigError(f"{where}:{line}: {character} is not allowed in YAML: {advice}") from error
     if node is None:
-        raise ConfigError(f"{where}: is empty; 'vbcast init' writes a configuration to begin with")
+        raise ConfigError(f"{where}: is empty; create a configuration with 'vbcast init'")
     return Location(node, "", _line(node), ProblemReport(where, text, kind))
 
 
 _BARE_IPV6: Final = re.compile(r"[:-]\s+\[[0-9A-Fa-f:.]*:[0-9A-Za-z:.%]*\]")
 
-#: Words of PyYAML, and what to do.
+#: Fragments of PyYAML's error messages, each with a hint for the user.
 _SYNTAX_HINTS: Final = {
     "single document": "one file holds one node's configuration, so remove the '---'",
-    "scanning an alias": "put a value that begins with * into quotes",
-    "mapping values": "indent each key like the others of its section, and put a value with a colon into quotes",
+    "scanning an alias": "quote a value that begins with *",
+    "mapping values": "indent each key like the others of its section, and quote a value that contains a colon",
     "scanning a simple key": "a key ends with a colon and a space",
-    "cannot start any token": "put a value that begins so into quotes",
+    "cannot start any token": "quote a value that begins with this character",
     "<block end>": "indent each key like the others of its section, and close quotes and brackets before it",
     "<document start>": "a configuration begins with a key, such as 'cluster:'",
 }
@@ -221,25 +227,25 @@ def _syntax_error(text: str, where: str, error: yaml.MarkedYAMLError) -> str:
     line = error.problem_mark.line if error.problem_mark else 0
     before = error.context_mark.line if error.context_mark else line - 1
     if error.context == "while scanning a simple key":
-        line = before  # what lacks its colon; the parser has read on
+        line = before  # the key without a colon; the parser has already read past it
     lines = text.splitlines()
-    # A key without a colon that YAML knows is missed on a later line.
+    # If a key's colon is a lookalike character, the parser reports the error on a later line.
     line = next((each for each in (line, line - 1, before) if lookalike("".join(lines[each : each + 1]))), line)
     source = "".join(lines[line : line + 1])
-    said = ", ".join(part for part in (error.context, error.problem) if part)[:DETAIL_CHARS_MAX]
-    return f"{where}:{line + 1}: is not valid YAML: {said}{lookalike(source) or _syntax_hint(source, said)}"
+    message = ", ".join(part for part in (error.context, error.problem) if part)[:DETAIL_CHARS_MAX]
+    return f"{where}:{line + 1}: is not valid YAML: {message}{lookalike(source) or _syntax_hint(source, message)}"
 
 
-def _syntax_hint(source: str, said: str) -> str:
+def _syntax_hint(source: str, message: str) -> str:
     if "\t" in source:
-        return "; YAML is indented by spaces, and this line has a tab"
+        return "; YAML must be indented with spaces, but this line has a tab"
     if _BARE_IPV6.search(source):
-        return '; put an IPv6 address into quotes, as in "[::1]:8410"'
-    return next((f"; {hint}" for words, hint in _SYNTAX_HINTS.items() if words in said), "")
+        return '; quote an IPv6 address, as in "[::1]:8410"'
+    return next((f"; {hint}" for words, hint in _SYNTAX_HINTS.items() if words in message), "")
 
 
-#: What word processors and web pages put in place of the characters that YAML knows.
-_PLAIN: Final = {
+#: Characters that word processors and web pages substitute for YAML's, each with a hint for the user.
+_LOOKALIKES: Final = {
     **dict.fromkeys("\u00a0\u2002\u2003\u2007\u2009\u202f\u3000", "type a plain space instead"),
     **dict.fromkeys("\u00ad\u200b\u200c\u200d\u2060\ufeff", "remove it"),
     **dict.fromkeys("\u201c\u201d\u201e\u201f\u2018\u2019\u201a\u201b", "type a straight quote, or none"),
@@ -251,11 +257,11 @@ _COMMENT: Final = re.compile(r"(^|\s)#.*")
 
 
 def lookalike(source: str) -> str:
-    """A hint at the first character of a line, its comment aside, that only looks like one of YAML's; may be empty."""
-    found = next((character for character in _COMMENT.sub("", source) if character in _PLAIN), None)
+    """Return a hint about the first lookalike character in a line, ignoring comments, or an empty string."""
+    found = next((character for character in _COMMENT.sub("", source) if character in _LOOKALIKES), None)
     if found is None:
         return ""
-    return f"; this line has the character {unicodedata.name(found)} (U+{ord(found):04X}): {_PLAIN[found]}"
+    return f"; this line has the character {unicodedata.name(found)} (U+{ord(found):04X}): {_LOOKALIKES[found]}"
 
 
 def _line(node: yaml.Node) -> int:
@@ -267,34 +273,35 @@ def _line(node: yaml.Node) -> int:
 _TAG: Final = "tag:yaml.org,2002:"
 _WHOLE_DIGITS: Final = re.compile(r"[+-]?(0|[1-9][0-9]{0,17})", re.ASCII)
 _DECIMAL_DIGITS: Final = re.compile(r"[+-]?[0-9]{1,15}(\.[0-9]{0,15})?", re.ASCII)
-_TYPES: Final = {"str": "text", "int": "number", "float": "number", "bool": "truth value", "timestamp": "date"}
+_TYPES: Final = {"str": "string", "int": "number", "float": "number", "bool": "boolean", "timestamp": "date"}
 
 
 def scalar(parse: Callable[[str], object], wanted: str, *types: str) -> Kind:
-    """A scalar that YAML takes for one of ``types`` and that ``parse`` understands.
+    """Return the schema of a scalar whose YAML type is one of ``types``.
 
-    :param parse: given the text as it stands in the file; its ValueError tells what is wrong.
+    :param parse: converts the scalar's source text, or raises ValueError with a message for the user.
+    :param wanted: a description of the expected value.
     """
 
-    def read(spot: Location) -> object:
-        node = spot.node
+    def read(location: Location) -> object:
+        node = location.node
         if not isinstance(node, yaml.ScalarNode) or _type(node) not in types:
             raise InvalidValue(f"expected {wanted}, got {_got(node)}{_quotes_hint(node, types)}")
         if node.style is None and node.value.startswith(_CURLY) and node.value.endswith(_CURLY):
-            raise InvalidValue(f"the curly quotes would be a part of {_quoted(node.value)}")
+            raise InvalidValue(f"the curly quotes would become part of {_quoted(node.value)}")
         try:
             return parse(node.value)
         except ValueError as error:
-            said = str(error)
+            message = str(error)
             raise InvalidValue(
-                said if len(said) <= DETAIL_CHARS_MAX else f"expected {wanted}, got {_got(node)}"
+                message if len(message) <= DETAIL_CHARS_MAX else f"expected {wanted}, got {_got(node)}"
             ) from error
 
     return Kind(wanted, read)
 
 
 def _quotes_hint(node: yaml.Node, types: tuple[str, ...]) -> str:
-    """Templates like to put quotes around everything."""
+    """Suggest removing the quotes if the value would be valid without them. Templates often quote everything."""
     if not isinstance(node, yaml.ScalarNode) or node.style not in ("'", '"'):
         return ""
     plain = _Loader("").resolve(yaml.ScalarNode, node.value, (True, False))  # type: ignore[no-untyped-call]
@@ -302,7 +309,7 @@ def _quotes_hint(node: yaml.Node, types: tuple[str, ...]) -> str:
 
 
 def one_of(names: Iterable[str]) -> Kind:
-    """One of a few words."""
+    """Return the schema of a string that must be one of ``names``."""
     known = tuple(names)
     wanted = f"one of {', '.join(known)}"
 
@@ -314,20 +321,20 @@ def one_of(names: Iterable[str]) -> Kind:
     return scalar(parse, wanted, "str")
 
 
-def _read_text(spot: Location) -> object:
-    node = spot.node
+def _read_text(location: Location) -> object:
+    node = location.node
     if isinstance(node, yaml.ScalarNode) and _type(node) in ("int", "float", "bool", "timestamp"):
-        raise InvalidValue(f'expected a text, got {_got(node)}: put it into quotes, as in "{_shortened(node.value)}"')
-    return _BARE_TEXT.read(spot)
+        raise InvalidValue(f'expected a string, got {_got(node)}: quote it, as in "{_shortened(node.value)}"')
+    return _BARE_TEXT.read(location)
 
 
 def parse_text(raw: str) -> str:
-    """A text of characters only, which can be written into a file, or name one.
+    """Return ``raw`` if it can be written to a file or used as a file name.
 
-    :raises ValueError: there is something else in it.
+    :raises ValueError: it contains a NUL or a surrogate.
     """
     if "\0" in raw or any("\ud800" <= character <= "\udfff" for character in raw):
-        raise ValueError("expected a text, got one with an escape that is not a character")
+        raise ValueError("expected a string, got one with an escape that is not a valid character")
     return raw
 
 
@@ -343,18 +350,18 @@ def _parse_number(raw: str) -> float:
     return float(raw)
 
 
-def _parse_truth(raw: str) -> bool:
-    truth = yaml.SafeLoader.bool_values.get(raw.lower())
-    if truth is None:
+def _parse_boolean(raw: str) -> bool:
+    boolean = yaml.SafeLoader.bool_values.get(raw.lower())
+    if boolean is None:
         raise ValueError(f"expected true or false, got {_quoted(raw)}")
-    return truth
+    return boolean
 
 
-_BARE_TEXT: Final = scalar(parse_text, "a text", "str")
-TEXT: Final = Kind("a text", _read_text)
+_BARE_TEXT: Final = scalar(parse_text, "a string", "str")
+TEXT: Final = Kind("a string", _read_text)
 WHOLE: Final = scalar(_parse_whole, "a whole number", "int")
 NUMBER: Final = scalar(_parse_number, "a number such as 1.5", "int", "float")
-TRUTH: Final = scalar(_parse_truth, "true or false", "bool")
+BOOLEAN: Final = scalar(_parse_boolean, "true or false", "bool")
 
 
 def _type(node: yaml.Node) -> str:
@@ -362,19 +369,19 @@ def _type(node: yaml.Node) -> str:
 
 
 def _got(node: yaml.Node) -> str:
-    """A wrong value in words."""
+    """Describe an invalid value for an error message."""
     if isinstance(node, yaml.MappingNode):
         return "a mapping"
     if isinstance(node, yaml.SequenceNode):
         return "a list"
     if _type(node) == "null":
         return "nothing"
-    said = f"the {_TYPES[_type(node)]}" if _type(node) in _TYPES else f"a value of the type {_shown(_type(node))},"
-    return f"{said} {_quoted(node.value)}"
+    message = f"the {_TYPES[_type(node)]}" if _type(node) in _TYPES else f"a value of the type {_shown(_type(node))},"
+    return f"{message} {_quoted(node.value)}"
 
 
 def _shown(raw: str) -> str:
-    """As it is, if that fits into a line."""
+    """Return ``raw`` unchanged if it is short and printable, otherwise quoted and truncated."""
     return raw if raw.isprintable() and len(raw) <= QUOTED_CHARS_MAX else _quoted(raw)
 
 
@@ -390,72 +397,78 @@ def _shortened(raw: str) -> str:
 
 
 def list_of(kind: Kind) -> Kind:
-    """A list of values of one kind, read as a tuple without the items that are wrong."""
+    """Return the schema of a list of ``kind``. It is read as a tuple; invalid items are reported and omitted."""
     wanted = f"a list, each item {kind.wanted}"
 
-    def read(spot: Location) -> tuple[object, ...]:
-        if not isinstance(spot.node, yaml.SequenceNode):
-            raise InvalidValue(f"expected {wanted}, got {_got(spot.node)}")
+    def read(location: Location) -> tuple[object, ...]:
+        if not isinstance(location.node, yaml.SequenceNode):
+            raise InvalidValue(f"expected {wanted}, got {_got(location.node)}")
         items: list[object] = []
-        for place, node in enumerate(spot.node.value):
-            items.extend(_read_or_report(kind, spot.item(place, node)))
+        for index, node in enumerate(location.node.value):
+            items.extend(_read_or_report(kind, location.item(index, node)))
         return tuple(items)
 
     return Kind(wanted, read, kind.keys)
 
 
 def one_or_more(kind: Kind) -> Kind:
-    """A value of that kind, or a list of them; read as a tuple."""
+    """Return the schema of either one value of ``kind`` or a list of them. It is read as a tuple."""
     several = list_of(kind)
 
-    def read(spot: Location) -> object:
-        return several.read(spot) if isinstance(spot.node, yaml.SequenceNode) else (kind.read(spot),)
+    def read(location: Location) -> object:
+        return several.read(location) if isinstance(location.node, yaml.SequenceNode) else (kind.read(location),)
 
     return Kind(f"{kind.wanted}, or a list of them", read)
 
 
 def section(keys: Mapping[str, Key]) -> Kind:
-    """A mapping with these keys, read as a dict by their names in Python, without those that are wrong."""
+    """Return the schema of a mapping with fixed keys.
+
+    It is read as a dict by the keys' Python names. Invalid values are reported and omitted.
+    """
     wanted = f"a mapping with the keys {', '.join(keys)}"
     canonical = {alias: name for name, key in keys.items() for alias in key.aliases}
 
-    def read(spot: Location) -> dict[str, Any]:
+    def read(location: Location) -> dict[str, Any]:
         values: dict[str, Any] = {}
         missing = dict(keys)
         first: dict[str, tuple[str, int]] = {}
-        for written, inner in _pairs(spot, wanted):
+        for written, inner in _pairs(location, wanted):
             name = canonical.get(written, written)
             if name in first:
                 other, line = first[name]
-                inner.wrong(f"is the same setting as {other} on line {line}: keep only {name}")
+                inner.reject(f"is the same setting as {other} on line {line}: keep only {name}")
                 continue
             first[name] = written, inner.line
             if written != name:
-                spot.report.note_alias(spot.path_of(name), inner.path)
+                location.report.note_alias(location.path_of(name), inner.path)
             key = missing.pop(name, None)
             if key is None:
-                inner.wrong(f"unknown key{_home(spot.report.homes_of(name)) or _suggestion(name, keys)}")
+                inner.reject(f"unknown key{_move_hint(location.report.sections_with(name)) or _suggestion(name, keys)}")
                 continue
             for value in _read_or_report(key.kind, inner):
                 values[key.name or name] = value
         for name, key in missing.items():
             if key.required:
-                spot.wrong(f"the key {name!r} is missing: expected {key.kind.wanted}")
+                location.reject(f"the key {name!r} is missing: expected {key.kind.wanted}")
         return values
 
     return Kind(wanted, read, keys)
 
 
 def mapping_of(kind: Kind, names: Iterable[str], what: str) -> Kind:
-    """A mapping from some of ``names``, each a ``what``, to values of one kind, read as a dict."""
+    """Return the schema of a mapping from any of ``names`` to values of ``kind``. It is read as a dict.
+
+    :param what: the noun for a key in error messages.
+    """
     known = tuple(names)
     wanted = f"a mapping from each {what} to {kind.wanted}"
 
-    def read(spot: Location) -> dict[str, object]:
+    def read(location: Location) -> dict[str, object]:
         values: dict[str, object] = {}
-        for name, inner in _pairs(spot, wanted):
+        for name, inner in _pairs(location, wanted):
             if name not in known:
-                inner.wrong(f"unknown {what}{_suggestion(name, known)}")
+                inner.reject(f"unknown {what}{_suggestion(name, known)}")
                 continue
             for value in _read_or_report(kind, inner):
                 values[name] = value
@@ -464,18 +477,18 @@ def mapping_of(kind: Kind, names: Iterable[str], what: str) -> Kind:
     return Kind(wanted, read)
 
 
-def _read_options(spot: Location) -> dict[str, object]:
-    return {name: _read_free(inner) for name, inner in _pairs(spot, OPTIONS.wanted)}
+def _read_options(location: Location) -> dict[str, object]:
+    return {name: _read_free(inner) for name, inner in _pairs(location, OPTIONS.wanted)}
 
 
-def _read_free(spot: Location) -> object:
-    """Any plain value; one that is not is reported, and None."""
-    node = spot.node
+def _read_free(location: Location) -> object:
+    """Read a plugin option of any plain type. Report an unsupported value and return None for it."""
+    node = location.node
     if isinstance(node, yaml.MappingNode):
-        return _read_options(spot)
+        return _read_options(location)
     if isinstance(node, yaml.SequenceNode):
-        return [_read_free(spot.item(place, item)) for place, item in enumerate(node.value)]
-    values = _read_or_report(_FREE.get(_type(node), TEXT), spot)
+        return [_read_free(location.item(index, item)) for index, item in enumerate(node.value)]
+    values = _read_or_report(_FREE.get(_type(node), TEXT), location)
     return values[0] if values else None
 
 
@@ -483,7 +496,7 @@ OPTIONS: Final = Kind("a mapping of the plugin's own options", _read_options)
 
 
 class WrittenNumber(float):
-    """A number whose text is as it stands in the file: a version 1.10 does not become 1.1 for want of quotes."""
+    """A float that prints as it was written, so that an unquoted version 1.10 does not become 1.1."""
 
     written: str
 
@@ -499,49 +512,49 @@ def _parse_written(raw: str) -> WrittenNumber:
     return number
 
 
-# What options may hold, by the type that YAML sees.
+# The schemas of plugin option values, by YAML type.
 _FREE: Final = {
     "int": WHOLE,
     "float": scalar(_parse_written, NUMBER.wanted, "float"),
-    "bool": TRUTH,
-    "null": Kind("nothing", lambda spot: None),
+    "bool": BOOLEAN,
+    "null": Kind("nothing", lambda location: None),
 }
 
 
-def _read_or_report(kind: Kind, spot: Location) -> tuple[object, ...]:
-    """The value, or nothing when it is wrong."""
+def _read_or_report(kind: Kind, location: Location) -> tuple[object, ...]:
+    """Return the value in a 1-tuple, or report it as invalid and return an empty tuple."""
     try:
-        return (kind.read(spot),)
-    except InvalidValue as refused:
-        spot.wrong(str(refused))
+        return (kind.read(location),)
+    except InvalidValue as error:
+        location.reject(str(error))
         return ()
 
 
-def _pairs(spot: Location, wanted: str) -> Iterator[tuple[str, Location]]:
-    """Each key of a mapping with its value; a key that is not text, or there for the second time, is reported.
+def _pairs(location: Location, wanted: str) -> Iterator[tuple[str, Location]]:
+    """Yield each key of a mapping with its value's location. Report and skip duplicate and non-string keys.
 
-    :raises InvalidValue: it is not a mapping.
+    :raises InvalidValue: the value is not a mapping.
     """
-    if not isinstance(spot.node, yaml.MappingNode):
-        raise InvalidValue(f"expected {wanted}, got {_got(spot.node)}")
+    if not isinstance(location.node, yaml.MappingNode):
+        raise InvalidValue(f"expected {wanted}, got {_got(location.node)}")
     lines: dict[str, int] = {}
-    for key, value in spot.node.value:
+    for key, value in location.node.value:
         if not isinstance(key, yaml.ScalarNode) or _type(key) != "str":
-            spot.report.add(_line(key), spot.path, f"a key must be a text, got {_got(key)}")
+            location.report.add(_line(key), location.path, f"a key must be a string, got {_got(key)}")
         elif key.value in lines:
             text = f"is given twice, first on line {lines[key.value]}: remove one"
-            spot.report.add(_line(key), spot.path_of(key.value), text)
+            location.report.add(_line(key), location.path_of(key.value), text)
         else:
             lines[key.value] = _line(key)
-            yield key.value, spot.key(key, value)
+            yield key.value, location.key(key, value)
 
 
-def _home(paths: list[str]) -> str:
-    """Where a key belongs that stands in another section; empty if there is no such key."""
+def _move_hint(paths: list[str]) -> str:
+    """Return a hint to move a misplaced key to one of the sections ``paths``, or an empty string if there are none."""
     if not paths:
         return ""
-    places = [repr(path) if path else "the top level, without indent" for path in paths]
-    return f" here: move it to {' or '.join(places)}"
+    sections = [repr(path) if path else "the top level, without indent" for path in paths]
+    return f" here: move it to {' or '.join(sections)}"
 
 
 def _suggestion(name: str, known: Iterable[str]) -> str:

@@ -1,4 +1,4 @@
-"""The configuration of a node: one frozen tree and the presets of its timing."""
+"""The immutable settings classes that make up a node's configuration, with their defaults and presets."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ CHANGE_KINDS = (
     "freeze", "snapshot", "suspend", "reboot", "redeploy", "custom",
 )  # fmt: skip
 
-#: How a change can end.
+#: The possible outcomes of a VM change.
 CHANGE_OUTCOMES = ("done", "cancelled", "failed")
 
-#: What can happen in a cluster, as ``docs/reference/http-api.md`` tells of it.
+#: The kinds of cluster event, which are described in ``docs/reference/http-api.md``.
 EVENT_KINDS = (
     "node_inactive", "node_catching_up", "node_normal", "node_failed", "member_added", "member_removed", "node_disk",
     "master_changed", "quorum_lost", "quorum_regained", "state_differs", "own_standing", "mastership", "lease_held",
@@ -24,10 +24,11 @@ EVENT_KINDS = (
     "disk_corrupt", "node_repaired", "log_diverged",
 )  # fmt: skip
 
-#: What a hook may name for all of them.
+#: The wildcard with which a hook matches all event kinds.
 ANY_EVENT: Final = "*"
 
-#: The most flights that one coordinator may have under way, on any node: others keep as many of its payloads.
+#: The upper limit for ``limits.flights`` on any node. The other nodes retain the payloads of this many outstanding
+#: flights per coordinator.
 FLIGHTS_MAX = 256
 
 
@@ -45,7 +46,7 @@ class Address:
 
 @attrs.frozen
 class MemberConfig:
-    """A line of ``members``: a node of the cluster and where its peers reach it."""
+    """An item of ``members``: a node's ID and name, and the address at which its peers reach it."""
 
     id: int
     name: str
@@ -54,26 +55,34 @@ class MemberConfig:
 
 @attrs.frozen
 class HeartbeatConfig:
-    """:ivar interval_s: between two heartbeats of the master; :ivar timeout_s: silence that makes a member failed."""
+    """Failure detection timing.
+
+    :ivar interval_s: the time between two heartbeats from the master.
+    :ivar timeout_s: the period of silence after which a member is considered failed.
+    """
 
     interval_s: float = 0.05
     timeout_s: float = 0.4
 
 
-#: What ``heartbeat.preset`` may name: for one LAN, for sites apart, for tests.
+#: The values of ``heartbeat.preset``: for a single LAN, for distant sites, and for tests.
 HEARTBEAT_PRESETS: Final[Mapping[str, HeartbeatConfig]] = {
     "lan": HeartbeatConfig(interval_s=0.05, timeout_s=0.4),
     "wan": HeartbeatConfig(interval_s=0.5, timeout_s=5.0),
     "test": HeartbeatConfig(interval_s=0.05, timeout_s=0.4),
 }
 
-#: A timeout that no configuration gives has at least so many intervals.
+#: The minimum default heartbeat timeout, in heartbeat intervals.
 TIMEOUT_INTERVALS: Final = 4
 
 
 @attrs.frozen
 class ResponseTimeoutConfig:
-    """How long a coordinator waits for a vote before it reports (normal) or goes on (inactive)."""
+    """How long a coordinator waits for a member's vote.
+
+    :ivar normal_s: the time after which it reports a missing vote from a normal member.
+    :ivar inactive_s: the time after which it proceeds without the vote of an inactive member.
+    """
 
     normal_s: float = 1.0
     inactive_s: float = 0.0
@@ -81,9 +90,12 @@ class ResponseTimeoutConfig:
 
 @attrs.frozen
 class InactivityConfig:
-    """:ivar margin: an announced time is believed up to this factor (plus the heartbeat timeout);
-    :ivar max_s: no absence is announced or believed for longer; :ivar at_once: a change that can be held back
-    waits while so many other members are away."""
+    """Limits on announced absences.
+
+    :ivar margin: the factor by which an absence may exceed its announced duration. The heartbeat timeout is added.
+    :ivar max_s: the longest absence that can be announced or is tolerated.
+    :ivar at_once: a deferrable VM change waits while this many other members are absent.
+    """
 
     margin: float = 1.5
     max_s: float = 3600.0
@@ -92,7 +104,10 @@ class InactivityConfig:
 
 @attrs.frozen
 class QuorumConfig:
-    """:ivar planned_floor: voters never fall below this by announced absences."""
+    """Rules for shrinking the quorum.
+
+    :ivar planned_floor: the minimum number of voters that announced absences must leave.
+    """
 
     planned_floor: int = 1
     last_man_standing: bool = False
@@ -100,8 +115,11 @@ class QuorumConfig:
 
 @attrs.frozen
 class MasterConfig:
-    """:ivar handback: give mastership back to the lowest id when everyone is back; :ivar handback_delay_s: so long
-    after that."""
+    """Settings for returning mastership to the preferred node.
+
+    :ivar handback: whether to hand mastership back to the lowest node ID once all members have returned.
+    :ivar handback_delay_s: the delay before that handback.
+    """
 
     handback: bool = True
     handback_delay_s: float = 1.0
@@ -109,7 +127,7 @@ class MasterConfig:
 
 @attrs.frozen
 class QueueConfig:
-    """Bounds of what is kept for absent members."""
+    """Size and age limits for the log entries that are retained for absent members."""
 
     max_bytes: int = 1 << 30
     max_age_s: float = 86400.0
@@ -117,17 +135,26 @@ class QueueConfig:
 
 @attrs.frozen
 class LeasesConfig:
-    """:ivar hold_max_s: so long a lease stands still, at most, because a member is away by announcement."""
+    """Lease settings.
+
+    :ivar hold_max_s: the longest time for which a lease is suspended during a member's announced absence.
+    """
 
     hold_max_s: float = 60.0
 
 
 @attrs.frozen
 class LimitsConfig:
-    """:ivar pending: transactions of clients that wait on this node; :ivar pending_bytes: of those in no flight yet;
-    :ivar wait_s: so long they may wait while others are answered, before more are refused;
-    :ivar payload: bytes of one; :ivar flight_bytes: of one flight; :ivar flights: under way of one coordinator;
-    :ivar clients: that are connected to the client port."""
+    """Admission and size limits.
+
+    :ivar pending: the maximum number of client transactions waiting on this node.
+    :ivar pending_bytes: the maximum size of the transactions that are not yet in a flight.
+    :ivar wait_s: how long transactions may queue, while others complete, before new ones are rejected.
+    :ivar payload: the maximum size of one payload, in bytes.
+    :ivar flight_bytes: the maximum size of one flight.
+    :ivar flights: the maximum number of outstanding flights per coordinator.
+    :ivar clients: the maximum number of connections to the native client port.
+    """
 
     pending: int = 10_000
     pending_bytes: int = 64 << 20
@@ -140,9 +167,12 @@ class LimitsConfig:
 
 @attrs.frozen
 class ListenConfig:
-    """Where this node listens; peer also names the UDP port.
+    """The addresses on which this node listens.
 
-    :ivar etcd: for programs that speak etcd's protocol; None: nowhere.
+    :ivar peer: the TCP and UDP address for other nodes.
+    :ivar client: the address for the native client protocol.
+    :ivar http: the address for the HTTP API and the dashboard.
+    :ivar etcd: the address for the etcd API, or None to disable it.
     """
 
     peer: Address
@@ -163,11 +193,14 @@ class PluginConfig:
 
 @attrs.frozen
 class HookConfig:
-    """A command that is run when something happens.
+    """A command that runs when a cluster event occurs.
 
-    :ivar events: some of :data:`EVENT_KINDS`, or :data:`ANY_EVENT`; member: only those about this node id, None: all;
-    :ivar command: a program and its arguments; timeout_s: how long it may run;
-    :ivar folder: where it is run, and what a relative path to the program is relative to."""
+    :ivar events: kinds from :data:`EVENT_KINDS`, or :data:`ANY_EVENT`.
+    :ivar command: the program and its arguments.
+    :ivar timeout_s: how long the command may run.
+    :ivar member: run only for events about this node ID, or for all if None.
+    :ivar folder: the working directory, against which a relative program path is also resolved.
+    """
 
     events: tuple[str, ...]
     command: tuple[str, ...]
@@ -178,16 +211,19 @@ class HookConfig:
 
 @attrs.frozen
 class SecurityConfig:
-    """What this node shows of itself, and whom it believes; each is a file of PEM.
+    """The PEM files that hold this node's TLS credentials.
 
-    :ivar ca: the authorities that are believed; cert: its own certificate; key: belongs to that."""
+    :ivar ca: the trusted CA certificates.
+    :ivar cert: the node's certificate.
+    :ivar key: the private key of that certificate.
+    """
 
     ca: Path
     cert: Path
     key: Path
 
 
-#: What ``log.level`` may name, the least grave first.
+#: The values of ``log.level``, from least to most severe.
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
 #: The keys of ``log.levels``, each with the logger namespaces below ``txvbcast`` that it controls.
 LOG_PARTS: Final[Mapping[str, tuple[str, ...]]] = {
@@ -210,12 +246,15 @@ LOG_STREAMS: Final = ("stdout", "stderr")
 
 @attrs.frozen
 class LogConfig:
-    """The log of ``twistd``; a program that embeds a node logs as it does itself.
+    """Logging settings for ``twistd``. An application that embeds a node configures logging itself.
 
-    :ivar level: lines that are less grave are left out; :ivar file: where it goes, None: beside the configuration, or
-    to the terminal in the foreground.
-    :ivar levels: the level of some of :data:`LOG_PARTS`; :ivar format: one of :data:`LOG_FORMATS`;
-    :ivar to: one of :data:`LOG_STREAMS`, for a node in the foreground whose log goes to no file."""
+    :ivar level: the minimum level to log.
+    :ivar file: the log file. If None, a daemon logs next to its configuration file, and a foreground process to the
+        terminal.
+    :ivar levels: the levels of individual components, by key of :data:`LOG_PARTS`.
+    :ivar format: one of :data:`LOG_FORMATS`.
+    :ivar to: one of :data:`LOG_STREAMS`, for a foreground process without a log file.
+    """
 
     level: str = "info"
     file: Path | None = None
@@ -225,26 +264,27 @@ class LogConfig:
 
     @property
     def has_flights(self) -> bool:
-        """Whether there is a line for each step of a flight: many, so that only ``levels`` can ask for them."""
+        """Whether each step of each flight is logged. This is so verbose that only ``levels`` can enable it."""
         return self.levels.get("core") == "debug"
 
 
 #: Default for ``snapshot_every``: the number of log bytes between two snapshots.
 STATE_BYTES: Final = 64 << 20
 
-#: Time between two corruption checks, unless ``corruption_check_interval`` says otherwise.
+#: Default for ``corruption_check_interval``.
 CHECK_INTERVAL_S: Final = 3600.0
 
-#: What a node has when ``resource_managers`` is not given.
+#: Default for ``resource_managers``.
 DEFAULT_RESOURCE_MANAGERS: Final = (PluginConfig(name="kv", plugin="kv"),)
 
 
 @attrs.frozen
 class ProtocolConfig:
-    """What the core needs to know: everything but addresses, files and plugins.
+    """The settings that the protocol core uses, which exclude listen addresses, files and plugins.
 
-    :ivar state_bytes: after about so much in the log its state is put on disk; the same on every node.
-    :ivar witness: this node keeps the log and has a vote; it performs nothing, and is never master.
+    :ivar state_bytes: the approximate number of log bytes between two snapshots (``snapshot_every`` in YAML). It should
+        be the same on every node.
+    :ivar witness: whether this node only stores the log and votes. A witness applies nothing and never becomes master.
     :ivar check_interval_s: time between two corruption checks; 0 disables periodic checks.
     """
 
@@ -265,13 +305,16 @@ class ProtocolConfig:
 
 @attrs.frozen
 class Config:
-    """A node's whole configuration; :func:`txvbcast.config.file.load` makes it from YAML.
+    """A node's complete configuration.
 
-    One made in Python is checked by :func:`txvbcast.config.validation.validate`.
+    :func:`txvbcast.config.file.load` reads one from YAML. :func:`txvbcast.config.validation.validate` checks one that
+    was built in Python.
 
-    :ivar insecure: whoever comes without TLS is let in, and may do everything; security: of TLS, None: there is none.
-    :ivar file: from which it was read; None: it was made in Python.
-    :ivar bootstrap_permit: a file without which this node never starts a new cluster; None: it needs no permit.
+    :ivar insecure: whether plaintext connections are accepted, with all permissions.
+    :ivar security: the TLS credentials, or None if TLS is not configured.
+    :ivar file: the file that the configuration was read from, or None if it was built in Python.
+    :ivar bootstrap_permit: a file that must exist for this node to bootstrap a new cluster, or None if no permit is
+        required.
     """
 
     cluster_id: str
@@ -294,10 +337,10 @@ class Config:
 
     @property
     def node_id(self) -> int:
-        """This node's id."""
+        """This node's ID."""
         return self.protocol.node_id
 
     @property
     def members(self) -> tuple[MemberConfig, ...]:
-        """All nodes of the cluster, this one too."""
+        """All configured members, including this node."""
         return self.protocol.members

@@ -1,4 +1,4 @@
-"""Durations and sizes as people write them: ``250ms``, ``5s``, ``1m30s``, ``1h``; ``64KiB``, ``1MiB``, ``1GiB``."""
+"""Parse and format durations (``250ms``, ``5s``, ``1m30s``, ``1h``) and sizes (``64KiB``, ``1MiB``, ``1GiB``)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import Final
 DURATION_WANTED: Final = "a duration with its unit, such as 250ms, 5s, 1m30s or 1h"
 SIZE_WANTED: Final = "a size, such as 64KiB, 1MiB, 1GiB or a whole number of bytes"
 
-#: The longest duration that is read: a year.
+#: The longest accepted duration: one year.
 DURATION_S_MAX: Final = 365 * 86400.0
 
-#: The largest size that is read: a pebibyte.
+#: The largest accepted size: one pebibyte.
 SIZE_BYTES_MAX: Final = 1 << 50
 
-# Milliseconds of each unit: whole factors keep "300ms" at exactly three times "100ms".
+# Milliseconds per unit. Integer factors keep "300ms" at exactly three times "100ms".
 _UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
 _UNITS_BYTES: Final = {"": 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 _BINARY_UNITS: Final = {"k": "KiB", "m": "MiB", "g": "GiB", "t": "TiB"}
@@ -28,15 +28,15 @@ _COMBINED: Final = re.compile(
 
 
 def parse_duration(text: str) -> float:
-    """The seconds that ``text`` says.
+    """Parse a duration, and return it in seconds.
 
-    :raises ValueError: it is not a duration, has no unit, is negative or longer than a year.
+    :raises ValueError: the text is malformed, has no unit, or is negative or longer than a year.
     """
     combined = _COMBINED.fullmatch(text) if text else None
     parts = combined.groupdict() if combined else _one_duration(text)
     duration_s = sum(float(number or 0) * _UNITS_MS[unit] for unit, number in parts.items()) / 1000
     if duration_s > DURATION_S_MAX:
-        raise ValueError(f"{text!r} is longer than a year, the longest that is accepted")
+        raise ValueError(f"{text!r} is longer than a year, which is the maximum")
     return duration_s
 
 
@@ -51,9 +51,10 @@ def _one_duration(text: str) -> dict[str, str]:
 
 
 def parse_size(text: str) -> int:
-    """The bytes that ``text`` says.
+    """Parse a size, and return it in bytes.
 
-    :raises ValueError: it is not a size, is negative, has a decimal unit, or is not a whole number of bytes.
+    :raises ValueError: the text is malformed, negative or too large, has a decimal unit such as MB, or is not a whole
+        number of bytes.
     """
     found = _split(text, SIZE_WANTED)
     number, unit = found["number"], found["unit"]
@@ -65,12 +66,12 @@ def parse_size(text: str) -> int:
     if not size_bytes.is_integer():
         raise ValueError(f"{text!r} is not a whole number of bytes")
     if size_bytes > SIZE_BYTES_MAX:
-        raise ValueError(f"{text!r} is more than {format_size(SIZE_BYTES_MAX)}, the largest that is accepted")
+        raise ValueError(f"{text!r} is more than {format_size(SIZE_BYTES_MAX)}, which is the maximum")
     return int(size_bytes)
 
 
 def format_duration(duration_s: float) -> str:
-    """``duration_s`` in its largest unit that needs no fraction; rounded to a microsecond."""
+    """Format a duration in the largest unit that needs no fraction, rounded to a microsecond."""
     duration_ms = round(duration_s * 1000, 3)
     for unit in ("h", "m", "s"):
         count, rest = divmod(duration_ms, _UNITS_MS[unit])
@@ -80,7 +81,7 @@ def format_duration(duration_s: float) -> str:
 
 
 def format_size(size_bytes: int) -> str:
-    """``size_bytes`` in its largest unit that needs no fraction."""
+    """Format a size in the largest unit that needs no fraction."""
     for unit in ("TiB", "GiB", "MiB", "KiB"):
         count, rest = divmod(size_bytes, _UNITS_BYTES[unit])
         if count and not rest:

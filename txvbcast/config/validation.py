@@ -1,4 +1,4 @@
-"""What must hold of a configuration, wherever it came from."""
+"""Validate a configuration, whether it was loaded from YAML or built in Python."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ from typing import Final, TypeVar
 import attrs
 
 from txvbcast.config import ANY_EVENT, CHANGE_KINDS, EVENT_KINDS, FLIGHTS_MAX, Address, Config
-from txvbcast.config.addresses import check_address, is_wildcard, same_place
+from txvbcast.config.addresses import address_key, check_address, is_wildcard
 from txvbcast.config.units import DURATION_S_MAX, format_duration, format_size
 from txvbcast.errors import ConfigError
 
 #: The longest name of a cluster, node, virtual machine or resource manager.
 NAME_CHARS_MAX: Final = 64
 
-#: The most payload in one flight: half of what fits a frame, since the encoding adds to it.
+#: The maximum payload size of one flight: half the frame limit, to leave space for encoding overhead.
 FLIGHT_BYTES_MAX: Final = 16 << 20
 
-#: How many ids of members one problem names.
-IDS_TOLD_MAX: Final = 100
+#: The maximum number of member IDs listed in one problem.
+IDS_LISTED_MAX: Final = 100
 
-#: A member is not failed before so many heartbeats are missing.
+#: The minimum number of missed heartbeats before a member is considered failed.
 HEARTBEATS_MISSED_MIN: Final = 3
 
-#: The most ``hooks``: so many commands can run at once.
+#: The maximum number of ``hooks``, which is also the number of hook commands that can run concurrently.
 HOOKS_MAX: Final = 16
 
 #: The shortest ``hooks[].timeout``.
@@ -34,10 +34,10 @@ HOOK_TIMEOUT_S_MIN: Final = 0.1
 #: The largest ``inactivity.margin``.
 MARGIN_MAX: Final = 100
 
-#: What a configuration lacks that says nothing of the kind.
-PROTECTION_WANTED: Final = (
-    "who may connect to this node must be said: write 'security: {ca: FILE, cert: FILE, key: FILE}' with its "
-    "certificate, or 'insecure: true' to let everybody do everything, on a network where only trusted machines are"
+#: The error for a configuration with neither ``security`` nor ``insecure: true``.
+SECURITY_REQUIRED: Final = (
+    "access control must be configured: write 'security: {ca: FILE, cert: FILE, key: FILE}' with this node's "
+    "certificate, or 'insecure: true' to give everyone full access, which is safe only on a trusted network"
 )
 
 Checked = TypeVar("Checked")
@@ -45,16 +45,20 @@ Checked = TypeVar("Checked")
 
 @attrs.frozen
 class ConfigProblem:
-    """One thing that is wrong: ``path`` is the key as in YAML, like ``members[2].peer``."""
+    """One problem in a configuration.
+
+    :ivar path: the YAML path of the key, such as ``members[2].peer``.
+    :ivar text: a description of the problem.
+    """
 
     path: str
     text: str
 
 
 def validate(config: Config) -> None:
-    """Refuse a configuration that no node could run with.
+    """Check that a node can run with ``config``.
 
-    :raises ConfigError: naming every key that is wrong, and what was expected.
+    :raises ConfigError: with one line for each invalid key, which gives the expected value.
     """
     found = problems(config)
     if found:
@@ -62,9 +66,9 @@ def validate(config: Config) -> None:
 
 
 def check_name(name: str) -> None:
-    """Whether a cluster, node, virtual machine or resource manager may be called ``name``.
+    """Check that ``name`` is a valid name for a cluster, node, virtual machine or resource manager.
 
-    :raises ValueError: what is wrong with it.
+    :raises ValueError: the name is invalid. The message says why.
     """
     if not 1 <= len(name) <= NAME_CHARS_MAX or not name.isprintable() or name != name.strip():
         expected = f"expected 1 to {NAME_CHARS_MAX} printable characters, without spaces at the ends"
@@ -72,10 +76,10 @@ def check_name(name: str) -> None:
 
 
 def problems(config: Config) -> list[ConfigProblem]:
-    """Everything that is wrong with the values of ``config`` and how they go together."""
+    """Return all problems with the values of ``config``, including conflicts between them."""
     checks: tuple[Callable[[Config], Iterator[ConfigProblem]], ...] = (
-        _names, _own_place, _members, _listening, _timing, _quorum, _bounds, _estimates, _plugins, _hooks, _security,
-        _log,
+        _names, _own_membership, _members, _listening, _timing, _quorum, _limits, _estimates, _plugins, _hooks,
+        _security, _log,
     )  # fmt: skip
     return [problem for check in checks for problem in check(config)]
 
@@ -85,38 +89,38 @@ def _names(config: Config) -> Iterator[ConfigProblem]:
         ("cluster.name", config.cluster_name),
         ("cluster.id", config.cluster_id),
         ("node.name", config.node_name),
-        *((f"node.vms[{place}]", name) for place, name in enumerate(config.vms)),
-        *((f"members[{place}].name", member.name) for place, member in enumerate(config.members)),
-        *((f"resource_managers[{place}].name", plugin.name) for place, plugin in enumerate(config.resource_managers)),
+        *((f"node.vms[{index}]", name) for index, name in enumerate(config.vms)),
+        *((f"members[{index}].name", member.name) for index, member in enumerate(config.members)),
+        *((f"resource_managers[{index}].name", plugin.name) for index, plugin in enumerate(config.resource_managers)),
     ]
     for path, name in named:
-        yield from _said_by(check_name, name, path)
-    yield from _repeats("node.vms[{}]", config.vms)
+        yield from _problems_from(check_name, name, path)
+    yield from _duplicates("node.vms[{}]", config.vms)
 
 
-def _own_place(config: Config) -> Iterator[ConfigProblem]:
+def _own_membership(config: Config) -> Iterator[ConfigProblem]:
     own = next((member for member in config.members if member.id == config.node_id), None)
     if own is None:
-        ids = ", ".join(str(member.id) for member in config.members[:IDS_TOLD_MAX]) or "none"
-        if len(config.members) > IDS_TOLD_MAX:
+        ids = ", ".join(str(member.id) for member in config.members[:IDS_LISTED_MAX]) or "none"
+        if len(config.members) > IDS_LISTED_MAX:
             ids += ", ..."
-        yield ConfigProblem("node.id", f"{config.node_id} is not among the ids of members ({ids})")
+        yield ConfigProblem("node.id", f"{config.node_id} is not among the member IDs ({ids})")
     elif own.name != config.node_name:
-        text = f"{_shortened(config.node_name)}, but members calls node {own.id} {_shortened(own.name)}"
+        text = f"is {_shortened(config.node_name)}, but members lists node {own.id} as {_shortened(own.name)}"
         yield ConfigProblem("node.name", text)
 
 
 def _members(config: Config) -> Iterator[ConfigProblem]:
-    for place, member in enumerate(config.members):
+    for index, member in enumerate(config.members):
         if not 1 <= member.id <= 65535:
-            yield ConfigProblem(f"members[{place}].id", f"expected a number from 1 to 65535, got {member.id}")
-        yield from _said_by(check_address, member.peer, f"members[{place}].peer")
+            yield ConfigProblem(f"members[{index}].id", f"expected a number from 1 to 65535, got {member.id}")
+        yield from _problems_from(check_address, member.peer, f"members[{index}].peer")
         if is_wildcard(member.peer.host):
-            text = f"{member.peer.host} is not an address that peers can connect to; name the one of this member"
-            yield ConfigProblem(f"members[{place}].peer", text)
-    yield from _repeats("members[{}].id", (member.id for member in config.members))
-    yield from _repeats("members[{}].name", (member.name for member in config.members))
-    yield from _repeats("members[{}].peer", (same_place(member.peer) for member in config.members), "address")
+            text = f"{member.peer.host} is not an address that peers can connect to; give this member's own address"
+            yield ConfigProblem(f"members[{index}].peer", text)
+    yield from _duplicates("members[{}].id", (member.id for member in config.members))
+    yield from _duplicates("members[{}].name", (member.name for member in config.members))
+    yield from _duplicates("members[{}].peer", (address_key(member.peer) for member in config.members), "address")
 
 
 def _listening(config: Config) -> Iterator[ConfigProblem]:
@@ -125,7 +129,7 @@ def _listening(config: Config) -> Iterator[ConfigProblem]:
     for name, address in attrs.asdict(listen, recurse=False).items():
         if address is None:
             continue
-        yield from _said_by(check_address, address, f"listen.{name}")
+        yield from _problems_from(check_address, address, f"listen.{name}")
         for other, taken in seen.items():
             if _clash(address, taken):
                 yield ConfigProblem(
@@ -154,7 +158,7 @@ def _timing(config: Config) -> Iterator[ConfigProblem]:
                 path, f"expected at least {format_duration(least_s)}, got {format_duration(duration_s)}"
             )
     least_s = HEARTBEATS_MISSED_MIN * heartbeat.interval_s
-    # Nearly equal is equal: 300ms is three times 100ms, whatever binary fractions make of it.
+    # Allow for floating-point error, so that 300ms counts as three times 100ms.
     if heartbeat.timeout_s < least_s and not math.isclose(heartbeat.timeout_s, least_s):
         yield ConfigProblem(
             "heartbeat.timeout",
@@ -171,12 +175,12 @@ def _timing(config: Config) -> Iterator[ConfigProblem]:
 def _quorum(config: Config) -> Iterator[ConfigProblem]:
     floor, members = config.protocol.quorum.planned_floor, len(config.members)
     if not 1 <= floor <= max(members, 1):
-        yield ConfigProblem("quorum.planned_floor", f"expected from 1 to the number of members, {members}, got {floor}")
+        yield ConfigProblem("quorum.planned_floor", f"expected 1 to {members} (the number of members), got {floor}")
 
 
-def _bounds(config: Config) -> Iterator[ConfigProblem]:
+def _limits(config: Config) -> Iterator[ConfigProblem]:
     limits = config.protocol.limits
-    for path, bound in (
+    for path, limit in (
         ("limits.pending", limits.pending),
         ("limits.pending_bytes", limits.pending_bytes),
         ("limits.payload", limits.payload),
@@ -186,8 +190,8 @@ def _bounds(config: Config) -> Iterator[ConfigProblem]:
         ("queue.max_bytes", config.queue.max_bytes),
         ("snapshot_every", config.protocol.state_bytes),
     ):
-        if bound < 1:
-            yield ConfigProblem(path, f"expected at least 1, got {bound}")
+        if limit < 1:
+            yield ConfigProblem(path, f"expected at least 1, got {limit}")
     if limits.flight_bytes > FLIGHT_BYTES_MAX:
         text = f"expected at most {format_size(FLIGHT_BYTES_MAX)}, got {format_size(limits.flight_bytes)}"
         yield ConfigProblem("limits.flight_bytes", text)
@@ -196,7 +200,7 @@ def _bounds(config: Config) -> Iterator[ConfigProblem]:
     if limits.payload > limits.flight_bytes:
         yield ConfigProblem(
             "limits.payload",
-            f"{format_size(limits.payload)} does not fit a flight: expected at most limits.flight_bytes "
+            f"{format_size(limits.payload)} does not fit in a flight: expected at most limits.flight_bytes "
             f"({format_size(limits.flight_bytes)})",
         )
 
@@ -215,19 +219,21 @@ def _estimates(config: Config) -> Iterator[ConfigProblem]:
 
 
 def _plugins(config: Config) -> Iterator[ConfigProblem]:
-    yield from _repeats("resource_managers[{}].name", (plugin.name for plugin in config.resource_managers))
-    for place, adapter in enumerate(config.adapters):
-        for index, kind in enumerate(adapter.kinds):
+    yield from _duplicates("resource_managers[{}].name", (plugin.name for plugin in config.resource_managers))
+    for index, adapter in enumerate(config.adapters):
+        for kind_index, kind in enumerate(adapter.kinds):
             if kind not in CHANGE_KINDS:
-                yield ConfigProblem(f"adapters[{place}].kinds[{index}]", _unknown_kind(kind))
+                yield ConfigProblem(f"adapters[{index}].kinds[{kind_index}]", _unknown_kind(kind))
 
 
 def _hooks(config: Config) -> Iterator[ConfigProblem]:
     if len(config.hooks) > HOOKS_MAX:
-        text = f"expected at most {HOOKS_MAX}, got {len(config.hooks)}: a command can be a script that runs several"
+        text = (
+            f"expected at most {HOOKS_MAX}, got {len(config.hooks)}: use a script to run several commands from one hook"
+        )
         yield ConfigProblem("hooks", text)
-    for place, hook in enumerate(config.hooks):
-        path = f"hooks[{place}]"
+    for index, hook in enumerate(config.hooks):
+        path = f"hooks[{index}]"
         unknown = [event for event in hook.events if event not in (*EVENT_KINDS, ANY_EVENT)]
         if unknown or not hook.events:
             got = _shortened(unknown[0]) if unknown else "none"
@@ -241,15 +247,15 @@ def _hooks(config: Config) -> Iterator[ConfigProblem]:
 
 def _security(config: Config) -> Iterator[ConfigProblem]:
     if not config.insecure and config.security is None:
-        yield ConfigProblem("security", PROTECTION_WANTED)
+        yield ConfigProblem("security", SECURITY_REQUIRED)
 
 
 def _log(config: Config) -> Iterator[ConfigProblem]:
     if config.log.file is not None and config.log.to is not None:
-        yield ConfigProblem("log.to", f"{config.log.to}, but log.file names a file: leave one of them out")
+        yield ConfigProblem("log.to", f"is {config.log.to}, but log.file is also set: remove one of them")
 
 
-def _said_by(check: Callable[[Checked], None], value: Checked, path: str) -> Iterator[ConfigProblem]:
+def _problems_from(check: Callable[[Checked], None], value: Checked, path: str) -> Iterator[ConfigProblem]:
     try:
         check(value)
     except ValueError as error:
@@ -259,17 +265,17 @@ def _said_by(check: Callable[[Checked], None], value: Checked, path: str) -> Ite
 def _clash(one: Address, other: Address) -> bool:
     if one.port != other.port:
         return False
-    return is_wildcard(one.host) or is_wildcard(other.host) or same_place(one) == same_place(other)
+    return is_wildcard(one.host) or is_wildcard(other.host) or address_key(one) == address_key(other)
 
 
-def _repeats(path: str, values: Iterable[object], what: str = "") -> Iterator[ConfigProblem]:
-    """A problem for each value that came before; ``path`` has a place for its index."""
+def _duplicates(path: str, values: Iterable[object], what: str = "") -> Iterator[ConfigProblem]:
+    """Yield a problem for each duplicate value. ``path`` has a ``{}`` placeholder for the index."""
     first: dict[object, int] = {}
-    for place, value in enumerate(values):
+    for index, value in enumerate(values):
         if value in first:
             named = f"the {what}" if what else _shortened(value)
-            yield ConfigProblem(path.format(place), f"{named} is taken already by {path.format(first[value])}")
-        first.setdefault(value, place)
+            yield ConfigProblem(path.format(index), f"{named} is already used by {path.format(first[value])}")
+        first.setdefault(value, index)
 
 
 def _unknown_kind(kind: str) -> str:
@@ -277,7 +283,7 @@ def _unknown_kind(kind: str) -> str:
 
 
 def _shortened(value: object) -> str:
-    """As a literal; a long text is cut."""
+    """Return the repr of ``value``, truncating a long string."""
     if isinstance(value, str) and len(value) > NAME_CHARS_MAX:
         return repr(f"{value[:NAME_CHARS_MAX]}...")
     return repr(value)

@@ -1,1 +1,1 @@
-"""The process that a node runs in, when it runs by itself."""
+"""The process that hosts a standalone node: logging, signals and systemd integration."""

@@ -1,7 +1,7 @@
-"""How an event of the log is written: as text for people, or as an object of JSON for programs.
+"""Format log events as text or JSON.
 
-Each is one line, whatever somebody has called his things: control characters are written out.  Only tracebacks, and
-errors of a configuration with several problems, go on in further lines, which begin with a tab.
+Each event is one line, whatever user-supplied names it contains, because control characters are escaped. Only
+tracebacks and configuration errors with several problems have continuation lines, which begin with a tab.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from txvbcast.errors import ConfigError
 
 Format = Callable[[LogEvent], str]
 
-#: The priorities of syslog(3), which are systemd's.
+#: The syslog(3) priority of each log level, which systemd also uses.
 _PRIORITIES: Final = {
     LogLevel.debug: 7,
     LogLevel.info: 6,
@@ -28,43 +28,45 @@ _PRIORITIES: Final = {
     LogLevel.critical: 2,
 }
 
-#: Of events: what Twisted's earlier way to log adds to each.
+#: Event keys that Twisted's legacy logging API adds.
 _LEGACY: Final = frozenset({"isError", "system", "format", "why", "failure", "printed", "debugInfo"})
 
-#: Facts that name what a line is about, by the same name on all nodes.
-_NAMES: Final = ("absence", "epoch", "flight")
+#: Event keys that hold correlation IDs, which are the same on all nodes.
+_CORRELATION_KEYS: Final = ("absence", "epoch", "flight")
 
 
 def as_text(event: LogEvent) -> str:
-    """Time, part of the program, level and a sentence with the name of what it is about; empty if there is no text."""
-    whole = eventAsText({**event, "log_format": "{log_text}", "log_text": _named(_message(event), event)})
-    return "\n\t".join(map(_written_out, whole.split("\n"))) + "\n" if whole else ""
+    """Format an event as time, logger, level, message and correlation IDs. Return an empty string if it has no text."""
+    whole = eventAsText(
+        {**event, "log_format": "{log_text}", "log_text": _with_correlation_ids(_message(event), event)}
+    )
+    return "\n\t".join(map(_escape, whole.split("\n"))) + "\n" if whole else ""
 
 
 def as_json(event: LogEvent) -> str:
-    """The same with all facts of the event by name; empty for an event without text."""
-    message, fault = _message(event), event.get("log_failure")
-    if not message and fault is None:
+    """Format an event and all its fields as one line of JSON. Return an empty string if it has no text."""
+    message, failure = _message(event), event.get("log_failure")
+    if not message and failure is None:
         return ""
-    document = {name: _plain(value) for name, value in event.items() if _is_fact(name, value)}
+    document = {name: _json_safe(value) for name, value in event.items() if _is_field(name, value)}
     document |= {
         "time": datetime.fromtimestamp(event["log_time"], UTC).isoformat(timespec="milliseconds"),
         "level": getattr(event.get("log_level"), "name", "info"),
         "logger": event.get("log_namespace", ""),
         "message": message,
     }
-    if fault is not None:
-        whole = eventAsText({"log_failure": fault}, includeTimestamp=False, includeSystem=False)
+    if failure is not None:
+        whole = eventAsText({"log_failure": failure}, includeTimestamp=False, includeSystem=False)
         document["traceback"] = whole.strip("\n")
     return json.dumps(document, default=str) + "\n"
 
 
-#: By the values of ``log.format``.
+#: The formatter for each value of ``log.format``.
 FORMATS: Final[Mapping[str, Format]] = {"text": as_text, "json": as_json}
 
 
 def with_priority(write: Format) -> Format:
-    """The same for systemd's journal, which takes ``<N>`` at the beginning of a line for its priority."""
+    """Wrap a formatter so that each line starts with ``<N>``, which the systemd journal reads as its priority."""
 
     def written(event: LogEvent) -> str:
         prefix = f"<{_PRIORITIES.get(event.get('log_level'), 6)}>"
@@ -74,7 +76,7 @@ def with_priority(write: Format) -> Format:
 
 
 def is_journal(stream: Any, environment: Mapping[str, str] = os.environ) -> bool:
-    """Whether systemd's journal reads what is written there, as systemd.exec(5) has it of ``$JOURNAL_STREAM``."""
+    """Return whether ``stream`` goes to the systemd journal, according to ``$JOURNAL_STREAM`` (see systemd.exec(5))."""
     try:
         found = os.fstat(stream.fileno())
     except (AttributeError, OSError, ValueError):
@@ -84,27 +86,27 @@ def is_journal(stream: Any, environment: Mapping[str, str] = os.environ) -> bool
 
 def _message(event: LogEvent) -> str:
     text = formatEvent(event)
-    if isinstance(event.get("error"), ConfigError):  # which has a line for each problem
-        return "\n".join(map(_written_out, text.split("\n")))
-    return _written_out(text)
+    if isinstance(event.get("error"), ConfigError):  # one line per problem
+        return "\n".join(map(_escape, text.split("\n")))
+    return _escape(text)
 
 
-def _named(message: str, event: LogEvent) -> str:
-    """The message, and behind it each name that it lacks."""
-    names = [_written_out(f"{kind} {event[kind]}") for kind in _NAMES if event.get(kind)]
+def _with_correlation_ids(message: str, event: LogEvent) -> str:
+    """Append each correlation ID that the message does not already contain."""
+    names = [_escape(f"{kind} {event[kind]}") for kind in _CORRELATION_KEYS if event.get(kind)]
     return message + "".join(f" [{name}]" for name in names if name not in message) if message else ""
 
 
-def _written_out(text: str) -> str:
+def _escape(text: str) -> str:
     if text.isprintable():
         return text
     return "".join(each if each.isprintable() else each.encode("unicode_escape").decode() for each in text)
 
 
-def _is_fact(name: str, value: object) -> bool:
+def _is_field(name: str, value: object) -> bool:
     return isinstance(value, str | int | float | dict) and not name.startswith("log_") and name not in _LEGACY
 
 
-def _plain(value: Any) -> Any:
-    """JSON has no words for numbers that are not finite."""
+def _json_safe(value: Any) -> Any:
+    """Convert infinity and NaN to strings, because JSON cannot represent them."""
     return str(value) if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,8 +1,9 @@
-"""Where the log of ``twistd vbcast`` goes: which lines, and a file that others may rename or truncate meanwhile."""
+"""Log output of ``twistd vbcast``: a level filter, and a log file that tolerates external rotation."""
 
 from __future__ import annotations
 
 import os
+import re
 import stat
 import threading
 from collections.abc import Mapping
@@ -18,64 +19,83 @@ from twisted.logger import (
     LogLevel,
     LogLevelFilterPredicate,
 )
-from zope.interface import implementer
+from zope.interface import implementer, provider
 
 from txvbcast.config import LOG_PARTS
 from txvbcast.daemon.log_lines import Format, as_text
 
-#: A log that has reached this is continued in a new file, and the old one is renamed to ``NAME.1``.
+#: The size at which the log file is rotated to ``NAME.1``.
 FILE_BYTES_MAX: Final = 1_000_000
 
 _PACKAGE: Final = __name__.partition(".")[0]
 
+#: The format strings of routine events that Twisted logs at info level. Their namespace does not identify them,
+#: because Twisted logs the factory events under the module of the factory's class.
+_ROUTINE_FORMATS: Final = frozenset(
+    {
+        "Starting factory {factory!r}",
+        "Stopping factory {factory!r}",
+        "Starting reactor...",
+        "Main loop terminated.",
+        "reactor class: {reactor}.",
+        "Server Shut Down.",
+    }
+)
+#: Routine events that Twisted logs through its legacy API, where only the text identifies them.
+_ROUTINE_TEXT: Final = re.compile(
+    r"(_[A-Z]\w*|\w*(Factory|Port|Site))( \((TLS|UDP)\))? starting on (\d+|b?'.*')"
+    r"|\((TCP|TLS|UDP|UNIX) Port .+ Closed\)"
+    r"|(Starting|Stopping) protocol <.+>"
+)
+
 
 class LogFile:
-    """Appends to the file ``path``, and goes on in a new one when that has been renamed or removed.
+    """An append-only log file that is reopened when it has been renamed or removed.
 
-    Each text goes to the end that the file has then, so that nothing is between the lines when it was truncated.  What
-    a full disk has no room for is left out, and counted there once it has.
+    Every write goes to the current end of the file, so truncation leaves no gap. Lines that do not fit on a full disk
+    are dropped, and their number is logged once there is space again.
 
-    :raises OSError: it cannot be opened.
+    :raises OSError: the file cannot be opened.
     """
 
     def __init__(self, path: Path) -> None:
-        self.path = path.absolute()  # a daemon changes its folder
+        self.path = path.absolute()  # a daemon changes its working directory
         self._lock = threading.Lock()
-        self._has_told = False
-        self._left_out = 0
-        self._file = _opened(self.path, None)
+        self._has_warned = False
+        self._dropped = 0
+        self._file = _open_for_append(self.path, None)
 
     def write(self, text: str) -> None:
         """Append ``text``."""
         with self._lock:
             if not self._is_in_place():
-                self._go_on()
+                self._reopen()
             elif os.fstat(self._file).st_size >= FILE_BYTES_MAX and stat.S_ISREG(os.lstat(self.path).st_mode):
-                self._rotate()  # /dev/stdout, which may lead to a file, stays where it is
+                self._rotate()  # never for a symlink such as /dev/stdout, even if it points to a file
             self._append(text)
 
     def flush(self) -> None:
-        """Nothing waits here."""
+        """Do nothing, because writes are not buffered."""
 
     def rotate(self) -> None:
-        """Go on in a new file; the present one becomes ``NAME.1``, unless it has been renamed already."""
+        """Start a new file. The current one becomes ``NAME.1``, unless it has already been renamed."""
         with self._lock:
             if self._is_in_place():
                 self._rotate()
             else:
-                self._go_on()
+                self._reopen()
 
     def _append(self, text: str) -> None:
-        if self._left_out:  # a part of the first of them may be there
-            text = f"\nLines that could not be written are missing here: {self._left_out}\n{text}"
+        if self._dropped:  # the first dropped line may have been written partially
+            text = f"\nLog lines dropped because of write errors: {self._dropped}\n{text}"
         data = text.encode(errors="backslashreplace")
         try:
             while data:
                 data = data[os.write(self._file, data) :]
         except OSError:
-            self._left_out += 1
+            self._dropped += 1
         else:
-            self._left_out = 0
+            self._dropped = 0
 
     def _is_in_place(self) -> bool:
         try:
@@ -84,7 +104,7 @@ class LogFile:
             return False
 
     def _rotate(self) -> None:
-        """Make room for ``NAME.1`` by moving it to ``NAME.2``, and so on up to the first number that is free."""
+        """Rename the log to ``NAME.1``, ``NAME.1`` to ``NAME.2``, and so on up to the first unused number."""
         names = [self.path]
         while names[-1].exists():
             names.append(self.path.with_name(f"{self.path.name}.{len(names)}"))
@@ -92,28 +112,28 @@ class LogFile:
             for name, next_name in reversed(list(zip(names, names[1:], strict=False))):
                 name.rename(next_name)
         except OSError as error:
-            self._tell(error)
+            self._warn_once(error)
             return
-        self._go_on()
+        self._reopen()
 
-    def _go_on(self) -> None:
-        """Open the file of that name; without it the log goes on where it was."""
+    def _reopen(self) -> None:
+        """Reopen the path. If that fails, keep writing to the old file."""
         try:
-            file = _opened(self.path, self._file)
+            file = _open_for_append(self.path, self._file)
         except OSError as error:
-            self._tell(error)
+            self._warn_once(error)
             return
         os.close(self._file)
-        self._file, self._has_told = file, False
+        self._file, self._has_warned = file, False
 
-    def _tell(self, error: OSError) -> None:
-        if not self._has_told:
-            self._has_told = True
-            self._append(f"The log goes on in this file, because there can be no new {self.path}: {error.strerror}\n")
+    def _warn_once(self, error: OSError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            self._append(f"Cannot create a new {self.path} ({error.strerror}); still logging to this file\n")
 
 
-def _opened(path: Path, before: int | None) -> int:
-    """A descriptor that appends to ``path``; who may read the file ``before`` may read one that is made here."""
+def _open_for_append(path: Path, before: int | None) -> int:
+    """Open ``path`` for appending. A newly created file gets the permissions of the descriptor ``before``."""
     flags = os.O_WRONLY | os.O_APPEND
     try:
         file = os.open(path, flags | os.O_CREAT | os.O_EXCL, 0o666)
@@ -124,32 +144,51 @@ def _opened(path: Path, before: int | None) -> int:
     return file
 
 
+def _demote_routine(event: LogEvent) -> LogEvent:
+    """Return a debug-level copy of one of Twisted's routine events, and any other event unchanged."""
+    if event.get("log_level") is not LogLevel.info:
+        return event
+    if event.get("log_namespace") == "log_legacy":
+        is_routine = _ROUTINE_TEXT.fullmatch(str(event.get("log_text"))) is not None
+    else:
+        log_format = event.get("log_format")
+        is_routine = isinstance(log_format, str) and log_format in _ROUTINE_FORMATS
+    return {**event, "log_level": LogLevel.debug} if is_routine else event
+
+
 @implementer(ILogFilterPredicate)
 class Level:
-    """Which lines are written: those of a level, and graver ones.
+    """A log filter whose minimum levels can be changed at run time.
 
-    :param name: one of :data:`~txvbcast.config.LOG_LEVELS`; parts: others for parts of the program.
+    :param name: the default level, one of :data:`~txvbcast.config.LOG_LEVELS`.
+    :param parts: the levels of individual components, by key of :data:`~txvbcast.config.LOG_PARTS`.
     """
 
     def __init__(self, name: str, parts: Mapping[str, str] | None = None) -> None:
         self.change(name, parts or {})
 
     def change(self, name: str, parts: Mapping[str, str]) -> None:
-        """Have them be others from now on."""
-        least = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(name))
+        """Replace the default level and the component levels."""
+        predicate = LogLevelFilterPredicate(defaultLogLevel=LogLevel.levelWithName(name))
         for part, level in parts.items():
             for namespace in LOG_PARTS[part]:
-                least.setLogLevelForNamespace(f"{_PACKAGE}.{namespace}", LogLevel.levelWithName(level))
-        self._least = least  # in one step: other threads log, too
+                predicate.setLogLevelForNamespace(f"{_PACKAGE}.{namespace}", LogLevel.levelWithName(level))
+        self._predicate = predicate  # swapped in one step, because other threads also log
 
     def __call__(self, event: LogEvent) -> Any:
-        """Twisted's: whether an event is written."""
-        return self._least(event)
+        """Decide whether to log ``event``, as ``ILogFilterPredicate`` specifies."""
+        return self._predicate(event)
 
     def observer(self, file: Any, write: Format = as_text) -> ILogObserver:
-        """Writes each such event to ``file``."""
+        """Return an observer that writes the events that pass this filter to ``file``."""
         return self.only(FileLogObserver(file, write))
 
     def only(self, observer: ILogObserver) -> ILogObserver:
-        """Hands such events on to ``observer``."""
-        return cast(ILogObserver, FilteringLogObserver(observer, [self]))
+        """Wrap ``observer`` in this filter. Twisted's routine start and stop messages count as debug events."""
+        filtered = FilteringLogObserver(observer, [self])
+
+        @provider(ILogObserver)
+        def observe(event: LogEvent) -> None:
+            filtered(_demote_routine(event))
+
+        return cast(ILogObserver, observe)

@@ -1,4 +1,4 @@
-"""The process around a node that ``twistd`` runs: its signals, its exit status, and what its operator hears of it."""
+"""The process that ``twistd`` runs around a node: signal handling, exit status and startup reporting."""
 
 from __future__ import annotations
 
@@ -31,32 +31,32 @@ from txvbcast.store.space import Space, about_size
 
 log = Logger()
 
-#: What the pipe of a daemon takes; twistd reads no more of it.
+#: The number of bytes that twistd reads from the daemon's status pipe.
 _PIPE_BYTES_MAX: Final = 100
-#: How often a node whose disk is full looks whether there is room.
-ROOM_S: Final = 5.0
-#: Garbage is looked for when there are so many more objects, as from Python 3.13 on.  With the 700 of earlier ones,
-#: what comes and goes under load sets that off, and all of a store's history is looked through.
+#: The interval at which a node with a full disk checks for free space.
+FREE_SPACE_POLL_S: Final = 5.0
+#: The threshold of the youngest garbage collector generation, which is the default from Python 3.13 on. With the
+#: earlier default of 700, short-lived objects under load trigger collections that traverse the whole key history.
 YOUNG_OBJECTS: Final = 2000
 
 
-# --- the end -----------------------------------------------------------------------------
+# --- exit --------------------------------------------------------------------------------
 
 
 def stop(reactor: Any) -> None:
-    """Stop the reactor, unless that is under way."""
+    """Stop the reactor, unless it is already stopping."""
     try:
         reactor.stop()
     except ReactorNotRunning:
         return
 
 
-def end_with_failure(reactor: Any) -> None:
-    """Stop the reactor, also one that is not running yet, and have the process end with status 1.
+def exit_with_failure(reactor: Any) -> None:
+    """Stop the reactor, even if it has not started yet, and make the process exit with status 1.
 
-    The reason is logged by then.
+    The caller must have logged the reason.
     """
-    # twistd has no way of its own to end a run with a status that is not 0. It has flushed its log by that time.
+    # twistd cannot exit with a non-zero status by itself. It flushes its log before atexit handlers run.
     atexit.register(os._exit, 1)
     reactor.callWhenRunning(stop, reactor)
 
@@ -64,60 +64,63 @@ def end_with_failure(reactor: Any) -> None:
 # --- signals -----------------------------------------------------------------------------
 
 
-def heed_signals(reactor: Any, file: LogFile | None, reload: Callable[[], None]) -> None:
-    """SIGTERM ends the node in order and the process with status 0; SIGHUP and SIGUSR1 are about its files.
+def install_signal_handlers(reactor: Any, file: LogFile | None, reload: Callable[[], None]) -> None:
+    """Install the signal handlers.
 
-    :param file: the log, if it is a file of this process's own.
-    :param reload: has the node read its configuration again.
+    SIGTERM shuts the node down cleanly with exit status 0. SIGHUP reopens the log and reloads the configuration.
+    SIGUSR1 rotates the log.
+
+    :param file: the log file, if this process writes one itself.
+    :param reload: a function that reloads the node's configuration.
     """
 
-    has_terminal = os.isatty(1)  # one that is gone is none
+    has_terminal = os.isatty(1)  # checked now, because a closed terminal is no longer a TTY
 
-    def heed() -> None:
-        # Twisted's own handler of SIGTERM has the process killed by that signal when all is closed.
-        _on_signal(reactor, signal.SIGTERM, lambda: _asked_to_stop(reactor))
-        _on_signal(reactor, signal.SIGHUP, lambda: _hung_up(reactor, file, has_terminal, reload))
+    def install() -> None:
+        # Twisted's own SIGTERM handler kills the process with that signal after shutdown.
+        _on_signal(reactor, signal.SIGTERM, lambda: _shut_down(reactor))
+        _on_signal(reactor, signal.SIGHUP, lambda: _on_sighup(reactor, file, has_terminal, reload))
         if file is not None:
             _on_signal(reactor, signal.SIGUSR1, file.rotate)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
 
-    heed()
-    # The reactor sets its own when it starts; what comes until these are back has to wait for them.
+    install()
+    # The reactor installs its own handlers on startup. Block SIGTERM until ours are reinstalled.
     reactor.addSystemEventTrigger("before", "startup", signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
-    reactor.callWhenRunning(heed)
+    reactor.callWhenRunning(install)
 
 
 def _on_signal(reactor: Any, number: int, action: Callable[[], object]) -> None:
     signal.signal(number, lambda *_: reactor.callFromThread(action))
 
 
-def _asked_to_stop(reactor: Any) -> None:
-    log.info("SIGTERM: this node stops")
+def _shut_down(reactor: Any) -> None:
+    log.info("SIGTERM: stopping this node")
     stop(reactor)
 
 
-def _hung_up(reactor: Any, file: LogFile | None, has_terminal: bool, reload: Callable[[], None]) -> None:
-    """Files are to be opened anew; where the log goes to a terminal, that is gone."""
+def _on_sighup(reactor: Any, file: LogFile | None, has_terminal: bool, reload: Callable[[], None]) -> None:
+    """Handle SIGHUP: shut down if the log goes to a terminal, which has then been closed; otherwise reload."""
     if file is None and has_terminal:
-        _asked_to_stop(reactor)
+        _shut_down(reactor)
         return
     if file is not None:
-        log.info("SIGHUP: the log goes on in {path}", path=str(file.path))  # every line finds the file of that name
+        log.info("SIGHUP: logging to {path}", path=str(file.path))  # LogFile reopens the path if it was moved
     else:
-        log.info("SIGHUP: there is no log file to open anew")
+        log.info("SIGHUP: no log file to reopen")
     reload()
 
 
-# --- a daemon ------------------------------------------------------------------------------
+# --- daemon startup ------------------------------------------------------------------------
 
 
 class Launch:
-    """The start of a daemon, as the operator's terminal sees it.
+    """The reporter of a daemon's startup to the operator's terminal. It must be created before twistd forks.
 
-    The process that the operator started ends when the node serves or has failed, with status 0 or 1.  Until then
-    warnings go to its stderr, too.  To be made before twistd forks.
+    The foreground process exits with status 0 once the node is serving, or 1 if it has failed. Until then, warnings are
+    also written to its stderr.
 
-    :param twistd: twistd's options, where the daemon finds the pipe to that process.
+    :param twistd: twistd's options, which hold the status pipe to the foreground process.
     """
 
     def __init__(self, twistd: Any) -> None:
@@ -127,36 +130,37 @@ class Launch:
         self._pipe: int | None = None
 
     def begin(self) -> None:
-        """The fork is done."""
-        # twistd would tell of a success as soon as the services are started, before they listen.
+        """Take over twistd's status pipe and start copying warnings to the terminal. Call this after the fork."""
+        # twistd would report success as soon as the services have started, before they listen.
         self._pipe = self._twistd.pop("statusPipe", None)
         globalLogPublisher.addObserver(self._observer)
 
     def succeeded(self) -> None:
-        """The node serves."""
+        """Make the foreground process exit with status 0."""
         self._end(b"0")
 
     def failed(self, error: BaseException) -> None:
-        """It does not, and its reason is logged."""
+        """Make the foreground process report ``error`` and exit with status 1."""
         self._end(f"1 {type(error).__name__}: {error}".encode("ascii", "backslashreplace")[:_PIPE_BYTES_MAX])
 
-    def _end(self, word: bytes) -> None:
+    def _end(self, status: bytes) -> None:
         if self._terminal.closed:
             return
         globalLogPublisher.removeObserver(self._observer)
         self._terminal.close()
         if self._pipe is not None:
-            os.write(self._pipe, word)
+            os.write(self._pipe, status)
             os.close(self._pipe)
 
 
 # --- the node ------------------------------------------------------------------------------
 
 
-def set_aside() -> None:
-    """Begin with Python's garbage collections, and take what is there when the node begins to run out of them.
+def freeze_heap() -> None:
+    """Exclude all existing objects from garbage collection, then enable the collector.
 
-    A full collection looks at every object. With those it takes some 50 ms, in which a master commits nothing.
+    A full collection visits every object. With the objects created at startup it takes about 50 ms, during which a
+    master commits nothing.
     """
     gc.collect()
     gc.freeze()
@@ -166,16 +170,17 @@ def set_aside() -> None:
 
 @implementer(IObserver)
 class NodeProcess(service.MultiService):
-    """Holds the node: what an operator can mend is one line and exit status 1, not a traceback.
+    """The service that hosts a node, and reports errors that an operator can fix as one line and exit status 1.
 
-    When the node's disk is full it is closed, and another one takes its place as soon as there is room.  When its
-    data turns out to be corrupt, another one takes its place at once and tries to repair it.
+    If the disk fills up, the node is closed and restarted once there is free space. If its data is corrupt, it is
+    restarted immediately and attempts a repair.
 
-    :param pid_file: twistd's own, which twistd leaves behind when a process exits while it starts.
-    :param written: the log; None leaves it to twistd.
-    :param launch: of a daemon.
-    :param level: of the log.
-    :raises ConfigError, StoreError: there can be no such node.
+    :param pid_file: twistd's PID file, which twistd does not remove if the process exits during startup.
+    :param observer: the log observer to install, or None to use twistd's.
+    :param launch: the startup reporter if running as a daemon, otherwise None.
+    :param level: the log filter.
+    :raises ConfigError: the configuration is invalid.
+    :raises StoreError: the data directory cannot be used.
     """
 
     def __init__(
@@ -183,7 +188,7 @@ class NodeProcess(service.MultiService):
         config: Config,
         reactor: Any,
         pid_file: Path | None,
-        written: ILogObserver | None,
+        observer: ILogObserver | None,
         launch: Launch | None,
         level: Level,
     ) -> None:
@@ -192,7 +197,7 @@ class NodeProcess(service.MultiService):
         self._reactor = reactor
         self._supervisor = Supervisor(reactor)
         self._pid_file = pid_file
-        self._written = written
+        self._log_observer = observer
         self._launch = launch
         self._level = level
         self._recent = RecentLines()
@@ -204,17 +209,17 @@ class NodeProcess(service.MultiService):
 
     def _make(self) -> Service:
         node = Service(self._config, on_halt=self._halted)
-        node.listening.addCallback(self._serves)
+        node.listening.addCallback(self._on_listening)
         node.reloaded = self._reloaded
         node.recent_log = self._recent.text
         return node
 
     def reload(self) -> None:
-        """Have the node read its configuration again; if that cannot be used, all stays as it is."""
+        """Reload the node's configuration. If the new one is invalid, log an error and keep the old one."""
         try:
             self._node.reload()
         except ConfigError as error:
-            log.error("the configuration from before stays: {error}", error=error)
+            log.error("reload failed; keeping the previous configuration: {error}", error=error)
 
     def _reloaded(self, config: Config) -> None:
         if (config.log.level, config.log.levels) != (self._config.log.level, self._config.log.levels):
@@ -222,13 +227,13 @@ class NodeProcess(service.MultiService):
         self._config = config
 
     def setServiceParent(self, parent: Any) -> None:
-        """Give twistd's application, which is the parent, the log that it is asked for."""
-        if self._written is not None:
-            parent.setComponent(ILogObserver, self._written)
+        """Attach this service to twistd's application, and install the log observer there."""
+        if self._log_observer is not None:
+            parent.setComponent(ILogObserver, self._log_observer)
         super().setServiceParent(parent)  # type: ignore[no-untyped-call]
 
     def privilegedStartService(self) -> None:
-        """Start what needs the first user's rights."""
+        """Begin reporting the daemon's startup, before twistd drops privileges."""
         if self._launch is not None:
             self._launch.begin()
         super().privilegedStartService()  # type: ignore[no-untyped-call]
@@ -236,23 +241,23 @@ class NodeProcess(service.MultiService):
     def startService(self) -> None:
         """Start the node.
 
-        :raises SystemExit: for a configuration or data directory that cannot be used.
+        :raises SystemExit: the configuration or the data directory cannot be used.
         """
         globalLogPublisher.addObserver(self._recent_lines)
         try:
             super().startService()  # type: ignore[no-untyped-call]
         except (ConfigError, StoreError) as error:
             log.critical("vbcast: {error}", error=error)
-            self._tell_failure(error)
+            self._report_failure(error)
             if self._pid_file is not None:
                 self._pid_file.unlink(missing_ok=True)
             raise SystemExit(1) from None
         self._supervisor.feed()
         self._node.observe(self)
-        self._reactor.callWhenRunning(set_aside)
+        self._reactor.callWhenRunning(freeze_heap)
 
     def observe(self, event: Mapping[str, object]) -> None:
-        """Ask the supervisor to wait while this node is away as announced."""
+        """Extend systemd's watchdog timeout during this node's announced absences."""
         if event["node_id"] != self._config.node_id:
             return
         if event["kind"] == "node_inactive":
@@ -263,85 +268,85 @@ class NodeProcess(service.MultiService):
 
     def stopService(self) -> Deferred[None]:
         """Stop the node."""
-        self._supervisor.tell("STOPPING=1")
+        self._supervisor.notify("STOPPING=1")
         stopped: Deferred[None] = super().stopService()  # type: ignore[no-untyped-call]
         stopped.addCallback(lambda _: self._closed)
-        return stopped.addBoth(self._forget)
+        return stopped.addBoth(self._remove_observer)
 
-    def _forget(self, result: Any) -> Any:
+    def _remove_observer(self, result: Any) -> Any:
         globalLogPublisher.removeObserver(self._recent_lines)
         return result
 
-    def _serves(self, result: None) -> None:
+    def _on_listening(self, result: None) -> None:
         self._has_served = True
-        self._reactor.callWhenRunning(self._tell)  # by then signals are heeded
+        self._reactor.callWhenRunning(self._report_ready)  # signal handlers are installed by then
 
-    def _tell(self) -> None:
-        self._supervisor.tell("READY=1")
+    def _report_ready(self) -> None:
+        self._supervisor.notify("READY=1")
         if self._launch is not None:
             self._launch.succeeded()
 
-    # --- when the node cannot go on ---------------------------------------------------------
+    # --- fatal node errors ------------------------------------------------------------------
 
     def _halted(self, error: BaseException) -> None:
-        """The node must do nothing more, and has logged why."""
+        """Restart the node or exit after a fatal error, which the node has already logged."""
         if isinstance(error, DiskFull) and self._has_served:
-            self._replace_node(self._go_on_with_room)
+            self._replace_node(self._restart_when_space_is_free)
         elif isinstance(error, CorruptStore) and self._node.corruption is None and self.running:
-            self._replace_node(partial(self._go_on_with_repair, error))
+            self._replace_node(partial(self._restart_for_repair, error))
         else:
             self._end(error)
 
     def _replace_node(self, start_next: Callable[[], Coroutine[Any, Any, None]]) -> None:
         if self._node.parent is not None:  # its store may fail too while it is being closed
             self._closed = self._node.disownServiceParent()  # type: ignore[no-untyped-call]
-            Deferred.fromCoroutine(start_next()).addErrback(self._cannot_go_on)
+            Deferred.fromCoroutine(start_next()).addErrback(self._restart_failed)
 
-    async def _go_on_with_repair(self, corruption: CorruptStore) -> None:
+    async def _restart_for_repair(self, corruption: CorruptStore) -> None:
         await self._closed
-        if self.running and not self._starts(corruption):
-            await self._go_on_with_room()
+        if self.running and not self._try_start(corruption):
+            await self._restart_when_space_is_free()
 
-    async def _go_on_with_room(self) -> None:
-        """Start another node when the disk has room for it, unless the process is to end before."""
+    async def _restart_when_space_is_free(self) -> None:
+        """Restart the node once its disk has enough free space, unless the process stops first."""
         await self._closed
         data_dir, missing = self._config.data_dir, Space.at(self._config.data_dir).missing
         log.warn(
-            "this node goes on by itself when there is room: {missing} more must be free on the disk of {data_dir}",
+            "waiting for free space: this node restarts when {missing} more is free on the disk of {data_dir}",
             missing=about_size(missing),
             data_dir=str(data_dir),
         )
         while self.running:
-            await deferLater(self._reactor, ROOM_S)
-            if self.running and not Space.at(data_dir).missing and self._starts():
+            await deferLater(self._reactor, FREE_SPACE_POLL_S)
+            if self.running and not Space.at(data_dir).missing and self._try_start():
                 return
 
-    def _starts(self, corruption: CorruptStore | None = None) -> bool:
-        """Start a new node in place of the one that was closed; False if its disk is full at once."""
+    def _try_start(self, corruption: CorruptStore | None = None) -> bool:
+        """Start a new node in place of the closed one. Return False if the disk is still full."""
         self._node = self._make()
         self._node.corruption = corruption
         gc.unfreeze()
-        gc.collect()  # now what the former one had goes
+        gc.collect()  # free the previous node's objects
         try:
             self._node.setServiceParent(self)  # type: ignore[no-untyped-call]
         except DiskFull:
             self._closed = self._node.disownServiceParent()  # type: ignore[no-untyped-call]
             return False
         self._node.observe(self)
-        set_aside()
+        freeze_heap()
         return True
 
-    def _cannot_go_on(self, failure: Failure) -> None:
+    def _restart_failed(self, failure: Failure) -> None:
         error = failure.value
         assert error is not None
-        log.critical("node {node_id} stops: {reason}", node_id=self._config.node_id, reason=reason_of(error))
+        log.critical("stopping node {node_id}: {reason}", node_id=self._config.node_id, reason=reason_of(error))
         self._end(error)
 
     def _end(self, error: BaseException) -> None:
-        """End with status 1; the operator who has started a daemon hears why when that is done."""
-        end_with_failure(self._reactor)
-        self._tell_failure(error)
+        """Exit with status 1, and report ``error`` to the operator's terminal if the daemon is still starting."""
+        exit_with_failure(self._reactor)
+        self._report_failure(error)
 
-    def _tell_failure(self, error: BaseException) -> None:
+    def _report_failure(self, error: BaseException) -> None:
         if self._launch is not None:
             atexit.register(self._launch.failed, error)

@@ -1,4 +1,4 @@
-"""The last lines of a node's log in memory, wherever the log goes: for ``vbcast support``."""
+"""An in-memory copy of the most recent log lines, for ``vbcast support``."""
 
 from __future__ import annotations
 
@@ -12,18 +12,21 @@ from zope.interface import implementer
 
 from txvbcast.daemon.log_lines import as_text
 
-#: So many characters are kept.
+#: The maximum number of characters retained.
 CHARS_MAX: Final = 256 << 10
 
-#: Others write what users' plugins have to say.
-_OURS: Final = ("txvbcast.", "twisted.")
-#: What a resource manager has said of a transaction, in events that name one.
-_OF_MANAGERS: Final = ("reason", "vote")
+#: The namespaces to retain. Others belong to users' plugins.
+_NAMESPACES: Final = ("txvbcast.", "twisted.")
+#: Event keys that hold a resource manager's own text about a transaction.
+_REDACTED_KEYS: Final = ("reason", "vote")
 
 
 @implementer(ILogObserver)
 class RecentLines:
-    """Keeps them, without what errors and resource managers say: that may be a part of somebody's data."""
+    """A log observer that retains recent lines.
+
+    Exception messages and text from resource managers are omitted, because they may contain user data.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -31,10 +34,9 @@ class RecentLines:
         self._chars = 0
 
     def __call__(self, event: LogEvent) -> None:
-        """Take in an event."""
-        if not str(event.get("log_namespace")).startswith(_OURS):
+        if not str(event.get("log_namespace")).startswith(_NAMESPACES):
             return
-        line = _told(event)
+        line = _format_redacted(event)
         with self._lock:
             self._lines.append(line)
             self._chars += len(line)
@@ -42,15 +44,18 @@ class RecentLines:
                 self._chars -= len(self._lines.popleft())
 
     def text(self) -> str:
-        """All that is kept; a line that is there twice in a second counts once, as Twisted repeats those of a start."""
+        """Return the retained lines.
+
+        Identical lines appear once, because Twisted replays the events logged at startup.
+        """
         with self._lock:
             return "".join(dict.fromkeys(self._lines))
 
 
-def _told(event: LogEvent) -> str:
+def _format_redacted(event: LogEvent) -> str:
     known = {name: value for name, value in event.items() if name != "log_failure"}
     if "rm" in event:
-        known |= dict.fromkeys(_OF_MANAGERS, "(left out)")
+        known |= dict.fromkeys(_REDACTED_KEYS, "(redacted)")
     failure = event.get("log_failure")
     if failure is None:
         return as_text(known)

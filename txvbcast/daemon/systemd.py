@@ -1,7 +1,7 @@
-"""What a process tells systemd, by the protocol of sd_notify(3): datagrams to the socket that it names.
+"""Notify systemd of the process's state with the sd_notify(3) protocol.
 
-Nothing happens under another supervisor.  The watchdog is fed by a timer of the reactor, so that systemd ends a
-process whose event loop stands.
+Without systemd, nothing is sent. A reactor timer feeds the watchdog, so systemd terminates a process whose event loop
+has stalled.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import Any, Final
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-#: The pause before a word is said again for which the socket of a busy systemd had no room.
-AGAIN_S: Final = 0.1
+#: The delay before resending a notification when systemd's socket buffer is full.
+RETRY_DELAY_S: Final = 0.1
 
 
 class Supervisor:
-    """The systemd that started this process, if one did.
+    """The notification channel to the systemd instance that started this process, if any.
 
-    :param reactor: provides IReactorTime.
-    :param environment: of the process; systemd's variables are in it.
+    :param reactor: an IReactorTime provider.
+    :param environment: the process environment, which holds systemd's variables.
     """
 
     log = Logger()
@@ -35,22 +35,22 @@ class Supervisor:
         self._feeding.clock = reactor
 
     def feed(self) -> None:
-        """Show from now on that the reactor runs, twice in the time that systemd allows."""
+        """Start feeding the watchdog, twice per watchdog timeout."""
         if self._address and self._watchdog_s and not self._feeding.running:
             self._feeding.start(self._watchdog_s / 2)
 
     def expect_pause(self, pause_s: float) -> None:
-        """Have systemd wait for so much longer than it was configured to; 0: no longer than that."""
+        """Extend the configured watchdog timeout by ``pause_s`` seconds. Pass 0 to restore it."""
         if self._feeding.running:
-            self.tell(f"WATCHDOG_USEC={round((self._watchdog_s + pause_s) * 1e6)}")
+            self.notify(f"WATCHDOG_USEC={round((self._watchdog_s + pause_s) * 1e6)}")
 
-    def tell(self, state: str) -> None:
-        """Send an assignment, such as ``READY=1``, as soon as there is room for it."""
+    def notify(self, state: str) -> None:
+        """Send an assignment such as ``READY=1``, and retry while the socket buffer is full."""
         if self._address and not self._send(state):
-            self._reactor.callLater(AGAIN_S, self.tell, state)
+            self._reactor.callLater(RETRY_DELAY_S, self.notify, state)
 
     def _send(self, state: str) -> bool:
-        """Whether it need not be sent again."""
+        """Send one datagram. Return False if it should be retried."""
         name = f"\0{self._address[1:]}" if self._address.startswith("@") else self._address
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
             sender.setblocking(False)
@@ -59,12 +59,12 @@ class Supervisor:
             except BlockingIOError:
                 return False
             except OSError as error:
-                self.log.warn("systemd cannot be told {state}: {error}", state=state, error=error)
+                self.log.warn("failed to send {state} to systemd: {error}", state=state, error=error)
         return True
 
 
 def _watchdog_s(environment: Mapping[str, str]) -> float:
-    """How long systemd waits for a sign of life of this process, as in sd_watchdog_enabled(3); 0: it does not."""
+    """Return this process's watchdog timeout, or 0 if the watchdog is disabled (see sd_watchdog_enabled(3))."""
     allowed_us, process = environment.get("WATCHDOG_USEC", ""), environment.get("WATCHDOG_PID", "")
     if not allowed_us.isdecimal() or process not in ("", str(os.getpid())):
         return 0.0

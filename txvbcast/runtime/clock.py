@@ -1,4 +1,4 @@
-"""The event loop's clock, its turns, and the thread that it runs in."""
+"""Event loop helpers: clock interfaces, end-of-turn callbacks and a reactor thread check."""
 
 from __future__ import annotations
 
@@ -12,20 +12,20 @@ from twisted.python import threadable
 
 
 class Timer(Protocol):
-    """The part of IDelayedCall that is used."""
+    """The subset of IDelayedCall that txvbcast uses."""
 
     def cancel(self) -> object:
-        """Do not call."""
+        """Cancel the call."""
 
     def active(self) -> object:
-        """Whether the call is still to come."""
+        """Return whether the call is still pending."""
 
 
 class Clock(Protocol):
-    """The part of IReactorTime that is used: that of a reactor, or of the simulation."""
+    """The subset of IReactorTime that txvbcast uses, provided by a reactor or by the simulation."""
 
     def seconds(self) -> float:
-        """The time, monotonic."""
+        """Return the monotonic time in seconds."""
 
     def callLater(self, delay_s: float, call: Callable[..., object], /, *args: object) -> Timer:
         """Call ``call`` after ``delay_s`` seconds, in the thread of the event loop."""
@@ -49,13 +49,13 @@ class MonotonicClock:
 
 
 class EndOfTurnQueue:
-    """Calls back at the end of the present turn of ``clock``'s event loop, in the order asked for.
+    """A queue of callbacks that run in order at the end of the current reactor turn.
 
-    One timer serves all who ask in a turn.  Whoever is called may ask again, and lead others to ask: what a turn
-    leads to on this node is all done before the loop looks at its sockets again.
+    One timer serves the whole queue. Callbacks may queue further callbacks, and all of them run before the reactor
+    polls its sockets again.
 
-    What leaves this process has precedence: others wait for it.  To wake this node's disk comes after that, because its
-    thread then takes the interpreter.
+    Network sends take priority, because other nodes are waiting for them. The disk thread is woken afterwards, because
+    it then takes the GIL.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -65,12 +65,12 @@ class EndOfTurnQueue:
         self._is_armed = False
 
     def at_end(self, call: Callable[[], None]) -> None:
-        """Have ``call`` called once."""
+        """Queue ``call`` to run once at the end of this reactor turn."""
         self._calls.append(call)
         self._arm()
 
     def at_end_first(self, call: Callable[[], None]) -> None:
-        """Have ``call`` called once, before all that :meth:`at_end` was asked for and is not called yet."""
+        """Queue ``call`` to run once, before any pending callbacks from :meth:`at_end`."""
         self._urgent.append(call)
         self._arm()
 
@@ -83,21 +83,21 @@ class EndOfTurnQueue:
         try:
             while self._urgent or self._calls:
                 (self._urgent or self._calls).popleft()()
-        finally:  # one that raises keeps nobody else from its turn
+        finally:  # an exception must not keep the remaining callbacks from running
             self._is_armed = False
             if self._urgent or self._calls:
                 self._arm()
 
 
 def check_thread(what: str) -> None:
-    """Refuse a call from outside of the event loop, in the middle of whatever happens there.
+    """Check that the caller is running in the reactor thread.
 
-    :param what: is called, for the error.
-    :raises RuntimeError: the reactor runs, in another thread.
+    :param what: the name of the object or method being called, for the error message.
+    :raises RuntimeError: the reactor is running in another thread.
     """
-    its_thread: int | None = threadable.ioThread
-    if its_thread not in (None, get_ident()):
+    reactor_thread: int | None = threadable.ioThread
+    if reactor_thread not in (None, get_ident()):
         raise RuntimeError(
-            f"{what} belongs to the reactor's thread; from another one, call it with "
+            f"{what} must be used in the reactor thread; from another thread, call it with "
             "twisted.internet.threads.blockingCallFromThread"
         )

@@ -1,33 +1,33 @@
-"""Many keys, which come and go without holding the node up."""
+"""A large set of keys that can grow and be freed without blocking the reactor."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
 
-#: In how many sets they are.
-SETS: Final = 256
-#: So many are let go of at a time.
+#: Number of shards.
+SHARDS: Final = 256
+#: Number of keys freed per step.
 FORGOTTEN_KEYS: Final = 2000
 
 
 class ShardedSet:
-    """Many keys, in many sets: a large one takes long to grow, and to go."""
+    """A set of keys split into shards, because resizing or freeing one large set takes too long."""
 
     def __init__(self) -> None:
-        self.sets: list[set[str]] = [set() for _ in range(SETS)]
+        self.sets: list[set[str]] = [set() for _ in range(SHARDS)]
 
     def add(self, keys: Iterable[str]) -> None:
-        """Have these, too."""
+        """Add ``keys`` to the set."""
         for key in keys:
-            self.sets[hash(key) % SETS].add(key)
+            self.sets[hash(key) % SHARDS].add(key)
 
     def forget_some(self) -> None:
-        """It is needed no longer; all are gone when there are no sets."""
+        """Free some shards of a set that is no longer needed. Call this repeatedly until ``sets`` is empty."""
         count = FORGOTTEN_KEYS
         while self.sets and count > 0:
             count -= len(self.sets.pop())
 
     def without(self, keys: Iterable[str]) -> tuple[str, ...]:
-        """Those of ``keys`` that are not here."""
-        return tuple([key for key in keys if key not in self.sets[hash(key) % SETS]])
+        """Return the members of ``keys`` that are not in this set."""
+        return tuple([key for key in keys if key not in self.sets[hash(key) % SHARDS]])

@@ -1,4 +1,4 @@
-"""TCP connections of a node and its clients: how they are set up, and written to without a detour."""
+"""TCP socket options and low-latency writes, for nodes and clients."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from typing import Any
 
 from twisted.internet.abstract import FileDescriptor
 
-#: The most that is read from a connection at a time, and that may wait to be written before its transport calls itself
-#: full: Twisted has one number for both.
+#: The maximum size of one read, and the amount of buffered output at which a transport pauses its producer. Twisted
+#: uses one setting for both.
 READ_BYTES = 1 << 18
 
 
 def prepare(transport: Any) -> None:
-    """Have a new TCP connection send at once what is written, notice a dead host, and read large values in few pieces.
+    """Enable TCP_NODELAY and TCP keepalive on a new connection, and enlarge its reads.
 
-    :param transport: provides ITCPTransport.
+    :param transport: an ITCPTransport provider.
     """
     transport.setTcpNoDelay(True)
     transport.setTcpKeepAlive(True)
@@ -35,14 +35,16 @@ def send(transport: Any, data: bytes) -> None:
         while view:
             sent = transport.writeSomeData(view)
             if not isinstance(sent, int) or sent == 0:
-                break  # an error shows again, and is told, when the reactor writes
+                break  # an error recurs, and is reported, when the reactor writes
             view = view[sent:]
     if view:
         transport.write(bytes(view))
 
 
 def _is_idle(transport: Any) -> bool:
-    """Whether nothing waits of what was written earlier: the reactor would have the connection among its writers."""
+    """Return whether the transport is a connected socket without buffered output, which would make it a reactor
+    writer.
+    """
     return (
         isinstance(transport, FileDescriptor)
         and bool(transport.connected)
