@@ -192,7 +192,6 @@ class Witnesses(MembersCase):
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
         self.small_states(cluster)
-        tolerate_stalls(cluster)
         cluster.start()
         wait_for_lowest_master(cluster)
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
