@@ -192,7 +192,7 @@ class TlsTests(EmbeddedCase):
     async def test_status_shows_mode_plaintext_members_and_certificate_validity(self) -> None:
         cert_dir, now = CertDirectory(Path(self.mktemp())), datetime.datetime.now(datetime.UTC)
         cert_dir.path.mkdir()
-        cert_dir.found("embedded", self.configs[0].cluster_id, now)
+        cert_dir.create_ca("embedded", self.configs[0].cluster_id, now)
         for index, config in enumerate(self.configs[:2]):
             files = cert_dir.add_node(NodeIdentity(config.cluster_id, config.node_id), now, [])
             self.configs[index] = attrs.evolve(config, security=SecurityConfig(files.ca, files.certificate, files.key))
@@ -289,7 +289,7 @@ class EmbeddingApiTests(EmbeddedCase):
         first, second = Clearing(), RecordingObserver()
         for observer in (first, second):
             service.observe(observer)
-        service.driver.tell("adapter_lost", "a test", {})
+        service.driver.emit_event("adapter_lost", "a test", {})
         self.assertEqual((first.events, second.events), ([("adapter_lost", 1)],) * 2)
         self.assertRaises(TypeError, service.observe, None)
 

@@ -188,7 +188,7 @@ if not os.path.exists(sys.argv[1]):
         self.assertEqual(sink.names(), ["begin", "connected", "lost"])
         self.assertEqual(
             sink.of("lost"),
-            [(f"the program {sys.executable}: it ended with exit code 1: the disk is on fire",)],
+            [(f"the program {sys.executable}: exited with code 1: the disk is on fire",)],
         )
         yield self.wait_for_file(received, "\n")
         self.assertEqual(json.loads(received.read_text()), {"event": "under_way", "ids": ["job-1"]})
@@ -198,7 +198,7 @@ if not os.path.exists(sys.argv[1]):
     def test_termination_by_signal_is_reported(self) -> Any:
         sink = self.make("os.kill(os.getpid(), signal.SIGABRT)")
         yield sink.until_called("lost", 2)
-        self.assertIn("it was ended by signal 6", sink.of("lost")[1][0])
+        self.assertIn("terminated by signal 6", sink.of("lost")[1][0])
         self.assertNotIn("connected", sink.names())
 
     @inlineCallbacks
@@ -217,7 +217,7 @@ if not os.path.exists(sys.argv[1]):
         sink = self.make(f"for n in range(6): {line}", events_per_s=1)
         yield sink.until_called("lost")
         self.assertEqual(sink.names("connected"), ["begin"] * 6 + ["lost"])
-        self.assertIn("it ended with exit code 0", sink.of("lost")[0][0])
+        self.assertIn("exited with code 0", sink.of("lost")[0][0])
 
     @inlineCallbacks
     def test_flood_is_rate_limited_without_losing_lines(self) -> Any:
@@ -289,7 +289,7 @@ for n in range(10**6):
         yield sink.until_called("begin")
         self.addCleanup(os.kill, int(sink.of("begin")[0][2]), signal.SIGKILL)
         yield sink.until_called("lost")
-        self.assertIn("it ended with exit code 3", sink.of("lost")[0][0])
+        self.assertIn("exited with code 3", sink.of("lost")[0][0])
 
 
 class StopTests(CommandCase):

@@ -68,8 +68,8 @@ class RecordingNode:
     def stop_for(self, reason: str) -> None:
         self.calls.append(("stop_for", reason))
 
-    def tell(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
-        self.calls.append(("tell", kind, reason, facts))
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+        self.calls.append(("emit_event", kind, reason, facts))
 
 
 class SinkTests(unittest.SynchronousTestCase):
@@ -87,7 +87,7 @@ class SinkTests(unittest.SynchronousTestCase):
 
     def reasons(self, kind: str) -> list[str]:
         """Return the reasons of the emitted events of one kind."""
-        return [call[2] for call in self.node.calls if call[:2] == ("tell", kind)]
+        return [call[2] for call in self.node.calls if call[:2] == ("emit_event", kind)]
 
     def test_sink_provides_interface(self) -> None:
         self.assertTrue(verifyObject(IChangeSink, self.sink))
@@ -234,9 +234,9 @@ class SinkTests(unittest.SynchronousTestCase):
         self.assertEqual(
             self.node.calls,
             [
-                ("tell", "adapter_connected", "adapter qmp: connected to /run/qmp.sock", {"adapter": "qmp"}),
-                ("tell", "adapter_lost", "adapter qmp: it hung up", {"adapter": "qmp"}),
-                ("tell", "adapter_lost", "adapter qmp: it is not there", {"adapter": "qmp"}),
+                ("emit_event", "adapter_connected", "adapter qmp: connected to /run/qmp.sock", {"adapter": "qmp"}),
+                ("emit_event", "adapter_lost", "adapter qmp: it hung up", {"adapter": "qmp"}),
+                ("emit_event", "adapter_lost", "adapter qmp: it is not there", {"adapter": "qmp"}),
             ],
         )
         self.assertEqual(

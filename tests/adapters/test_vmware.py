@@ -346,19 +346,19 @@ class FaultTests(VmwareCase):
             self.assertRaises(ProcessLookupError, os.kill, pid, 0)
 
     def test_silent_failure_is_reported_with_exit_code(self) -> Deferred[Any]:
-        return self.check("fail", "printed nothing; it ended with exit code 3")
+        return self.check("fail", "printed nothing; exited with code 3")
 
     def test_failure_outside_vmware_is_reported_with_hint(self) -> Deferred[Any]:
-        return self.check("outside", "printed nothing; it ended with exit code 1; is this machine a VMware guest?")
+        return self.check("outside", "printed nothing; exited with code 1; is this machine a VMware guest?")
 
     def test_error_output_is_reported(self) -> Deferred[Any]:
-        return self.check("complain", "it ended with exit code 1: Unable to send command to VMware hypervisor.")
+        return self.check("complain", "exited with code 1: Unable to send command to VMware hypervisor.")
 
     def test_oversized_output_is_reported(self) -> Deferred[Any]:
         return self.check("flood", "printed more than 65536 bytes")
 
     def test_invalid_output_is_reported(self) -> Deferred[Any]:
-        return self.check("?!", "printed an invalid reply: b'?!\\n'; it ended with exit code 0")
+        return self.check("?!", "printed an invalid reply: b'?!\\n'; exited with code 0")
 
     def test_truncated_json_is_reported(self) -> Deferred[Any]:
         return self.check('{"version": "1.0.0", "resu', "printed an invalid reply")

@@ -15,7 +15,7 @@ from txvbcast.errors import Committed, SubmissionError, Unsafe
 from txvbcast.interfaces import Clearance, Tx
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.managers.users import UsersManager
-from txvbcast.node.absence_records import past_document
+from txvbcast.node.absence_records import past_absence_to_json
 from txvbcast.node.deferrable_changes import Notice
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.submissions import OutcomeSink
@@ -162,7 +162,7 @@ class FakeNode:
         self.config = ProtocolConfig(1, ())
         self.leases = FakeLeases(self.kv)
         self.events = FakeEvents()
-        self.figures = NodeMetrics()
+        self.node_metrics = NodeMetrics()
         self.applied = 0
         self.failure: Exception | None = None
         self.holding: list[Deferred[Any]] | None = None
@@ -184,7 +184,7 @@ class FakeNode:
         self.accounts = UsersManager(self.users)
         self.accounts.on_level(USERS_LEVEL, 1)
         self.older = ""
-        self.figures = NodeMetrics()
+        self.node_metrics = NodeMetrics()
 
     def begin_revisions(self) -> None:
         """Raise the feature level so that the key-value store has revisions."""
@@ -264,13 +264,13 @@ class FakeNode:
 
     def history(self) -> dict[str, Any]:
         return {
-            "absences": [past_document(past) for past in self.past],
+            "absences": [past_absence_to_json(past) for past in self.past],
             "predictions": [attrs.asdict(each) for each in predictions(self.past, self.margin)],
             "margin": self.margin,
         }
 
     def latest_absences(self, count: int) -> list[dict[str, Any]]:
-        return [past_document(past) for past in self.past[::-1][:count]]
+        return [past_absence_to_json(past) for past in self.past[::-1][:count]]
 
     def move_master(self, to: int) -> Deferred[None]:
         if to > 3:

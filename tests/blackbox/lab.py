@@ -156,7 +156,7 @@ class Lab(LocalCluster):
             api,
             before=() if machine.lack("own monotonic clock") else own_clock,
             diaries=self.directory / f"node{k}.diaries",
-            seen=self._kept.enter_context(api.keeping()),
+            seen=self._kept.enter_context(api.persistent()),
         )
 
     def stop(self) -> None:

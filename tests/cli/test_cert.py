@@ -30,7 +30,7 @@ class CertTests(unittest.TestCase):
         self.now = datetime.datetime.now(datetime.UTC)
         self.certs = CertDirectory(Path(self.mktemp()))
         self.certs.path.mkdir()
-        self.certs.found("rack", CLUSTER, self.now)
+        self.certs.create_ca("rack", CLUSTER, self.now)
         self.certs.add_node(NodeIdentity(CLUSTER, 1), self.now, ["alpha"])
         self.certs.add_user("admin", self.now, 20 * DAY)
 

@@ -48,7 +48,7 @@ class CheckConfigTests(unittest.TestCase):
     def test_unusable_certificate_files_are_reported(self) -> None:
         certs = CertDirectory(self.directory)
         cluster_id, now = load(self.path).cluster_id, datetime.datetime.now(datetime.UTC)
-        certs.found("rack", cluster_id, now)
+        certs.create_ca("rack", cluster_id, now)
         for node_id in (1, 2):
             certs.add_node(NodeIdentity(cluster_id, node_id), now, [])
         self.assertEqual(self.check("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}\n").exit_code, 0)

@@ -298,8 +298,8 @@ class HookTests(DoctorCase):
         await self.expect(OK, "hooks[0]", "./fence: successful runs: 7")
 
     async def test_failing_hook_is_a_problem(self) -> None:
-        self.node.hooks = [hook(), hook(problem="it ended with exit code 1: no route", problem_ms=61_000)]
-        detail = "./fence has been failing for 61s: it ended with exit code 1: no route"
+        self.node.hooks = [hook(), hook(problem="exited with code 1; output: no route", problem_ms=61_000)]
+        detail = "./fence has been failing for 61s: exited with code 1; output: no route"
         await self.expect(PROBLEM, "hooks[1]", detail, "the node's log")
 
     async def test_hook_that_drops_events_is_a_warning(self) -> None:

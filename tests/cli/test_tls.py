@@ -12,7 +12,7 @@ from tests.security.certified import TOKEN, Users, directory, program, shown
 from tests.security.samples import CLUSTER
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.listeners.authentication import Authenticator
-from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_machine
+from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
 from txvbcast.cli.http_client import Api
 from txvbcast.config import Address
 
@@ -27,11 +27,11 @@ class TlsTests(CliCase):
         http = HttpApi(self.node, 1, reactor, self.node.kv, leases=self.node.leases)
         self.addCleanup(http.close)
         self.site = http.site
-        self.site.by_authorization = Authenticator(Users(), reactor).by_field
+        self.site.by_authorization = Authenticator(Users(), reactor).by_header
         self.listeners = ListenerSet(reactor, shown(self.certs), False, "127.0.0.1", lambda node_id: True)
         plain = ListenerSet(reactor, None, True, "127.0.0.1", lambda node_id: True)
-        self.plain = f"127.0.0.1:{self.listen(plain.of_http(self.site))}"
-        self.tls_only = f"127.0.0.1:{self.listen(self.listeners.of_http(self.site))}"
+        self.plain = f"127.0.0.1:{self.listen(plain.for_http(self.site))}"
+        self.tls_only = f"127.0.0.1:{self.listen(self.listeners.for_http(self.site))}"
 
     async def test_credential_options_work_in_any_position_and_default_to_sibling_files(self) -> None:
         self.assertIn("node 1", await self.text("--node", f"https://{self.tls_only}", "--cert", self.admin, "status"))
@@ -73,7 +73,9 @@ class TlsTests(CliCase):
 
     async def test_local_socket_needs_no_credentials(self) -> None:
         port = int(self.tls_only.rpartition(":")[2])
-        local: Any = listen_on_machine(reactor, Address("127.0.0.1", port), self.listeners.of_machine(self.site), 5)
+        local: Any = listen_on_local_socket(
+            reactor, Address("127.0.0.1", port), self.listeners.for_local_socket(self.site), 5
+        )
         self.addCleanup(local.stopListening)
         for node in (
             self.tls_only,

@@ -122,7 +122,7 @@ class ExpiredCertificateTests(TlsCase):
         old = Path(self.mktemp())
         old.mkdir()
         there = CertDirectory(old)
-        there.found("rack", self.configs[0].cluster_id, then)
+        there.create_ca("rack", self.configs[0].cluster_id, then)
         there.add_node(NodeIdentity(self.configs[0].cluster_id, 1), then, ["127.0.0.1"])
         files = there.files("node1")
         node = Service(self.configs[0], self.registers, on_halt=self.fail)

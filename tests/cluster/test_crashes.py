@@ -166,7 +166,7 @@ class Everybody(ClusterCase):
         """Ask nodes to end, all at once, and see them do it in good order."""
         processes = [self.cluster[node_id].process for node_id in node_ids]
         for node_id in node_ids:
-            self.cluster[node_id].ask_to_stop()
+            self.cluster[node_id].request_stop()
         for node_id, process in zip(node_ids, processes, strict=True):
             self.cluster[node_id].reap()
             assert process is not None

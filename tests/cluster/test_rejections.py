@@ -87,7 +87,7 @@ class Nodes(RefusalsCase):
 
         other = CertDirectory(cluster.directory / "other")
         other.path.mkdir()
-        other.found(config.cluster_name, config.cluster_id, now)
+        other.create_ca(config.cluster_name, config.cluster_id, now)
         other.add_node(NodeIdentity(config.cluster_id, 3), now, [LOOPBACK])
         self.show(node, "other", "node3")
         self.mark()

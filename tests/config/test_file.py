@@ -33,7 +33,7 @@ from txvbcast.config import (
 )
 from txvbcast.config.addresses import parse_address, reached_by
 from txvbcast.config.file import FILE_BYTES_MAX, load, parse
-from txvbcast.config.schema import DEPTH_MAX, PROBLEMS_TOLD_MAX
+from txvbcast.config.schema import DEPTH_MAX, PROBLEMS_LISTED_MAX
 from txvbcast.config.units import format_duration, format_size, parse_duration, parse_size
 from txvbcast.errors import ConfigError
 from txvbcast.wire.limits import FRAME_BYTES_MAX
@@ -526,7 +526,7 @@ class RefusedTests(unittest.TestCase):
     def test_number_of_listed_problems_is_limited(self) -> None:
         text = LEAST + "".join(f"unknown{number}: 1\n" for number in range(100))
         lines = str(self.assertRaises(ConfigError, parse, text, "n.yaml")).splitlines()
-        self.assertEqual(len(lines), PROBLEMS_TOLD_MAX + 1)
+        self.assertEqual(len(lines), PROBLEMS_LISTED_MAX + 1)
         self.assertEqual(lines[-1], "n.yaml: and 80 more problems")
 
     def test_each_problem_is_one_short_printable_line_however_long_the_value(self) -> None:

@@ -9,7 +9,7 @@ from twisted.trial import unittest
 
 from txvbcast.config import Config, HookConfig, LimitsConfig, LogConfig, ProtocolConfig, SecurityConfig
 from txvbcast.config.file import parse
-from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, taken_over
+from txvbcast.config.reloading import RELOADABLE, RESTART_REQUIRED, differences, with_reloadable
 
 LEAST = """\
 cluster: {name: rack, id: 6f1e}
@@ -40,22 +40,22 @@ class ReloadingTests(unittest.SynchronousTestCase):
     def test_only_reloadable_settings_are_applied(self) -> None:
         fresh = parse(f"{LEAST}estimates: {{freeze: 9s}}\nlimits: {{pending: 7, clients: 9}}\n", "node1.yaml")
         fresh = attrs.evolve(fresh, hooks=(HookConfig(("*",), ("true",)),))
-        config = taken_over(self.before, fresh)
+        config = with_reloadable(self.before, fresh)
         self.assertEqual(differences(self.before, config), ("hooks", "estimates", "limits.pending"))
         self.assertEqual(differences(config, fresh), ("limits.clients",))
-        self.assertEqual(taken_over(config, self.before), self.before)
+        self.assertEqual(with_reloadable(config, self.before), self.before)
 
     def test_snapshot_interval_needs_a_restart_under_either_name(self) -> None:
         new, old = (parse(f"{LEAST}{key}: 1MiB\n", "node1.yaml") for key in ("snapshot_every", "state_every"))
         self.assertEqual(differences(old, new), ())
         for fresh in (new, old):
-            self.assertEqual(differences(taken_over(self.before, fresh), fresh), ("snapshot_every",))
+            self.assertEqual(differences(with_reloadable(self.before, fresh), fresh), ("snapshot_every",))
 
     def test_adding_tls_credentials_needs_a_restart(self) -> None:
         """A node that started without TLS would otherwise reject every connection."""
         files = SecurityConfig(Path("ca"), Path("cert"), Path("key"))
         fresh = attrs.evolve(self.before, insecure=False, security=files)
-        self.assertEqual(taken_over(self.before, fresh), self.before)
+        self.assertEqual(with_reloadable(self.before, fresh), self.before)
         self.assertEqual(differences(self.before, fresh), ("security", "insecure"))
         both = attrs.evolve(fresh, insecure=True)
-        self.assertEqual(taken_over(both, fresh), fresh)
+        self.assertEqual(with_reloadable(both, fresh), fresh)

@@ -202,12 +202,12 @@ class StrangeForwards(DriverCase):
         }
         for reason, (items, labels) in strange.items():
             self.around.done.clear()
-            self.driver._carry_out([SubmitForwarded(2, Forward(NAME, Mode.BROADCAST, 100, items, labels))])
+            self.driver._execute([SubmitForwarded(2, Forward(NAME, Mode.BROADCAST, 100, items, labels))])
             ((_, to, failed),) = self.around.done
             self.assertEqual((to, failed.places, failed.kind), (2, tuple(range(len(items))), ForwardFailure.ABORTED))
             self.assertIn(reason, failed.reason)
         self.around.done.clear()
-        self.driver._carry_out([SubmitForwarded(2, Forward(NAME, Mode.BROADCAST, 100, (), ()))])
+        self.driver._execute([SubmitForwarded(2, Forward(NAME, Mode.BROADCAST, 100, (), ()))])
         self.assertEqual((self.halts, self.driver.halted), ([], False))
 
 

@@ -254,7 +254,7 @@ class ProcessTests(unittest.TestCase):
     def test_sighup_reloads_the_certificate_and_ignores_an_invalid_one(self) -> None:
         cluster_id, now = load(self.config).cluster_id, datetime.datetime.now(datetime.UTC)
         there, node = CertDirectory(self.directory), NodeIdentity(cluster_id, 1)
-        there.found("test", cluster_id, now)
+        there.create_ca("test", cluster_id, now)
         there.add_node(node, now, [])
         self.configure("security: {ca: ca.pem, cert: node1.pem, key: node1-key.pem}")
         with self.running() as process:

@@ -20,9 +20,12 @@ from txvbcast.security.requirements import Requirement
 
 def rights_page() -> str:
     """``docs/reference/permissions.md`` as requests are declared now."""
-    http = [(f"{method} {re.sub('<(?:[^:>]*:)?([^>]*)>', _upper, path)}", need) for (method, path), need in _routes()]
-    queries = [(query.__name__, need) for query, need in permissions.NEEDS.items()]
-    etcd = [(path.strip("/"), method.need) for path, method in (UNARY | STREAMING).items()]
+    http = [
+        (f"{method} {re.sub('<(?:[^:>]*:)?([^>]*)>', _upper, path)}", requirement)
+        for (method, path), requirement in _routes()
+    ]
+    queries = [(query.__name__, requirement) for query, requirement in permissions.REQUIREMENTS.items()]
+    etcd = [(path.strip("/"), method.requirement) for path, method in (UNARY | STREAMING).items()]
     again = "TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_security"
     lines = [
         "# The right that each request needs",
@@ -41,7 +44,7 @@ def rights_page() -> str:
         ("etcd's protocol", "See [etcd compatibility](../development/etcd-compatibility.md).", etcd),
     ):
         lines += ["", f"## {heading}", "", *textwrap.wrap(about, 118), "", "| request | needs |", "| --- | --- |"]
-        lines += [f"| `{request}` | {need.told} |" for request, need in found]
+        lines += [f"| `{request}` | {requirement.description} |" for request, requirement in found]
     return "\n".join(lines) + "\n"
 
 

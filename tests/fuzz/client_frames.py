@@ -95,7 +95,7 @@ class _Connection:
         assert self.protocol is not None
         self.protocol.connectionLost()
         assert not self.clock.getDelayedCalls()
-        assert not self.connections._open and not self.port._open and not self.port._strangers
+        assert not self.connections._open and not self.port._open and not self.port._awaiting_hello
         assert len(self.logged) <= 1
         for line in self.logged:
             check_words(line)

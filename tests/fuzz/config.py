@@ -20,7 +20,7 @@ from tests.config.test_file import FULL, LEAST
 from tests.fuzz.bodies import Blind
 from txvbcast.config import Config, HookConfig, LimitsConfig, PluginConfig, SecurityConfig
 from txvbcast.config.file import load
-from txvbcast.config.schema import PROBLEMS_TOLD_MAX
+from txvbcast.config.schema import PROBLEMS_LISTED_MAX
 from txvbcast.errors import ConfigError
 
 #: The most characters in a line of an error.
@@ -35,7 +35,7 @@ _LINE_BREAKS: Final = re.compile("\r\n|[\r\n\x85\u2028\u2029]")
 def check_error(error: ConfigError, data: bytes) -> None:
     """It tells file and line, one problem a line, in words that can be shown."""
     lines = str(error).split("\n")
-    assert 1 <= len(lines) <= PROBLEMS_TOLD_MAX + 1
+    assert 1 <= len(lines) <= PROBLEMS_LISTED_MAX + 1
     count = len(_LINE_BREAKS.findall(data.decode("utf-8", "replace"))) + 1
     for line in lines:
         place = re.match(r"/etc/vbcast/node\.yaml(?::(?P<line>[0-9]+))?: .", line)

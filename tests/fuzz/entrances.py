@@ -71,9 +71,9 @@ class _Ports:
         self.logged: list[str] = []
         listeners = ListenerSet(self.clock, ONE, False, "node.example", lambda node_id: True)
         self.all = {
-            "http": listeners.of_http(ApiSite(self.resource, 4096, 10, self.clock)),
-            "client": listeners.of_clients(ClientPort(self.clients, self.clock)),
-            "etcd": listeners.of_etcd(EtcdPort(self.services.methods(), {}, self.clock)),
+            "http": listeners.for_http(ApiSite(self.resource, 4096, 10, self.clock)),
+            "client": listeners.for_native(ClientPort(self.clients, self.clock)),
+            "etcd": listeners.for_etcd(EtcdPort(self.services.methods(), {}, self.clock)),
         }
 
     def said(self, name: str, pieces: list[bytes]) -> bytes:

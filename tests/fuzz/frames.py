@@ -230,7 +230,7 @@ class Notes:
     def removal_notice(self, peer: int) -> str | None:
         return None
 
-    def speaks_for(self, peer: int, identity: Identity) -> bool:
+    def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         return True
 
     def superseded(self, reason: str) -> None:

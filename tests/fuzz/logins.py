@@ -66,7 +66,7 @@ class _Port:
         users = Users(Passwords(lambda work, *args: succeed(False), self.clock.seconds), self.clock.seconds)
         users.put("eve", User(("admin",), b"the hash of a password"))
         self.site: Any = ApiSite(self.hall, 4096, 10, self.clock)
-        self.site.by_authorization = Authenticator(users, self.clock).by_field
+        self.site.by_authorization = Authenticator(users, self.clock).by_header
         self.site.is_own_name = lambda host: host == HOST
 
     def said(self, pieces: list[bytes]) -> bytes:
@@ -74,7 +74,7 @@ class _Port:
         transport = _Transport(IPv4Address("TCP", "192.0.2.9", 40000))
         channel = self.site.buildProtocol(None)
         channel.makeConnection(transport)
-        channel.meet(NOBODY)
+        channel.set_auth(NOBODY)
         observer: Any = self._on_log
         globalLogPublisher.addObserver(observer)
         for piece in pieces:

@@ -14,7 +14,7 @@ from tests.properties import given
 from txvbcast.interfaces import Run
 from txvbcast.kv import dirty_keys
 from txvbcast.kv.manager import KeyValueManager
-from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS
+from txvbcast.runtime.sharded_set import KEYS_FREED_PER_STEP
 from txvbcast.wire.kv import delete_payload, put_payload
 from txvbcast.wire.kv_values import StoredValue
 from txvbcast.wire.messages import LEVEL, Mode
@@ -86,7 +86,10 @@ class DirtyKeysTests(unittest.TestCase):
 
     def test_reader_pauses_while_skipping_or_freeing_many_keys(self) -> None:
         puts = [put_payload(str(key), b"") for key in range(9001)]
-        for seq, written, pauses in ((2, puts[1:], 9000 // dirty_keys.STEP_KEYS), (4, puts, 9000 // FORGOTTEN_KEYS)):
+        for seq, written, pauses in (
+            (2, puts[1:], 9000 // dirty_keys.STEP_KEYS),
+            (4, puts, 9000 // KEYS_FREED_PER_STEP),
+        ):
             kv = KeyValueManager()
             kv.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", seq - 1, range(9001), puts, (), 1))
             reader = kv.changed_rows()

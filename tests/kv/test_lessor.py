@@ -74,7 +74,7 @@ class FakeMaster:
             del self.keys.leases[lease]
         return succeed(None)
 
-    def tell(self, kind: str, reason: str, facts: Mapping[str, Any]) -> None:
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, Any]) -> None:
         """Record the reason of a ``lease_held`` event."""
         assert kind == "lease_held"
         self.reasons.append(reason)

@@ -110,7 +110,7 @@ class EtcdTests(test_services.ServicesCase):
         return stream
 
     def assert_compacted(self, stream: int) -> None:
-        last = self.client.heard(in_memory_port.WATCH, stream)[-1]
+        last = self.client.take_responses(in_memory_port.WATCH, stream)[-1]
         self.assertEqual((last.canceled, last.compact_revision), (True, NOW_US))
 
     def test_open_watch_is_cancelled_as_compacted(self) -> None:
@@ -122,7 +122,7 @@ class EtcdTests(test_services.ServicesCase):
         jump_on(self.driver)
         self.ask(in_memory_port.PUT, key=b"a")
         self.assert_compacted(self.watch(key=b"a", start_revision=55))
-        _, answer = self.client.heard(in_memory_port.WATCH, self.watch(key=b"a", start_revision=NOW_US))
+        _, answer = self.client.take_responses(in_memory_port.WATCH, self.watch(key=b"a", start_revision=NOW_US))
         self.assertEqual([event.kv.mod_revision for event in answer.events], [NOW_US + 1])
 
     def test_read_before_the_jump_is_compacted(self) -> None:

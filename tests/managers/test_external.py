@@ -12,7 +12,7 @@ from zope.interface import implementer
 
 from tests.cluster.ledger import flight_with, item
 from tests.core.samples import entry
-from txvbcast.client.external_manager import ExternalManagerRunner, give_state, offer_state
+from txvbcast.client.external_manager import ExternalManagerRunner, offer_snapshot, send_snapshot
 from txvbcast.client.recipes import SubmitStep
 from txvbcast.config import PluginConfig
 from txvbcast.errors import Committed, ConfigError
@@ -123,7 +123,7 @@ class ExternalClient:
         if question.applied > self.world.seq:
             raise AssertionError(question)
         if self.registration is None or self.registration.life != question.life:
-            self.registration = manager.engage(question.life, self)
+            self.registration = manager.register(question.life, self)
         work = manager.work(self.registration, question, self.world.seq)
         if work is None:
             return False
@@ -149,8 +149,8 @@ class ExternalClient:
 
     def upload_snapshot(self, keep_bytes: int) -> Iterator[None]:
         """Upload a snapshot, yielding after each chunk so that other steps can interleave."""
-        chunks = yield from self.submit(offer_state(self.serving, keep_bytes, 200))
-        yield from self.submit(give_state(chunks))
+        chunks = yield from self.submit(offer_snapshot(self.serving, keep_bytes, 200))
+        yield from self.submit(send_snapshot(chunks))
 
     def submit(self, flow: Any) -> Iterator[Any]:
         """Run a flow that submits transactions, yielding after each one."""

@@ -167,7 +167,7 @@ class RecordingReceiver:
     def objection(self, peer: int, identity: Identity) -> str | None:
         return self.objections.get(identity.level)
 
-    def speaks_for(self, peer: int, identity: Identity) -> bool:
+    def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         return identity.disk_id in self.registered
 
     def superseded(self, reason: str) -> None:

@@ -38,10 +38,10 @@ def run(since: int, seq: int) -> list[Frame]:
     ]
 
 
-def packed(runs: Iterable[list[Frame]]) -> bytes:
+def packed(deltas: Iterable[list[Frame]]) -> bytes:
     """Encode deltas as a snapshot file."""
     data = b""
-    for frames in runs:
+    for frames in deltas:
         packer = Packer()
         data += b"".join(map(packer.pack, frames)) + packer.end()
     return data

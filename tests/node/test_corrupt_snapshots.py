@@ -152,7 +152,9 @@ class CorruptSnapshotTests(SnapshotCase):
 
     def test_merge_that_finds_corruption_is_abandoned(self) -> None:
         self.corrupt()
-        with mock.patch.object(snapshot_merge, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+        with mock.patch.object(
+            snapshot_merge, "_to_merge", side_effect=lambda deltas: deltas if len(deltas) > 1 else ()
+        ):
             self.node.states.take_snapshot(prefix(42))
             self.node.settle()
         self.assert_replaced(42)
@@ -161,13 +163,15 @@ class CorruptSnapshotTests(SnapshotCase):
     def test_full_snapshot_overtakes_a_merge(self) -> None:
         node = self.node
         self.patch(snapshot_merge, "READ_BYTES", 500)  # which makes the merge slow
-        with mock.patch.object(snapshot_merge, "_to_merge", side_effect=lambda runs: runs if len(runs) > 1 else ()):
+        with mock.patch.object(
+            snapshot_merge, "_to_merge", side_effect=lambda deltas: deltas if len(deltas) > 1 else ()
+        ):
             node.states.take_snapshot(prefix(42))
             while not node.inputs:
                 self.clock.advance(0.001)
-            snapshot = node.states.lend()
+            snapshot = node.states.pin_snapshot()
             self.assertRaises(CorruptStore, snapshot.checksums[self.file].verified, 0, 1, b"")
-            node.states.take_back(snapshot)
+            node.states.unpin_snapshot(snapshot)
             node.apply(43, put_payload("later", b"value"))
         self.assert_replaced(43)
 
@@ -183,12 +187,12 @@ class CorruptSnapshotTests(SnapshotCase):
     def test_backup_that_finds_corruption_has_the_snapshot_replaced(self) -> None:
         directory = Path(self.mktemp())
         directory.mkdir()
-        snapshot = self.node.states.lend()
+        snapshot = self.node.states.pin_snapshot()
         (directory / self.file).write_bytes(self.intact)
         self.assertTrue(b"".join(read_verified(directory, snapshot, 50_000)) == self.intact)
         (directory / self.file).unlink()
         self.assertRaises(CorruptStore, list, read_verified(directory, snapshot, 50_000))
-        self.node.states.take_back(snapshot)
+        self.node.states.unpin_snapshot(snapshot)
         self.assert_replaced(42)
 
     def test_full_snapshot_keeps_users_unchangeable_below_their_level(self) -> None:

@@ -261,7 +261,7 @@ class EffectTests(ScriptedCase):
     def test_events_and_candidacies_are_counted(self) -> None:
         for role in ("probing", "claiming", "follower", "claiming"):
             self.execute(effects.Notify("mastership", 1, "for the test", {"role": role}))
-        self.assertEqual((self.driver.figures.events["mastership"], self.driver.figures.elections), (4, 2))
+        self.assertEqual((self.driver.node_metrics.events["mastership"], self.driver.node_metrics.elections), (4, 2))
 
 
 class SubmissionTests(ScriptedCase):
@@ -327,8 +327,8 @@ class SubmissionTests(ScriptedCase):
         )
         self.assertEqual(self.successResultOf(one), Committed(12, 1, b"did a"))
         self.assertEqual(self.successResultOf(other), Committed(12, 0, b"did b"))
-        seen = self.driver.figures.committed[Mode.BROADCAST]
-        self.assertEqual((sum(seen.flights), seen.transactions, self.driver.figures.performed), (1, 2, 2))
+        seen = self.driver.node_metrics.committed[Mode.BROADCAST]
+        self.assertEqual((sum(seen.flights), seen.transactions, self.driver.node_metrics.performed), (1, 2, 2))
 
     def test_cancelled_client_does_not_shift_the_results_of_others(self) -> None:
         (gone, cancelled), (last, waiting) = self.submit(b"b"), self.submit(b"c")
@@ -368,7 +368,7 @@ class SubmissionTests(ScriptedCase):
             self.assert_fails(other, kind, reason)
             # A second reply finds no pending submission.
             self.execute(make((SubmissionSlice(first, 0, 1), SubmissionSlice(second, 0, 1))))
-        self.assertEqual(set(self.driver.figures.failed.values()), {2})
+        self.assertEqual(set(self.driver.node_metrics.failed.values()), {2})
 
     def test_outcome_is_known_once_the_entry_is_applied(self) -> None:
         self.assertIsNone(self.driver.outcome("r1"))
@@ -566,7 +566,7 @@ class VmChangeTests(ChangesCase):
             ),
         )
         history = self.driver.history()
-        self.assertEqual(history["absences"], [absence_records.past_document(record)])
+        self.assertEqual(history["absences"], [absence_records.past_absence_to_json(record)])
         (prediction,) = history["predictions"]
         self.assertEqual((prediction["ratio"], prediction["within_announced"], prediction["count"]), (1.25, 0.0, 1))
         (counter,) = self.driver.absence_history.counters.documents()

@@ -369,7 +369,7 @@ class FailureTests(HooksCase):
             document = await self.counted(started, failed=1)
         failed = "hooks[0] (sh) failed on node_inactive of node 2 (event 1): exited with code 3"
         self.assertEqual(lines, [f"{failed}; output: 'one\\n\\x1b[31mtwo\\nthree'"])
-        self.assertEqual(document["problem"], "exited with code 3: three")
+        self.assertEqual(document["problem"], "exited with code 3; output: three")
         self.assertIsInstance(document["problem_ms"], int)
         (self.folder / "good").touch()
         self.emit()
@@ -415,10 +415,12 @@ class FailureTests(HooksCase):
         await self.until(
             lambda: not any(document["running"] or document["waiting"] for document in started.documents())
         )
-        missing = f"exited with code 127: cannot run no-such-program in {self.folder}: No such file or directory"
+        missing = (
+            f"exited with code 127; output: cannot run no-such-program in {self.folder}: No such file or directory"
+        )
         problems = [document["problem"] for document in started.documents()]
         self.assertEqual((problems[0], problems[4]), (missing, ""))
-        self.assertIn("exited with code 126: cannot run ./text", str(problems[2]))
+        self.assertIn("exited with code 126; output: cannot run ./text", str(problems[2]))
 
     async def test_failure_to_spawn_is_reported(self) -> None:
         """This happens when an in-place upgrade has removed the node's Python."""

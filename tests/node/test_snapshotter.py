@@ -464,9 +464,9 @@ class TransferTests(SnapshotCase):
         self.patch(history, "PART_CHANGES", 2)
         self.node, seq = Node(self.clock, {}), 1
         self.node.kv.on_level(LEVEL, seq)
-        runs = [("stays", 500_000), ("a", 50_000)], [("a", 1)], [("a", 1)] * 8
+        deltas = [("stays", 500_000), ("a", 50_000)], [("a", 1)], [("a", 1)] * 8
         with mock.patch.object(snapshot_merge, "_to_merge", return_value=()):
-            for puts in runs:
+            for puts in deltas:
                 for key, size in puts:
                     seq += 1
                     self.node.apply(seq, put_payload(key, b"v" * size))

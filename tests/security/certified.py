@@ -25,7 +25,7 @@ def directory(path: Path, cluster_id: str, nodes: int = 1) -> CertDirectory:
     """Create a certificate directory with a CA, nodes numbered from 1, and the admin user."""
     path.mkdir(parents=True, exist_ok=True)
     certs = CertDirectory(path)
-    certs.found("rack", cluster_id, NOW)
+    certs.create_ca("rack", cluster_id, NOW)
     for node_id in range(1, nodes + 1):
         certs.add_node(NodeIdentity(cluster_id, node_id), NOW, ["localhost", "127.0.0.1", f"node{node_id}.example"])
     certs.add_user("admin", NOW)

@@ -21,7 +21,7 @@ class CertDirectoryTests(unittest.TestCase):
     def setUp(self) -> None:
         self.certs = CertDirectory(Path(self.mktemp()))
         self.certs.path.mkdir()
-        self.certs.found("rack", CLUSTER, NOW)
+        self.certs.create_ca("rack", CLUSTER, NOW)
         for node_id in (10, 9):
             self.certs.add_node(NodeIdentity(CLUSTER, node_id), NOW, ["alpha.example.org"])
         self.certs.add_user(ADMIN, NOW)
@@ -74,7 +74,7 @@ class CertDirectoryTests(unittest.TestCase):
 
     def test_old_ca_can_be_retired_only_after_all_certificates_are_renewed(self) -> None:
         old = self.load("node9")
-        self.certs.succeed(NOW)
+        self.certs.rotate_ca(NOW)
         self.assertEqual(len(self.load("node9").authorities), 2)
         self.certs.renew("admin", NOW)
         error = self.assertRaises(ConfigError, self.certs.retire)
@@ -88,7 +88,7 @@ class CertDirectoryTests(unittest.TestCase):
 
     def test_old_ca_remains_usable_after_an_interrupted_rotation(self) -> None:
         patched = self.patch(cert_dir, "write_key", self.interrupt)
-        self.assertRaises(KeyboardInterrupt, self.certs.succeed, NOW)
+        self.assertRaises(KeyboardInterrupt, self.certs.rotate_ca, NOW)
         patched.restore()
         self.certs.renew("node9", NOW)
         self.load("node9")
@@ -97,7 +97,7 @@ class CertDirectoryTests(unittest.TestCase):
     def test_key_of_another_ca_is_rejected(self) -> None:
         other = CertDirectory(Path(self.mktemp()))
         other.path.mkdir()
-        other.found("rack", CLUSTER, NOW)
+        other.create_ca("rack", CLUSTER, NOW)
         other.ca_key.replace(self.certs.ca_key)
         error = self.assertRaises(ConfigError, self.certs.renew, "node9", NOW)
         self.assertIn("ca-key.pem: does not match any CA in", str(error))

@@ -72,7 +72,7 @@ class UsersCase(unittest.TestCase):
     def put_user(self, name: str, *roles: str, **more: Any) -> AuthContext:
         """Add or replace a user with these roles, and return the user's identity."""
         self.users.put(name, User(roles, **more))
-        self.users.settle()
+        self.users.recheck_held()
         return AuthContext(Trust.NAMED, name)
 
     def denial(self, call: Callable[..., Any], *args: Any) -> str:

@@ -61,5 +61,5 @@ class LeaseTests(unittest.TestCase):
     def test_holder_is_away(self) -> None:
         """Its lease stands still, and without that it would run out."""
         self.assertEqual(self.away(), 0)
-        self.patch(lessor, "GIVEN_UP", frozenset({"snapshot"}))
+        self.patch(lessor, "TAKEOVER_KINDS", frozenset({"snapshot"}))
         self.assertEqual(self.away(), 1)

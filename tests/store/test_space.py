@@ -7,7 +7,7 @@ from pathlib import Path
 
 from twisted.trial import unittest
 
-from txvbcast.store.space import FREE_BYTES_MIN, HORIZON_FACTOR, WINDOW_S, DiskUsage, Space, about_size
+from txvbcast.store.space import FREE_BYTES_MIN, HORIZON_FACTOR, WINDOW_S, DiskUsage, Space, format_approximate_size
 
 GIB = 1 << 30
 
@@ -54,4 +54,4 @@ class DiskUsageTests(unittest.SynchronousTestCase):
 
     def test_sizes_are_formatted_in_largest_fitting_unit(self) -> None:
         sizes = {0: "0B", 1023: "1023B", 1536: "1.5KiB", 5 << 20: "5MiB", 3 << 30: "3.0GiB", 5 << 40: "5120.0GiB"}
-        self.assertEqual({each: about_size(each) for each in sizes}, sizes)
+        self.assertEqual({each: format_approximate_size(each) for each in sizes}, sizes)

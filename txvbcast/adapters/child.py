@@ -164,11 +164,11 @@ class ChildProcess(ProcessProtocol):
     def processEnded(self, reason: Failure) -> None:
         # txvbcast.api.http.redaction matches this wording, to keep stderr out of support bundles.
         if not isinstance(reason.value, ProcessTerminated):
-            self._on_end(0, "it ended with exit code 0")
+            self._on_end(0, "exited with code 0")
         elif reason.value.signal is not None:
-            self._on_end(None, f"it was ended by signal {reason.value.signal}")
+            self._on_end(None, f"terminated by signal {reason.value.signal}")
         else:
-            self._on_end(reason.value.exitCode, f"it ended with exit code {reason.value.exitCode}")
+            self._on_end(reason.value.exitCode, f"exited with code {reason.value.exitCode}")
 
     def _on_end(self, code: int | None, description: str) -> None:
         for timer in self._timers:

@@ -141,7 +141,7 @@ class CommandAdapter:
             self._apply(_events.decode(line))
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             # txvbcast.api.http.redaction matches this wording, to keep the line out of support bundles.
-            self._report_invalid_line(f"it has printed the invalid line {line[:80]!r}: {error}", str(error))
+            self._report_invalid_line(f"printed an invalid line {line[:80]!r}: {error}", str(error))
         else:
             self.on_started()
 

@@ -67,7 +67,7 @@ class SinkHost(Protocol):
     def stop_for(self, reason: str) -> None:
         """Stop the node because it is not safe for it to continue."""
 
-    def tell(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
         """Emit an event about this node."""
 
 
@@ -215,7 +215,7 @@ class ChangeSink:
         reason = (
             f"adapter {self.source} sent contradictory reports about {source_id!r}: {what}; the node stays inactive"
         )
-        self._node.tell("adapter_contradiction", reason, {"adapter": self.source, "source_id": source_id})
+        self._node.emit_event("adapter_contradiction", reason, {"adapter": self.source, "source_id": source_id})
 
     def _report_rejection(self, why: str) -> None:
         """Report that the node rejected a change (for an unknown member, say), unless the reason is unchanged."""
@@ -223,7 +223,7 @@ class ChangeSink:
         if why != self._last_rejection:
             self._last_rejection = why
             reason = f"ignored a VM change from adapter {self.source}: {why}"
-            self._node.tell("adapter_refused", reason, {"adapter": self.source})
+            self._node.emit_event("adapter_refused", reason, {"adapter": self.source})
 
     def _reserve_slot(self) -> bool:
         if len(self._changes) >= CHANGES_MAX:
@@ -233,7 +233,7 @@ class ChangeSink:
         was_full, self._full = self._full, len(self._changes) >= CHANGES_MAX
         if self._full and not was_full:
             reason = f"adapter {self.source} has {CHANGES_MAX} VM changes in progress; ignoring new ones"
-            self._node.tell("adapter_full", reason, {"adapter": self.source})
+            self._node.emit_event("adapter_full", reason, {"adapter": self.source})
         return not self._full
 
     # --- the platform ------------------------------------------------------------------------
@@ -254,7 +254,7 @@ class ChangeSink:
             self.since_s = self._seconds()
         self.state, self.problem, self.where = state, problem, where
         reason = f"adapter {self.source}: {problem or f'connected to {where}'}"
-        self._node.tell(f"adapter_{state}", reason, {"adapter": self.source})
+        self._node.emit_event(f"adapter_{state}", reason, {"adapter": self.source})
 
     def paused(self, pause_s: float, evidence: str, loaded: bool = False) -> None:
         """See :meth:`txvbcast.interfaces.IChangeSink.paused`."""

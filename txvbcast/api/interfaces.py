@@ -90,7 +90,7 @@ class ApiHost(Protocol):
         """The cluster's events, as this node observed them."""
 
     @property
-    def figures(self) -> NodeMetrics:
+    def node_metrics(self) -> NodeMetrics:
         """The node's counters and latency histograms."""
 
     def submit(
@@ -149,7 +149,7 @@ class ExternalManagerView(Protocol):
     def subscribe(self, listener: Callable[[], None], /) -> Callable[[], None]:
         """Call ``listener`` whenever there may be new work.  Return a function that unsubscribes."""
 
-    def engage(self, life: str, holder: object, /) -> Any:
+    def register(self, life: str, holder: object, /) -> Any:
         """Register an application that is reachable through ``holder``, and return its registration."""
 
     def leave(self, registration: Any, holder: object, /) -> None:

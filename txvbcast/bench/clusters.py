@@ -19,7 +19,7 @@ from txvbcast.bench.report import progress
 from txvbcast.bench.runner import OURS, Measurement, Point, measure
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import DEFAULT_PORT, Api
-from txvbcast.cli.local_cluster import LocalCluster, ended_like_interrupted
+from txvbcast.cli.local_cluster import LocalCluster, signals_as_interrupt
 from txvbcast.config import Address
 from txvbcast.config.file import load as load_config
 from txvbcast.core import epochs
@@ -270,7 +270,7 @@ def local_nodes(
     except OSError as error:
         raise CommandError("unreachable", f"a cluster cannot be made on this machine: {error}") from error
     went_wrong = False
-    with ended_like_interrupted():
+    with signals_as_interrupt():
         try:
             cluster.start()
             yield LocalNodes(cluster)

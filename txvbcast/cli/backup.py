@@ -23,9 +23,9 @@ from txvbcast.config.file import load
 from txvbcast.errors import ConfigError, StoreError
 from txvbcast.node.backup_format import BackupHeader, mark_without_quorum, unpack
 from txvbcast.store.database import DATABASE_NAME
-from txvbcast.store.restore import refuse_used
+from txvbcast.store.restore import reject_used_directory
 from txvbcast.store.restore import restore as restore_to
-from txvbcast.store.space import about_size
+from txvbcast.store.space import format_approximate_size
 from txvbcast.store.verify import verify as verify_directory
 
 #: Number of bytes read from a file at a time.
@@ -189,7 +189,7 @@ def _config(directory: Path, node_id: int | None) -> Config:
     try:
         configs = {config.node_id: config for config in map(load, files)}
         for config in configs.values():
-            refuse_used(config)
+            reject_used_directory(config)
     except (ConfigError, StoreError) as error:
         raise _refused(str(error)) from error
     if node_id is not None and node_id not in configs:
@@ -210,7 +210,7 @@ def _as_of(header: BackupHeader) -> str:
 
 
 def _summary(file: str, header: BackupHeader, size: int) -> str:
-    return printable(f"{file}: {about_size(size)}: {_as_of(header)}") + _warning(header)
+    return printable(f"{file}: {format_approximate_size(size)}: {_as_of(header)}") + _warning(header)
 
 
 def _warning(header: BackupHeader) -> str:

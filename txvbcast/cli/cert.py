@@ -18,7 +18,7 @@ from txvbcast.cli.tables import console, table
 from txvbcast.config.file import load as load_config
 from txvbcast.errors import ConfigError
 from txvbcast.security.cert_dir import CertDirectory
-from txvbcast.security.credentials import WARNED, load, read_authorities, subject_of, told
+from txvbcast.security.credentials import EXPIRY_WARNING, format_time, load, read_authorities, subject_of
 
 _DIRECTORY: Final = click.argument("directory", metavar="DIR", type=click.Path(path_type=Path))
 _DAYS: Final = click.option(
@@ -156,7 +156,7 @@ def rotate(directory: Path, finish: bool, as_json: bool) -> None:
     if finish:
         certs.retire()
     else:
-        certs.succeed(_now())
+        certs.rotate_ca(_now())
     _print_files([certs.ca], "Written. Copy this file to all machines, and reload all nodes:", as_json)
 
 
@@ -190,8 +190,8 @@ def _certificate(certs: CertDirectory, name: str, now: datetime.datetime) -> dic
 
 def _described(file: str, owner: str, certificate: x509.Certificate, now: datetime.datetime) -> dict[str, Any]:
     end = certificate.not_valid_after_utc
-    state = "expired" if end < now else "expires soon" if end <= now + WARNED else "in order"
-    return {"file": file, "whose": owner, "until": told(end), "state": state, "problem": None}
+    state = "expired" if end < now else "expires soon" if end <= now + EXPIRY_WARNING else "in order"
+    return {"file": file, "whose": owner, "until": format_time(end), "state": state, "problem": None}
 
 
 def _lifetime(days: int | None) -> datetime.timedelta | None:

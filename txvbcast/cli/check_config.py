@@ -10,7 +10,7 @@ import click
 from txvbcast.cli.exit_codes import CommandError, ExitCode
 from txvbcast.cli.session import json_command, printable
 from txvbcast.errors import ConfigError
-from txvbcast.node.hooks import flaws
+from txvbcast.node.hooks import hook_problems
 from txvbcast.service import Service
 
 
@@ -28,7 +28,7 @@ def check_config(file: Path, as_json: bool) -> None:
         config = Service.from_config(file).config
     except ConfigError as error:
         raise CommandError("refused", str(error), code=ExitCode.REFUSED) from error
-    warnings = flaws(config.hooks)
+    warnings = hook_problems(config.hooks)
     if as_json:
         details = {"node_id": config.node_id, "cluster": config.cluster_name, "warnings": warnings}
         click.echo(json.dumps({"file": str(file), **details}))

@@ -33,8 +33,8 @@ from txvbcast.config.units import format_duration
 from txvbcast.config.validation import MARGIN_MAX
 from txvbcast.core.absence_stats import Prediction
 from txvbcast.core.estimator import PAST_MIN
-from txvbcast.security.credentials import WARNED
-from txvbcast.store.space import about_size
+from txvbcast.security.credentials import EXPIRY_WARNING
+from txvbcast.store.space import format_approximate_size
 
 OK, WARNING, PROBLEM = "ok", "warning", "problem"
 
@@ -224,7 +224,7 @@ def _security(document: object) -> list[Finding]:
         return []
     found = [_tls_mode(document)]
     valid_ms = document.get("valid_ms")
-    if isinstance(valid_ms, int) and valid_ms <= WARNED / timedelta(milliseconds=1):
+    if isinstance(valid_ms, int) and valid_ms <= EXPIRY_WARNING / timedelta(milliseconds=1):
         has_expired = valid_ms <= 0
         detail = f"{'expired' if has_expired else 'expires'} on {document.get('valid_until')}"
         advice = "renew it with vbcast cert renew, copy it to this node, and run vbcast reload there"
@@ -278,7 +278,7 @@ def _disk(disk: object) -> list[Finding]:
     if disk.get("shortage"):
         advice = "free up space, or move data_dir to a larger disk; a node stops when its disk is full"
         return [Finding(WARNING, "disk", f"low on space: {disk['shortage']}", advice)]
-    detail = f"{about_size(disk.get('free_bytes') or 0)} free; SQLite {disk.get('sqlite')}"
+    detail = f"{format_approximate_size(disk.get('free_bytes') or 0)} free; SQLite {disk.get('sqlite')}"
     return [Finding(OK, "disk", detail)]
 
 

@@ -44,10 +44,10 @@ class Failover:
         self._nodes = list(known.values())
 
     @contextmanager
-    def keeping(self) -> Iterator[Failover]:
+    def persistent(self) -> Iterator[Failover]:
         """Yield a copy that keeps one persistent connection per node. The copy is not thread-safe."""
         with ExitStack() as stack:
-            yield Failover([stack.enter_context(api.keeping()) for api in self._in_order()])
+            yield Failover([stack.enter_context(api.persistent()) for api in self._in_order()])
 
     def _in_order(self) -> Sequence[Api]:
         begin = self._nodes.index(self.api)

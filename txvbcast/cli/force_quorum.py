@@ -17,7 +17,7 @@ from txvbcast.config import Config
 from txvbcast.config.file import load
 from txvbcast.core import epochs
 from txvbcast.errors import ConfigError, StoreError
-from txvbcast.store.force_quorum import Survivor, look
+from txvbcast.store.force_quorum import Survivor, inspect_survivor
 from txvbcast.store.force_quorum import force_quorum as force
 
 
@@ -41,7 +41,7 @@ def force_quorum(config: Path, yes: bool, as_json: bool) -> None:
     """
     try:
         node = load(config)
-        found = look(node)
+        found = inspect_survivor(node)
         if not yes:
             _describe_only(node, found)
         if found.cluster_id == node.cluster_id:

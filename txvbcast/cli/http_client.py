@@ -159,7 +159,7 @@ class Api:
         return Api(f"http{'s' * self._has_tls}://{address}", self._credentials)
 
     @contextmanager
-    def keeping(self) -> Iterator[Api]:
+    def persistent(self) -> Iterator[Api]:
         """Yield a client for the same node that reuses one connection. It is not thread-safe.
 
         Use it for many requests, where a connection for each would exhaust this machine's ephemeral ports.

@@ -15,7 +15,7 @@ from typing import Any
 
 import attrs
 
-from txvbcast.api.listeners.local_socket import IS_THERE
+from txvbcast.api.listeners.local_socket import IS_SUPPORTED
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.http_client import Api
 from txvbcast.cli.init_files import CERTS, DEFAULT_HOST, write_cluster
@@ -70,7 +70,7 @@ def _is_free(host: str, port: int) -> bool:
 
 
 @contextlib.contextmanager
-def ended_like_interrupted() -> Iterator[None]:
+def signals_as_interrupt() -> Iterator[None]:
     """Raise KeyboardInterrupt on SIGTERM and SIGHUP within the block, so that cleanup runs as it does on Ctrl-C."""
     handled = [number for number in ENDS if signal.getsignal(number) is not signal.SIG_IGN]  # respect nohup
     before = {number: signal.signal(number, signal.default_int_handler) for number in handled}
@@ -162,10 +162,10 @@ class LocalNode:
 
     def stop(self) -> None:
         """Shut the node down cleanly with SIGTERM, and wait for it to exit."""
-        self.ask_to_stop()
+        self.request_stop()
         self.reap()
 
-    def ask_to_stop(self) -> None:
+    def request_stop(self) -> None:
         """Thaw the process and send it SIGTERM, without waiting. Do nothing if it is not running."""
         if self.process is not None and self.process.poll() is None:
             self.thaw()
@@ -254,7 +254,7 @@ class LocalCluster:
 
         The client uses the node's local socket where available, to avoid a TLS handshake for every status poll.
         """
-        return Api(f"http{'s' if self.credentials else ''}://{http}", None if IS_THERE else self.credentials)
+        return Api(f"http{'s' if self.credentials else ''}://{http}", None if IS_SUPPORTED else self.credentials)
 
     def __getitem__(self, node_id: int) -> LocalNode:
         return self.nodes[node_id]
@@ -268,7 +268,7 @@ class LocalCluster:
     def stop(self) -> None:
         """Shut down every node, including frozen ones, and release the base port."""
         for node in self.nodes.values():
-            node.ask_to_stop()
+            node.request_stop()
         for node in self.nodes.values():
             node.reap()
         if self._claim is not None:

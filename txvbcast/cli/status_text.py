@@ -12,7 +12,7 @@ from rich.text import Text
 from txvbcast.cli.http_client import Api, ApiResponse
 from txvbcast.cli.session import CommandSession, printable
 from txvbcast.cli.tables import short_duration, standing_text, table
-from txvbcast.store.space import about_size
+from txvbcast.store.space import format_approximate_size
 
 #: Width of a progress bar, in characters.
 BAR_CHARS = 30
@@ -117,7 +117,9 @@ def _receiving(snapshot: object) -> str:
     if not isinstance(snapshot, dict) or not snapshot.get("receiving_bytes"):
         return ""
     done, size = int(snapshot.get("received_bytes") or 0), int(snapshot["receiving_bytes"])
-    return f"receiving a snapshot: {bar(done / size)} {about_size(done)} of {about_size(size)}"
+    return (
+        f"receiving a snapshot: {bar(done / size)} {format_approximate_size(done)} of {format_approximate_size(size)}"
+    )
 
 
 def bar(fraction: float) -> str:
@@ -203,7 +205,7 @@ def repairs(document: dict[str, Any]) -> list[tuple[str, str]]:
 
 
 def _repair(folder: dict[str, Any]) -> tuple[str, str]:
-    size, path = about_size(folder.get("size_bytes") or 0), shlex.quote(str(folder.get("path")))
+    size, path = format_approximate_size(folder.get("size_bytes") or 0), shlex.quote(str(folder.get("path")))
     error = str(folder.get("reason")).partition(";")[0]  # without its advice, which the repair has followed
     detail = f"this node set {size} of corrupt files aside and rejoined as a new disk ({error})"
     return detail, f"check the disk; once the node is normal, remove them: rm -r {path}"
@@ -266,7 +268,7 @@ def _row(member: dict[str, Any], master: object) -> list[object]:
 def queue_text(member: dict[str, Any]) -> str:
     """Format the number and size of the entries queued for a member, or return an empty string if there are none."""
     entries = member.get("queue_entries")
-    return f"{entries} ({about_size(member.get('queue_bytes') or 0)})" if entries else ""
+    return f"{entries} ({format_approximate_size(member.get('queue_bytes') or 0)})" if entries else ""
 
 
 def absence_text(member: dict[str, Any]) -> str:

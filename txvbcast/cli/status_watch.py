@@ -16,7 +16,7 @@ from rich.text import Text
 from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.failover import Failover
 from txvbcast.cli.http_client import Api
-from txvbcast.cli.local_cluster import ended_like_interrupted
+from txvbcast.cli.local_cluster import signals_as_interrupt
 from txvbcast.cli.session import printable
 from txvbcast.cli.status_text import bar, fetch_from, master_of, needed, notes, others, queue_text, standing
 from txvbcast.cli.tables import short_duration, table
@@ -202,7 +202,7 @@ class StatusScreen:
 def show(nodes: Failover, interval_s: float, out: Console) -> None:
     """Show the live view until Ctrl-C, then restore the terminal."""
     screen = StatusScreen(nodes)
-    with ended_like_interrupted():
+    with signals_as_interrupt():
         live = Live(get_renderable=screen.draw, console=out, screen=True, refresh_per_second=DRAWS_PER_S)
         try:
             live.start()

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from typing import Any
 
-from txvbcast.client.external_manager import ExternalManagerRunner, give_state, next_work, offer_state
+from txvbcast.client.external_manager import ExternalManagerRunner, next_work, offer_snapshot, send_snapshot
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
@@ -43,8 +43,8 @@ class AsyncExternalManager:
                 work: wire.Work = await self._run(next_work(runner))
                 self._vote(runner.take(work))
                 if work.state_above:
-                    chunks = await self._run(offer_state(runner, work.state_above, payload_bytes_max()))
-                    self._begin_task(_ignoring_failure(self._run(give_state(chunks))))
+                    chunks = await self._run(offer_snapshot(runner, work.state_above, payload_bytes_max()))
+                    self._begin_task(_ignoring_failure(self._run(send_snapshot(chunks))))
         except ClientClosed:
             return
         finally:

@@ -11,7 +11,7 @@ from txvbcast.client import recipes, results
 from txvbcast.client.async_external import AsyncExternalManager
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import LeaseKeepAlive, check_ttl
-from txvbcast.client.kv_results import ChangedKeys, TxnResult, Watching
+from txvbcast.client.kv_results import ChangedKeys, TxnResult, WatchCursor
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue
@@ -156,7 +156,7 @@ class AsyncKvCalls(ABC):
 
         :param since: the log entry to start from; 0 is the oldest one available. By default the watch starts now.
         """
-        return Watch(self._ask, Watching(rm, prefix, since))
+        return Watch(self._ask, WatchCursor(rm, prefix, since))
 
     async def lease(self, ttl: int = 20, timeout: float = 5.0, rm: str = "kv") -> Lease:
         """Grant a lease that expires if it is not renewed for ``ttl`` seconds.
@@ -220,7 +220,7 @@ class Watch:
     watch continues after a failover, and ends when the client is closed.
     """
 
-    def __init__(self, ask: Callable[[QueryMessage, float | None], Awaitable[Any]], watching: Watching) -> None:
+    def __init__(self, ask: Callable[[QueryMessage, float | None], Awaitable[Any]], watching: WatchCursor) -> None:
         self._ask = ask
         self._watching = watching
         is_from_now = watching.question.first is None
@@ -307,7 +307,7 @@ class Lease:
             except SubmissionError as error:
                 schedule.on_failed(asked_s, error.reason)
             else:
-                schedule.on_kept(asked_s)
+                schedule.on_renewed(asked_s)
 
 
 class Lock:

@@ -15,10 +15,10 @@ from txvbcast.client.blocking_io import BlockingDriver
 from txvbcast.client.blocking_kv import Lease, Lock, Watch
 from txvbcast.client.effects import Event
 from txvbcast.client.endpoints import host_and_port
-from txvbcast.client.external_manager import ExternalManagerRunner, give_state, next_work, offer_state
+from txvbcast.client.external_manager import ExternalManagerRunner, next_work, offer_snapshot, send_snapshot
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import check_ttl
-from txvbcast.client.kv_results import TxnResult, Watching
+from txvbcast.client.kv_results import TxnResult, WatchCursor
 from txvbcast.client.recipes import Flow, KeyStep, RecipeStep, SleepStep, SubmitStep
 from txvbcast.client.results import KeyValue, Outcomes
 from txvbcast.client.session import Session
@@ -251,7 +251,7 @@ class Client:
 
         :param since: the log entry to start from; 0 is the oldest one available. By default the watch starts now.
         """
-        watching = Watching(rm, prefix, since)
+        watching = WatchCursor(rm, prefix, since)
         if since is None:
             watching.add(self._driver.ask(watching.question, None))  # the node responds immediately
         return Watch(self._driver.ask, watching)
@@ -294,7 +294,9 @@ class Client:
                     self._driver.ask(runner.ballot(wanted), None)
                 if work.state_above:
                     self.run(
-                        give_state(self.run(offer_state(runner, work.state_above, self._driver.payload_bytes_max)))
+                        send_snapshot(
+                            self.run(offer_snapshot(runner, work.state_above, self._driver.payload_bytes_max))
+                        )
                     )
         except ClientClosed:
             return

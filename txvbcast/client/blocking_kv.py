@@ -10,7 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 from txvbcast.client import recipes
 from txvbcast.client.failures import ClientClosed
 from txvbcast.client.keepalive import LeaseKeepAlive
-from txvbcast.client.kv_results import ChangedKeys, Watching
+from txvbcast.client.kv_results import ChangedKeys, WatchCursor
 from txvbcast.client.query import QueryMessage
 from txvbcast.client.recipes import Flow
 from txvbcast.client.session_driver import describe_holder
@@ -40,7 +40,7 @@ class Watch:
     watch continues after a failover, and ends when the client is closed.
     """
 
-    def __init__(self, ask: Callable[[QueryMessage, float | None], Any], watching: Watching) -> None:
+    def __init__(self, ask: Callable[[QueryMessage, float | None], Any], watching: WatchCursor) -> None:
         self._ask = ask
         self._watching = watching
 
@@ -133,7 +133,7 @@ class Lease:
             except SubmissionError as error:
                 schedule.on_failed(asked_s, error.reason)
             else:
-                schedule.on_kept(asked_s)
+                schedule.on_renewed(asked_s)
 
 
 class Lock:

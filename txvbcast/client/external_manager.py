@@ -205,7 +205,9 @@ def next_work(runner: ExternalManagerRunner) -> Flow[wire.Work]:
             return work
 
 
-def offer_state(runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int) -> Flow[Iterator[SubmitStep]]:
+def offer_snapshot(
+    runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_max: int
+) -> Flow[Iterator[SubmitStep]]:
     """Offer a snapshot to the nodes. Return the chunks to submit in order, or none if the offer is declined."""
     sender, rm = secrets.token_urlsafe(9), state_manager(runner.rm)
     taken = yield from _submit_until_committed(
@@ -218,7 +220,7 @@ def offer_state(runner: ExternalManagerRunner, keep_bytes: int, payload_bytes_ma
     return (SubmitStep(rm, encode_state_message(chunk), CHUNK_TIMEOUT_S, f"{sender}.{chunk.place}") for chunk in chunks)
 
 
-def give_state(chunks: Iterator[SubmitStep]) -> Flow[None]:
+def send_snapshot(chunks: Iterator[SubmitStep]) -> Flow[None]:
     """Submit the chunks of a snapshot, and stop early if the nodes no longer want them."""
     for chunk in chunks:
         taken = yield from _submit_until_committed(chunk)

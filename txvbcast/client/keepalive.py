@@ -32,7 +32,7 @@ class LeaseKeepAlive:
     def __init__(self, ttl_s: float, now_s: float) -> None:
         self._ttl_s = ttl_s
         self.lost = ""
-        self.on_kept(now_s)
+        self.on_renewed(now_s)
 
     @property
     def timeout_s(self) -> float:
@@ -43,7 +43,7 @@ class LeaseKeepAlive:
         """Return the time until the next renewal is due."""
         return max(0.0, self._next_s - now_s)
 
-    def on_kept(self, asked_s: float) -> None:
+    def on_renewed(self, asked_s: float) -> None:
         """Record a successful renewal that was requested at ``asked_s``."""
         self._renewed_s, self._next_s = asked_s, asked_s + self._ttl_s / 3
 

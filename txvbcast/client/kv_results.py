@@ -76,7 +76,7 @@ def key_info(state: wire.KeyState) -> KeyInfo:
     return KeyInfo(key, state.value, state.version, state.revision, state.create_revision, state.writes, state.lease)
 
 
-class Watching:
+class WatchCursor:
     """The position of a watch, which is independent of the node that serves it.
 
     :param since: the first log entry to deliver; 0 is the oldest one available, and None starts now.

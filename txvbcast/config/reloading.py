@@ -71,7 +71,7 @@ class Reloaded:
     waiting: tuple[str, ...]
 
 
-def taken_over(before: Config, fresh: Config) -> Config:
+def with_reloadable(before: Config, fresh: Config) -> Config:
     """Return ``before`` with its reloadable settings replaced by those of ``fresh``."""
     config = before
     for key, path in RELOADABLE.items():

@@ -21,7 +21,7 @@ from txvbcast.errors import ConfigError
 DEPTH_MAX: Final = 16
 
 #: Maximum number of problems listed in one error.
-PROBLEMS_TOLD_MAX: Final = 20
+PROBLEMS_LISTED_MAX: Final = 20
 
 #: Maximum number of characters quoted from an invalid value.
 QUOTED_CHARS_MAX: Final = 60
@@ -86,8 +86,8 @@ class ProblemReport:
         if not self._problems:
             return
         lines = [text for _, text in sorted(self._problems, key=lambda problem: problem[0])]
-        if len(lines) > PROBLEMS_TOLD_MAX:
-            lines[PROBLEMS_TOLD_MAX:] = [f"{self._where}: and {len(lines) - PROBLEMS_TOLD_MAX} more problems"]
+        if len(lines) > PROBLEMS_LISTED_MAX:
+            lines[PROBLEMS_LISTED_MAX:] = [f"{self._where}: and {len(lines) - PROBLEMS_LISTED_MAX} more problems"]
         raise ConfigError("\n".join(lines))
 
 

@@ -27,7 +27,7 @@ from txvbcast.daemon.systemd import Supervisor
 from txvbcast.errors import ConfigError, CorruptStore, DiskFull, StoreError, reason_of
 from txvbcast.interfaces import IObserver
 from txvbcast.service import Service
-from txvbcast.store.space import Space, about_size
+from txvbcast.store.space import Space, format_approximate_size
 
 log = Logger()
 
@@ -313,7 +313,7 @@ class NodeProcess(service.MultiService):
         data_dir, missing = self._config.data_dir, Space.at(self._config.data_dir).missing
         log.warn(
             "waiting for free space: this node restarts when {missing} more is free on the disk of {data_dir}",
-            missing=about_size(missing),
+            missing=format_approximate_size(missing),
             data_dir=str(data_dir),
         )
         while self.running:

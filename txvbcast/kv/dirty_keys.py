@@ -10,7 +10,7 @@ from weakref import ref
 
 import attrs
 
-from txvbcast.runtime.sharded_set import FORGOTTEN_KEYS, ShardedSet
+from txvbcast.runtime.sharded_set import KEYS_FREED_PER_STEP, ShardedSet
 from txvbcast.wire.kv_values import StoredValue
 
 #: Number of keys looked up per step.
@@ -99,11 +99,11 @@ class _PeriodReader:
     def _forget_some(self) -> bool:
         """Free part of the bookkeeping. Return whether more remains."""
         names, hidden, looked_up = self._period.names, self._period.hidden, self._looked_up
-        del names[-FORGOTTEN_KEYS:]
-        for _ in range(min(len(hidden), FORGOTTEN_KEYS)):
+        del names[-KEYS_FREED_PER_STEP:]
+        for _ in range(min(len(hidden), KEYS_FREED_PER_STEP)):
             hidden.pop()
         if looked_up is not None:
-            looked_up.forget_some()
+            looked_up.free_some()
         return bool(names or hidden or looked_up is not None and looked_up.sets)
 
 

@@ -38,7 +38,7 @@ LEASE_ID_BYTES: Final = 9
 #: Maximum number of keys listed when suspended leases are reported.
 KEYS_NAMED: Final = 10
 #: Kinds of absence during which other clients should take over, so no lease is suspended.
-GIVEN_UP: Final = frozenset({"reboot", "redeploy"})
+TAKEOVER_KINDS: Final = frozenset({"reboot", "redeploy"})
 
 
 class LeaseStore(Protocol):
@@ -72,7 +72,7 @@ class LeaseHost(Protocol):
     def submit(self, rm: str, payload: bytes, mode: Mode = ..., timeout_s: float = 5.0) -> Deferred[Committed]:
         """Submit a transaction."""
 
-    def tell(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
         """Emit an event about this node."""
 
 
@@ -316,7 +316,7 @@ class Lessor:
         """Suspend leases whose holders may be absent, and reset them to their full TTL when the member returns."""
         standings = {member: peer.core for member, peer in self._node.replica.peers.items()}
         for member, core in standings.items():
-            is_absent = core.standing is Standing.INACTIVE and core.kind not in GIVEN_UP
+            is_absent = core.standing is Standing.INACTIVE and core.kind not in TAKEOVER_KINDS
             if is_absent and member not in term.absences:
                 term.absences[member] = AnnouncedAbsence(member, now_s, core.kind)
         suspended: set[int] = set()
@@ -343,7 +343,7 @@ class Lessor:
         if new := held - absence.held:
             keys = ", ".join(self._keys(new)) or "no keys are attached"
             reason = f"leases are suspended while node {absence.member} is absent ({absence.kind}): {keys}"
-            self._node.tell("lease_held", reason, {"member": absence.member, "leases": len(new)})
+            self._node.emit_event("lease_held", reason, {"member": absence.member, "leases": len(new)})
         absence.held = held
         return unrenewed
 

@@ -92,7 +92,7 @@ class KeyValueManager:
         """Sort the keys in steps. Otherwise :meth:`items` does the remaining sorting in a single call."""
         return self.store.order.sort_keys()
 
-    def look(self, transaction: TxnCommand) -> CommandResult:
+    def evaluate(self, transaction: TxnCommand) -> CommandResult:
         """Evaluate a read-only transaction against the current data."""
         return execute(self.store, transaction, 0, 0)
 
@@ -144,16 +144,16 @@ class KeyValueManager:
     def commit(self, tx: Tx) -> bytes:
         """Apply ``tx`` and return an encoded :class:`~txvbcast.wire.kv.KvResult`."""
         self._release(tx.flight, tx.index)
-        return self._perform((tx.payload,), tx.seq, 0)[0]
+        return self._apply((tx.payload,), tx.seq, 0)[0]
 
     def commit_many(self, run: Run) -> list[bytes]:
         """Apply a run of transactions and return one result for each, as :meth:`commit` does."""
         if self._reservations:
             for index in run.indices:
                 self._release(run.flight, index)
-        return self._perform(run.payloads, run.seq, run.epoch)
+        return self._apply(run.payloads, run.seq, run.epoch)
 
-    def _perform(self, payloads: Sequence[bytes], seq: int, epoch: int) -> list[bytes]:
+    def _apply(self, payloads: Sequence[bytes], seq: int, epoch: int) -> list[bytes]:
         store = self.store
         values, part, revision = store.values, store.history.latest, store.revision
         unchanged_up_to, hidden = store.changes.period.since, store.changes.period.hidden

@@ -18,7 +18,7 @@ from txvbcast.interfaces import IScannableRows, ITable
 from txvbcast.kv.dirty_keys import STEP_KEYS, DirtyKeys
 from txvbcast.kv.history import CHANGE_BYTES, KeyHistory
 from txvbcast.kv.sorted_keys import SortedKeys
-from txvbcast.wire.key_names import FIRST_TEXT, MARK, behind, first_text, key_of, name_of, name_of_text, text_of
+from txvbcast.wire.key_names import FIRST_TEXT, MARK, first_text, key_of, name_of, name_of_text, prefix_end, text_of
 from txvbcast.wire.kv_values import StoredValue
 
 #: The least amount by which a revision jump raises the revision.
@@ -221,8 +221,8 @@ class KvStore:
     def texts(self, prefix: str, after: str) -> Iterator[tuple[str, StoredValue]]:
         """Return the UTF-8 keys that start with ``prefix`` and sort after ``after``, with their values."""
         if not self.revision:
-            return self.listed(self.order.between(prefix, behind(prefix), after))
-        end = behind(prefix)
+            return self.listed(self.order.between(prefix, prefix_end(prefix), after))
+        end = prefix_end(prefix)
         begin, last = max(prefix.encode(), after.encode() + b"\0"), None if end is None else _bytes(end)
         found = ((text_of(name), value) for name, value in self.between(begin, last))
         return ((text, value) for text, value in found if text is not None)

@@ -117,7 +117,7 @@ class UsersManager:
             self._handlers[type(command)](command)
         except _Rejected as rejection:
             return encode_outcome(rejection.outcome)
-        self._users.settle()
+        self._users.recheck_held()
         return encode_outcome(UserOutcome())
 
     def snapshot(self) -> bytes:
@@ -155,7 +155,7 @@ class UsersManager:
         users.roles.update(
             (key.removeprefix(_ROLE), _permissions(row)) for key, row in rows.items() if key.startswith(_ROLE)
         )
-        users.settle()
+        users.recheck_held()
         self._changed, self._has_begun, self.applied_seq = {}, bool(rows), seq
 
     # --- users ---

@@ -85,7 +85,7 @@ class Receiver(Protocol):
     def identity(self) -> Identity:
         """Return this node's current identity, for the Hello of a new link."""
 
-    def speaks_for(self, peer: int, identity: Identity) -> bool:
+    def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         """Return whether the process with ``identity`` uses the registered disk of ``peer``."""
 
     def objection(self, peer: int, identity: Identity) -> str | None:

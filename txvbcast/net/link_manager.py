@@ -375,7 +375,11 @@ class LinkManager:
         """
         ours = self.receiver.identity()
         is_behind = (ours.log_epoch, ours.stored) < (other.log_epoch, other.stored)
-        return not is_behind and self.receiver.speaks_for(peer, one) and not self.receiver.speaks_for(peer, other)
+        return (
+            not is_behind
+            and self.receiver.uses_registered_disk(peer, one)
+            and not self.receiver.uses_registered_disk(peer, other)
+        )
 
     def _linked_ms(self) -> int:
         """Return how long this process's oldest link has been up."""

@@ -57,7 +57,7 @@ def _warn_of_loopback(key: str, name: str, hosts: tuple[str, ...]) -> None:
     )  # fmt: skip
 
 
-async def listen_when_there(
+async def listen_when_available(
     reactor: Any, key: str, address: Address, listen: Callable[[tuple[str, ...]], None], is_wanted: Callable[[], bool]
 ) -> None:
     """Resolve ``address`` and call ``listen`` with its IP addresses, retrying on :class:`AddressMissing`.

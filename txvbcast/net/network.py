@@ -14,7 +14,7 @@ from txvbcast.errors import ConfigError, LocalProtocolError
 from txvbcast.net.datagrams import Datagrams
 from txvbcast.net.link import HELLO_TIMEOUT_S, LINK_BYTES_MAX, Receiver
 from txvbcast.net.link_manager import LinkManager, configured
-from txvbcast.net.listening import cannot_listen, listen_when_there
+from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.net.resolver import is_ipv6
 from txvbcast.net.self_probe import SelfProbe
 from txvbcast.net.tls import Encryption
@@ -32,7 +32,7 @@ class Network:
 
     :ivar receiver: receives incoming messages and link events. It must be set before :meth:`start`.
     :ivar members: the current member list, including this node.
-    :ivar told: called when the member list is replaced or a link comes up.
+    :ivar on_members_changed: called when the member list is replaced or a link comes up.
     :param reactor: provides IReactorTCP, IReactorUDP, IReactorTime and IReactorPluggableNameResolver.
     :param link_bytes_max: the maximum number of bytes queued for one peer before its connection is aborted.
     :param hello_timeout_s: how long a new connection may take to send Hello.
@@ -51,7 +51,7 @@ class Network:
         turn: EndOfTurnQueue | None = None,
         credentials: Credentials | None = None,
         page_key: str = "",
-        told: Callable[[], None] = lambda: None,
+        on_members_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self.receiver = receiver
         self._address = config.listen.peer
@@ -64,7 +64,7 @@ class Network:
         )
         self._links.on_new_members = self.know
         self._links.page_key = page_key
-        self.told = told
+        self.on_members_changed = on_members_changed
         self._configured = self.members = configured(config)
         self._self_probe = SelfProbe(config, reactor, self._links)
 
@@ -83,7 +83,7 @@ class Network:
         if self.receiver is None:
             raise LocalProtocolError("a network was started without a receiver")
         try:
-            await listen_when_there(
+            await listen_when_available(
                 self._reactor, "listen.peer", self._address, self._listen, lambda: not self._stopping
             )
         except ConfigError:
@@ -128,12 +128,12 @@ class Network:
         self.members = members
         self._datagrams.know(members)
         self._links.know(members)
-        self.told()
+        self.on_members_changed()
 
     def _on_linked(self, peer: int, host: str) -> None:
         """Handle a new link, whose Hello may have changed the peer's known client addresses."""
         self._datagrams.linked(peer, host)
-        self.told()
+        self.on_members_changed()
 
     @property
     def difference(self) -> str | None:
@@ -158,7 +158,7 @@ class Network:
         """Use ``credentials`` for new links. Established links are not affected."""
         self._links.encryption.use(credentials)
 
-    def let_in_plain(self, has_plain: bool) -> None:
+    def accept_plaintext(self, has_plain: bool) -> None:
         """Set whether plaintext links and datagrams are accepted from now on. Established links are not affected."""
         self._links.encryption.has_plain = has_plain
 

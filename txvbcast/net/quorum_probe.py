@@ -103,7 +103,7 @@ class QuorumProbe:
         """Return the identity of an empty, unregistered disk."""
         return self._identity
 
-    def speaks_for(self, peer: int, identity: Identity) -> bool:
+    def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         """Return False: without a log, no peer's disk is known."""
         return False
 

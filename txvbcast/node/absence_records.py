@@ -90,7 +90,7 @@ class ChangeRecord:
         )
 
 
-def past_document(past: PastAbsence) -> dict[str, object]:
+def past_absence_to_json(past: PastAbsence) -> dict[str, object]:
     """Return a completed absence as a JSON object. Durations are in milliseconds, and ``began`` is in Unix seconds."""
     return {
         "member": past.member,

@@ -19,7 +19,7 @@ from txvbcast.core.absence_stats import Counters, predictions
 from txvbcast.core.inputs import Input, PastAbsence
 from txvbcast.core.replica import Replica
 from txvbcast.core.restarts import BEGUN
-from txvbcast.node.absence_records import ABSENCES_KEPT, past_document
+from txvbcast.node.absence_records import ABSENCES_KEPT, past_absence_to_json
 from txvbcast.node.metrics import NodeMetrics
 from txvbcast.node.snapshotter import Snapshotter
 from txvbcast.wire.messages import (
@@ -52,7 +52,7 @@ class AdminHost(Protocol):
 
     config: ProtocolConfig
     replica: Replica
-    figures: NodeMetrics
+    node_metrics: NodeMetrics
     states: Snapshotter
     absence_history: AbsenceHistory
     halted: bool
@@ -152,7 +152,7 @@ class Admin:
             "corruption_check": None if checked is None else checked.to_json(),
             "state_on_disk": self._host.states.to_json(),
             "absences": self._host.absence_history.counters.documents(),
-            "performed": self._host.figures.performed,
+            "performed": self._host.node_metrics.performed,
         }
         document = {**facts, **report.status(self._host.replica), **known}
         for member in document["members"]:
@@ -181,7 +181,7 @@ class Admin:
         """
         completed, margin = self._host.absence_history.completed, self._host.config.inactivity.margin
         return {
-            "absences": [past_document(record) for record in completed],
+            "absences": [past_absence_to_json(record) for record in completed],
             "predictions": [attrs.asdict(prediction) for prediction in predictions(completed, margin)],
             "margin": float(margin),
         }
@@ -189,4 +189,4 @@ class Admin:
     def latest_absences(self, count: int) -> list[dict[str, object]]:
         """Return the last ``count`` completed absences, newest first."""
         completed = self._host.absence_history.completed
-        return [past_document(record) for record in itertools.islice(reversed(completed), count)]
+        return [past_absence_to_json(record) for record in itertools.islice(reversed(completed), count)]

@@ -128,7 +128,7 @@ class Driver:
         self.replica = Replica(config, stored)
         self.resource_managers = resource_managers
         self.events = events or EventLog()
-        self.figures = NodeMetrics()
+        self.node_metrics = NodeMetrics()
         self.on_lease_message: Callable[[int, KeepLeases | LeasesKept], None] = lambda peer, message: None
         self.on_step = on_step
         self.halted = False
@@ -152,7 +152,7 @@ class Driver:
             clock,
             wall_s,
             self._step,
-            self.tell,
+            self.emit_event,
             self._stop_with,
             stored.start,
         )
@@ -314,7 +314,7 @@ class Driver:
                 if self.on_step is not None:
                     self.on_step(event, produced)
                 if produced:
-                    self._carry_out(produced)
+                    self._execute(produced)
         except errors.StateDiffers as error:
             self._stop_with(error)
         except BaseException as error:  # noqa: BLE001
@@ -330,7 +330,7 @@ class Driver:
             self.halt()
             self._on_halt(error)
 
-    def _carry_out(self, produced: Iterable[effects.Effect]) -> None:
+    def _execute(self, produced: Iterable[effects.Effect]) -> None:
         for effect in produced:
             if self.halted:
                 return
@@ -362,7 +362,7 @@ class Driver:
         """Return the removal notice for a peer that was removed from the cluster, or None if it was not."""
         return self.replica.disks.removal_notice(peer)
 
-    def speaks_for(self, peer: int, identity: Identity) -> bool:
+    def uses_registered_disk(self, peer: int, identity: Identity) -> bool:
         """Return whether ``identity`` has the peer's registered disk."""
         return self.replica.disks.counts(peer, identity.disk_id)
 
@@ -408,7 +408,7 @@ class Driver:
         def on_corrupt(error: errors.CorruptStore) -> None:
             reason = f"dropping corrupt log entries that the snapshot covers: {str(error).partition(';')[0]}"
             log.warn("{reason}", reason=reason)
-            self.tell("disk_corrupt", reason, {})
+            self.emit_event("disk_corrupt", reason, {})
             self._step(inputs.CoveredEntriesCorrupt(effect.token))
 
         if effect.is_covered:
@@ -439,7 +439,7 @@ class Driver:
         flight = effect.entry.flight
         if flight is None or effect.dead:
             return
-        self.figures.performed += len(flight.items)
+        self.node_metrics.performed += len(flight.items)
         if result.starts_check:
             self._check.begin(self.resource_managers.checksum(effect.entry.seq))
         if self.replica.context.is_own(flight.id):
@@ -462,14 +462,14 @@ class Driver:
         """Halt immediately, and pass :class:`~txvbcast.errors.NodeFenced` with ``reason`` to ``on_halt``."""
         self._stop_with(errors.NodeFenced(reason))
 
-    def tell(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
+    def emit_event(self, kind: str, reason: str, facts: Mapping[str, object]) -> None:
         """Emit an event about this node."""
         self._notify(effects.Notify(kind, self.config.node_id, reason, facts))
 
     # --- events ----------------------------------------------------------------------------
 
     def _notify(self, effect: effects.Notify) -> None:
-        self.figures.note(effect.kind, effect.facts)
+        self.node_metrics.note(effect.kind, effect.facts)
         event = self.events.add(effect.kind, effect.node_id, effect.reason, self._wall_s(), dict(effect.facts))
         summary, details = describe(effect)
         log.emit(

@@ -63,7 +63,7 @@ class Hooks:
         self._warn()
 
     def _warn(self) -> None:
-        for flaw in flaws([hook.config for hook in self._hooks]):
+        for flaw in hook_problems([hook.config for hook in self._hooks]):
             log.warn("{flaw}; the hook will still be tried on each event", flaw=flaw)
 
     def _on_event(self, event: Event) -> None:
@@ -160,7 +160,7 @@ class Hook:
         self._failed += 1
         if not self._problem:
             self._since_s = self._reactor.seconds()
-        self._problem = ": ".join([ended.problem, *ended.printed.splitlines()[-1:]])
+        self._problem = "; output: ".join([ended.problem, *ended.printed.splitlines()[-1:]])
         log.warn(
             "{hook} failed on {event[kind]} of node {event[node_id]} (event {event[id]}): {problem}; "
             "output: {printed!r}",
@@ -204,7 +204,7 @@ class Hook:
         }
 
 
-def flaws(hooks: Sequence[HookConfig]) -> list[str]:
+def hook_problems(hooks: Sequence[HookConfig]) -> list[str]:
     """Return the problems with the hooks' programs that can be detected without running them."""
     found = [(index, _program_problem(hook)) for index, hook in enumerate(hooks)]
     return [f"hooks[{index}].command: {flaw}" for index, flaw in found if flaw]

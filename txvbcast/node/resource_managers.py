@@ -123,9 +123,9 @@ class ResourceManagers:
 
     def why_unusable(self, loaded: Loaded) -> str:
         """Return why this node cannot use a snapshot, or an empty string if it can."""
-        if not loaded.runs:
+        if not loaded.deltas:
             return "it is empty"
-        lacking = sorted(self._managers.keys() & set(loaded.runs[-1].header.lacking))
+        lacking = sorted(self._managers.keys() & set(loaded.deltas[-1].header.lacking))
         return f"it was taken without resource manager {lacking[0]}, which this node has now" if lacking else ""
 
     def restore(self, loaded: Loaded) -> None:
@@ -134,7 +134,7 @@ class ResourceManagers:
         :raises StoreError: a manager rejects it.
         """
         self._snapshots.restore(loaded)
-        self._applier.missing.update(loaded.runs[-1].header.lacking)
+        self._applier.missing.update(loaded.deltas[-1].header.lacking)
 
     def checksum(self, seq: int) -> Iterator[SnapshotChecksum | None]:
         """Checksum the managers' data after entry ``seq``, in steps; see :meth:`ManagerSnapshots.checksum`."""

@@ -267,7 +267,7 @@ class Loaded:
     """
 
     decoders: Mapping[str, msgspec.msgpack.Decoder[dict[str, Row]]] = attrs.field(factory=dict)
-    runs: list[Delta] = attrs.field(factory=list)
+    deltas: list[Delta] = attrs.field(factory=list)
     parts: dict[str, dict[str, Row]] = attrs.field(factory=dict)
     wanted: Collection[str] | None = None
     _header: DeltaHeader | None = None
@@ -278,7 +278,7 @@ class Loaded:
     @property
     def prefix(self) -> CompactedPrefix:
         """The prefix of the log that the snapshot covers."""
-        return self.runs[-1].header.prefix
+        return self.deltas[-1].header.prefix
 
     def add(self, frame: Frame, file: str, end: int) -> None:
         """Add the next frame, which ends at offset ``end`` of ``file``.
@@ -286,9 +286,9 @@ class Loaded:
         :raises StoreError: the frame starts a delta that does not follow the previous one.
         """
         if isinstance(frame, DeltaHeader):
-            check_order(frame, self.prefix.seq if self.runs else 0)
-            self._begin = self._end if self.runs and self.runs[-1].file == file else 0
-            self.runs = [delta for delta in self.runs if delta.header.prefix.seq <= frame.since]
+            check_order(frame, self.prefix.seq if self.deltas else 0)
+            self._begin = self._end if self.deltas and self.deltas[-1].file == file else 0
+            self.deltas = [delta for delta in self.deltas if delta.header.prefix.seq <= frame.since]
             self._header, self._frame_ranges = frame, []
             for part in frame.whole:
                 self.parts[part] = {}
@@ -298,7 +298,7 @@ class Loaded:
                 self._add_rows(frame)
         else:
             assert self._header is not None
-            self.runs.append(Delta(self._header, file, self._begin, end - self._begin, self._frame_ranges))
+            self.deltas.append(Delta(self._header, file, self._begin, end - self._begin, self._frame_ranges))
         self._end = end
 
     def _add_rows(self, frame: Rows) -> None:

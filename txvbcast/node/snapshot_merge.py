@@ -55,31 +55,33 @@ class DeltaMerger:
 
     def _deltas_to_merge(self) -> Sequence[Delta]:
         latest = self._storage.latest
-        return _to_merge(latest.runs) if latest.runs and latest.corruption is None else ()
+        return _to_merge(latest.deltas) if latest.deltas and latest.corruption is None else ()
 
     async def _merge_all(self) -> None:
-        while runs := self._deltas_to_merge():
+        while deltas := self._deltas_to_merge():
             seen: defaultdict[str, ShardedSet] = defaultdict(ShardedSet)
-            if (merged := await self._merge(runs, seen)) is not None:
-                await self._storage.keep(runs, merged)
+            if (merged := await self._merge(deltas, seen)) is not None:
+                await self._storage.keep(deltas, merged)
             for known in seen.values():
                 while known.sets:
-                    known.forget_some()
+                    known.free_some()
                     await self._pacer.pause()
         self._merging = None
 
-    async def _merge(self, runs: Sequence[Delta], seen: defaultdict[str, ShardedSet]) -> Delta | None:
+    async def _merge(self, deltas: Sequence[Delta], seen: defaultdict[str, ShardedSet]) -> Delta | None:
         """Merge deltas into one with the newest version of each row.  Return None if one of their files is corrupt.
 
         :param seen: collects the keys of each part.  Freeing them is slow, so the caller does it in steps.
         """
-        whole = tuple(dict.fromkeys(part for delta in runs for part in delta.header.whole))
-        header = msgspec.structs.replace(runs[-1].header, since=runs[0].header.since, whole=whole)
-        latest = self._storage.latest.runs[-1]
-        outdated = () if latest is runs[-1] else latest.header.whole
+        whole = tuple(dict.fromkeys(part for delta in deltas for part in delta.header.whole))
+        header = msgspec.structs.replace(deltas[-1].header, since=deltas[0].header.since, whole=whole)
+        latest = self._storage.latest.deltas[-1]
+        outdated = () if latest is deltas[-1] else latest.header.whole
         source = self._storage.pin()
         try:
-            return await self._storage.write(header, self._merged(runs, seen, set(outdated)), latest.header.prefix.seq)
+            return await self._storage.write(
+                header, self._merged(deltas, seen, set(outdated)), latest.header.prefix.seq
+            )
         except CorruptStore:
             if source.corruption is None:
                 raise
@@ -88,22 +90,22 @@ class DeltaMerger:
             self._storage.unpin(source)
 
     async def _merged(
-        self, runs: Sequence[Delta], seen: defaultdict[str, ShardedSet], complete: set[str]
+        self, deltas: Sequence[Delta], seen: defaultdict[str, ShardedSet], complete: set[str]
     ) -> AsyncIterator[PackedRows]:
         """Yield the rows of the deltas, newest first, skipping those that a later delta overrides.
 
         :param complete: the parts that a later delta holds in full.
         """
-        for delta in reversed(runs):
+        for delta in reversed(deltas):
             async for frame in self._rows_of(delta, complete):
                 known = seen[frame.part]
                 rows, gone = frame.rows, frame.gone
-                if delta is not runs[-1]:
+                if delta is not deltas[-1]:
                     rows, gone = {key: rows[key] for key in known.without(rows)}, known.without(gone)
-                if delta is not runs[0]:
+                if delta is not deltas[0]:
                     known.add(chain(rows, gone))
                 if rows or gone:
-                    yield PackedRows(frame.part, rows, gone if runs[0].header.since else ())
+                    yield PackedRows(frame.part, rows, gone if deltas[0].header.since else ())
                 else:
                     await self._pacer.pause(0.0)
             complete.update(delta.header.whole)
@@ -120,41 +122,41 @@ class DeltaMerger:
             unpacker.refuse_end()
 
 
-def _to_merge(runs: Sequence[Delta]) -> Sequence[Delta]:
+def _to_merge(deltas: Sequence[Delta]) -> Sequence[Delta]:
     """Return the deltas to merge now.  A large latest delta is left out if the next is likely to supersede it."""
-    latest = runs[-1]
+    latest = deltas[-1]
     is_short_lived = latest.size > WRITE_BYTES and _outdated((latest, latest))
-    choices = _outdated(runs), _outgrown(runs[:-1] if is_short_lived else runs)
-    return next((some for some in choices if some and _frees_last_file(some, runs)), ())
+    choices = _outdated(deltas), _outgrown(deltas[:-1] if is_short_lived else deltas)
+    return next((some for some in choices if some and _frees_last_file(some, deltas)), ())
 
 
-def _frees_last_file(some: Sequence[Delta], runs: Sequence[Delta]) -> bool:
+def _frees_last_file(some: Sequence[Delta], deltas: Sequence[Delta]) -> bool:
     """Return whether ``some`` has every delta of its last file.
 
     Startup reads a received file in full, so a merged delta must not end in the middle of one.
     """
-    return all(delta in some for delta in runs if delta.file == some[-1].file)
+    return all(delta in some for delta in deltas if delta.file == some[-1].file)
 
 
-def _outdated(runs: Sequence[Delta]) -> Sequence[Delta]:
+def _outdated(deltas: Sequence[Delta]) -> Sequence[Delta]:
     """Return the deltas before the latest one, as far back as it supersedes most of their data."""
-    first, surplus = len(runs) - 1, 0.0
-    for index in reversed(range(len(runs) - 1)):
-        delta = runs[index]
+    first, surplus = len(deltas) - 1, 0.0
+    for index in reversed(range(len(deltas) - 1)):
+        delta = deltas[index]
         surplus += sum(
-            extent.end - extent.begin for extent in delta.frame_ranges if extent.part in runs[-1].header.whole
+            extent.end - extent.begin for extent in delta.frame_ranges if extent.part in deltas[-1].header.whole
         )
         surplus -= OUTDATED_FRACTION * delta.size
         if surplus >= 0:
             first = index
-    return runs[first:-1]
+    return deltas[first:-1]
 
 
-def _outgrown(runs: Sequence[Delta]) -> Sequence[Delta]:
+def _outgrown(deltas: Sequence[Delta]) -> Sequence[Delta]:
     """Return the newest deltas to merge so that each remaining delta's successors are below MERGE_TIMES its size."""
-    first, later_bytes = len(runs) - 1, 0
-    for index in reversed(range(len(runs))):
-        if MERGE_TIMES * runs[index].size <= later_bytes:
+    first, later_bytes = len(deltas) - 1, 0
+    for index in reversed(range(len(deltas))):
+        if MERGE_TIMES * deltas[index].size <= later_bytes:
             first = index
-        later_bytes += runs[index].size
-    return runs[first:] if first < len(runs) - 1 else ()
+        later_bytes += deltas[index].size
+    return deltas[first:] if first < len(deltas) - 1 else ()

@@ -61,7 +61,7 @@ class StoredSnapshot:
     :ivar checksums: the block checksums of each of its files, by name.
     """
 
-    runs: tuple[Delta, ...] = ()
+    deltas: tuple[Delta, ...] = ()
     checksums: Mapping[str, BlockChecksums] = attrs.field(factory=dict)
 
     @property
@@ -72,21 +72,21 @@ class StoredSnapshot:
     @property
     def files(self) -> tuple[str, ...]:
         """The names of the snapshot's files, in order.  One file may hold several deltas."""
-        return tuple(dict.fromkeys(delta.file for delta in self.runs))
+        return tuple(dict.fromkeys(delta.file for delta in self.deltas))
 
     @property
     def prefix(self) -> CompactedPrefix:
         """The prefix of the log that the snapshot covers."""
-        return self.runs[-1].header.prefix
+        return self.deltas[-1].header.prefix
 
     @property
     def size(self) -> int:
         """The snapshot's size in bytes."""
-        return sum(delta.size for delta in self.runs)
+        return sum(delta.size for delta in self.deltas)
 
     def find(self, offset: int) -> tuple[str, int, int]:
         """Map an offset in the snapshot to a file name, an offset in that file, and the bytes left in that delta."""
-        for delta in self.runs:
+        for delta in self.deltas:
             if offset < delta.size:
                 return delta.file, delta.begin + offset, delta.size - offset
             offset -= delta.size
@@ -144,7 +144,7 @@ class SnapshotStorage:
             unpacker.finish()
             if not unpacker.position:
                 raise CorruptStore(f"snapshot file {name} is empty")
-        if not loaded.runs:
+        if not loaded.deltas:
             raise CorruptStore("the database names no snapshot file")
 
     async def read(self, name: str, offset: int, count: int) -> bytes:
@@ -222,31 +222,31 @@ class SnapshotStorage:
 
     # --- changing the latest snapshot ------------------------------------------------------
 
-    def adopt(self, runs: Sequence[Delta]) -> None:
+    def adopt(self, deltas: Sequence[Delta]) -> None:
         """Make loaded deltas the latest snapshot, without writing to the database, and abandon unfinished files."""
         self._unfinished.clear()
-        self.latest = self._stored(runs)
+        self.latest = self._stored(deltas)
 
     async def keep(self, replaced: Sequence[Delta], delta: Delta) -> None:
         """Durably add the delta ``delta`` to the latest snapshot, in place of the deltas ``replaced``."""
         async with self._keeping:
-            runs = self.latest.runs if replaced or delta.header.since else ()  # a full snapshot replaces all
-            if not replaced or replaced[0] in runs:  # otherwise a full snapshot has overtaken this merge
-                at = runs.index(replaced[0]) if replaced else len(runs)
-                snapshot = self._stored((*runs[:at], delta, *runs[at + len(replaced) :]))
+            deltas = self.latest.deltas if replaced or delta.header.since else ()  # a full snapshot replaces all
+            if not replaced or replaced[0] in deltas:  # otherwise a full snapshot has overtaken this merge
+                at = deltas.index(replaced[0]) if replaced else len(deltas)
+                snapshot = self._stored((*deltas[:at], delta, *deltas[at + len(replaced) :]))
                 await self._record(snapshot.files)
                 self.latest = snapshot
             self._unfinished.discard(delta.file)
             self._delete_unused()
 
-    async def keep_received(self, file: str, runs: Sequence[Delta], on_durable: Callable[[], None]) -> None:
+    async def keep_received(self, file: str, deltas: Sequence[Delta], on_durable: Callable[[], None]) -> None:
         """Durably replace the latest snapshot with the deltas of a received file.
 
         :param on_durable: called before unused files are deleted.
         """
         async with self._keeping:
             await self._record((file,))
-            self.latest = self._stored(runs)
+            self.latest = self._stored(deltas)
             on_durable()
             self._delete_unused()
 
@@ -255,8 +255,8 @@ class SnapshotStorage:
         self._persist(Persist(0, state=" ".join(files)), kept.callback)
         await self._pacer.wait(kept)
 
-    def _stored(self, runs: Sequence[Delta]) -> StoredSnapshot:
-        return StoredSnapshot(tuple(runs), {delta.file: self._checksums[delta.file] for delta in runs})
+    def _stored(self, deltas: Sequence[Delta]) -> StoredSnapshot:
+        return StoredSnapshot(tuple(deltas), {delta.file: self._checksums[delta.file] for delta in deltas})
 
     def _delete_unused(self) -> None:
         names = {name for snapshot in (self.latest, *self._pinned) for name in snapshot.files}

@@ -242,7 +242,7 @@ class SnapshotReceiver:
         """End a complete transfer by making its file the latest snapshot on disk, without installing it."""
         incoming = self.incoming
         assert incoming is not None and incoming.loaded is not None
-        await self._storage.keep_received(incoming.file, incoming.loaded.runs, self._forget)
+        await self._storage.keep_received(incoming.file, incoming.loaded.deltas, self._forget)
 
     def _forget(self) -> None:
         self.incoming = None

@@ -129,7 +129,7 @@ class Snapshotter:
         """Return ``state_on_disk`` of the status: the latest snapshot, transfer progress and the longest step."""
         incoming = self.receiver.incoming
         return {
-            "seq": self._storage.latest.prefix.seq if self._storage.latest.runs else 0,
+            "seq": self._storage.latest.prefix.seq if self._storage.latest.deltas else 0,
             "size_bytes": self._storage.latest.size,
             "made": self._made,
             "received_bytes": None if incoming is None else incoming.received,
@@ -137,12 +137,12 @@ class Snapshotter:
             "longest_step_ms": round(self._pacer.longest_s * 1000, 3),
         }
 
-    def lend(self) -> StoredSnapshot:
+    def pin_snapshot(self) -> StoredSnapshot:
         """Pin the latest snapshot for a backup, and return it.  It has no deltas if none exists."""
         return self._storage.pin()
 
-    def take_back(self, snapshot: StoredSnapshot) -> None:
-        """Unpin a snapshot that :meth:`lend` returned.  It is replaced if reads found it corrupt."""
+    def unpin_snapshot(self, snapshot: StoredSnapshot) -> None:
+        """Unpin a snapshot that :meth:`pin_snapshot` returned.  It is replaced if reads found it corrupt."""
         self._storage.unpin(snapshot)
 
     def _files_in_transfer(self) -> set[str]:
@@ -172,7 +172,7 @@ class Snapshotter:
         :raises StoreError: a resource manager rejects it.
         """
         self._restore(loaded)
-        return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.runs[-1].header.made_unix_s))
+        return SnapshotLoaded(loaded.prefix, max(0.0, self._wall_s() - loaded.deltas[-1].header.made_unix_s))
 
     def install(self) -> None:
         """Replace this node's data with the snapshot that was received last."""
@@ -182,7 +182,7 @@ class Snapshotter:
 
     def _restore(self, loaded: Loaded) -> None:
         self._resource_managers.restore(loaded)
-        self._storage.adopt(loaded.runs)
+        self._storage.adopt(loaded.deltas)
         self._last_seq = loaded.prefix.seq
 
     def retain_received(self) -> None:

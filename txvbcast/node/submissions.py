@@ -157,7 +157,7 @@ class SubmissionHost(Protocol):
     config: ProtocolConfig
     replica: Replica
     resource_managers: ResourceManagers
-    figures: NodeMetrics
+    node_metrics: NodeMetrics
     halted: bool
 
 
@@ -291,7 +291,7 @@ class Submissions:
         first = self._pending.get(effect.shares[0].ticket) if effect.shares else None
         if first is not None:
             latency_s = self._clock.seconds() - first.begun_s
-            self._host.figures.committed[first.mode].observe(latency_s, len(applied.results))
+            self._host.node_metrics.committed[first.mode].observe(latency_s, len(applied.results))
         for part, index in zip(effect.shares, effect.indices, strict=True):
             sink = self._claim_sink(part)
             if sink is not None:
@@ -351,7 +351,7 @@ class Submissions:
 
     def _report_failed(self, sink: OutcomeSink, places: Sequence[int], error: errors.SubmissionError) -> None:
         if not isinstance(sink, _PeerSink):  # the forwarding node counts its own clients' failures
-            self._host.figures.fail(error, len(places))
+            self._host.node_metrics.fail(error, len(places))
         sink.failed(places, error)
 
     # --- reads ---------------------------------------------------------------------------

@@ -59,7 +59,7 @@ class UserAdmin:
         self._node = node
         self._is_witness = is_witness
 
-    async def perform(self, command: Command, timeout_s: float = CHANGE_S) -> None:
+    async def execute(self, command: Command, timeout_s: float = CHANGE_S) -> None:
         """Submit a command and wait until it is applied.
 
         :raises NotChanged: the command was rejected and changed nothing.
@@ -90,5 +90,5 @@ class UserAdmin:
         """
         secret = secrets.token_urlsafe(32)
         token = Token(sha256(secret.encode()).digest(), note)
-        await self.perform(AddToken(user, token.digest, note), timeout_s)
+        await self.execute(AddToken(user, token.digest, note), timeout_s)
         return secret, token

@@ -8,7 +8,7 @@ from typing import Final
 #: Number of shards.
 SHARDS: Final = 256
 #: Number of keys freed per step.
-FORGOTTEN_KEYS: Final = 2000
+KEYS_FREED_PER_STEP: Final = 2000
 
 
 class ShardedSet:
@@ -22,9 +22,9 @@ class ShardedSet:
         for key in keys:
             self.sets[hash(key) % SHARDS].add(key)
 
-    def forget_some(self) -> None:
+    def free_some(self) -> None:
         """Free some shards of a set that is no longer needed. Call this repeatedly until ``sets`` is empty."""
-        count = FORGOTTEN_KEYS
+        count = KEYS_FREED_PER_STEP
         while self.sets and count > 0:
             count -= len(self.sets.pop())
 

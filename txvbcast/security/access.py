@@ -49,7 +49,7 @@ class AuthContext:
     user: str = ""
 
     @property
-    def may_everything(self) -> bool:
+    def has_all_permissions(self) -> bool:
         """Whether the caller has every permission, so that no roles need to be looked up."""
         return self.trust in _TRUSTED
 

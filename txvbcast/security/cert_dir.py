@@ -66,7 +66,7 @@ class CertDirectory:
 
     # --- certificate authority ---------------------------------------------------------
 
-    def found(self, cluster_name: str, cluster_id: str, now: datetime.datetime) -> CertificateAuthority:
+    def create_ca(self, cluster_name: str, cluster_id: str, now: datetime.datetime) -> CertificateAuthority:
         """Create the CA of a new cluster, and write its certificate and key."""
         authority = new_authority(cluster_name, cluster_id, now)
         self._install(authority, ())
@@ -93,7 +93,7 @@ class CertDirectory:
                 f"{self.ca}: belongs to cluster {own}, not {cluster_id}; specify the directory for {cluster_id}"
             )
 
-    def succeed(self, now: datetime.datetime) -> CertificateAuthority:
+    def rotate_ca(self, now: datetime.datetime) -> CertificateAuthority:
         """Start a CA rotation by creating a new issuing CA. The previous CAs remain trusted."""
         before = self.authority().certificate
         authority = new_authority(_name_of(before), self._cluster_id(before), now)
@@ -139,7 +139,7 @@ class CertDirectory:
             raise ConfigError(f"{self.path}: cannot create the directory: {error.strerror}") from error
         written = []
         if not self.ca.exists():
-            self.found(cluster_name, cluster_id, now)
+            self.create_ca(cluster_name, cluster_id, now)
             files = self.add_user(ADMIN, now)
             written += [self.ca, self.ca_key, files.certificate, files.key]
         self.check_cluster(cluster_id)

@@ -17,7 +17,7 @@ from txvbcast.security.files import PrivateKey, read_certificates, read_key
 from txvbcast.security.identity import NodeIdentity, Principal, principal_of
 
 #: Warnings start this long before a certificate expires.
-WARNED: Final = datetime.timedelta(days=30)
+EXPIRY_WARNING: Final = datetime.timedelta(days=30)
 
 _SUBJECT_CHARS_MAX: Final = 200
 
@@ -58,7 +58,7 @@ class Credentials:
         return [
             f"{path}: the certificate of {subject_of(certificate)} {_expiry(certificate, now)}; {advice}"
             for path, certificate, advice in candidates
-            if certificate.not_valid_after_utc <= now + WARNED
+            if certificate.not_valid_after_utc <= now + EXPIRY_WARNING
         ]
 
 
@@ -105,14 +105,14 @@ def subject_of(certificate: x509.Certificate) -> str:
     return subject if subject.isprintable() else repr(subject)
 
 
-def told(time: datetime.datetime) -> str:
+def format_time(time: datetime.datetime) -> str:
     """Format a time in UTC for display."""
     return f"{time.astimezone(datetime.UTC):%Y-%m-%d %H:%M} UTC"
 
 
 def _expiry(certificate: x509.Certificate, now: datetime.datetime) -> str:
     end = certificate.not_valid_after_utc
-    return f"{'expired' if end <= now else 'expires'} on {told(end)}"
+    return f"{'expired' if end <= now else 'expires'} on {format_time(end)}"
 
 
 def _is_authority(certificate: x509.Certificate) -> bool:
@@ -126,8 +126,10 @@ def _check_time(certificate: x509.Certificate, now: datetime.datetime) -> None:
     if now > certificate.not_valid_after_utc:
         raise ValueError(f"the certificate {_expiry(certificate, now)}; renew it")
     if now < certificate.not_valid_before_utc:
-        begin = told(certificate.not_valid_before_utc)
-        raise ValueError(f"the certificate is not valid before {begin}, but it is now {told(now)}; check the clock")
+        begin = format_time(certificate.not_valid_before_utc)
+        raise ValueError(
+            f"the certificate is not valid before {begin}, but it is now {format_time(now)}; check the clock"
+        )
 
 
 def _check_principal(principal: Principal, expected: NodeIdentity | None) -> None:

@@ -8,7 +8,7 @@ from typing import Any, Final
 from twisted.internet.task import LoopingCall
 from twisted.logger import Logger
 
-from txvbcast.security.credentials import Credentials, told
+from txvbcast.security.credentials import Credentials, format_time
 
 #: The interval between expiry checks on a running node.
 POLL_INTERVAL_S: Final = 86400.0
@@ -35,7 +35,7 @@ class ExpiryMonitor:
     def use(self, credentials: Credentials) -> None:
         """Monitor newly loaded credentials instead of the previous ones, and log the change."""
         self._credentials = credentials
-        end = told(credentials.chain[0].not_valid_after_utc)
+        end = format_time(credentials.chain[0].not_valid_after_utc)
         self.log.info(
             "using the certificate in {file} for new links; valid until {end}",
             file=str(credentials.files.certificate),

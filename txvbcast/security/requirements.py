@@ -24,13 +24,13 @@ class Requirement:
     :ivar check: raises :class:`~txvbcast.errors.Forbidden` if the caller lacks the permission.
     """
 
-    told: str
+    description: str
     check: Callable[[Access, AuthContext], None]
 
 
 NOTHING: Final = Requirement("nothing", lambda access, auth: None)
 ANY: Final = Requirement("any permission", lambda access, auth: access.check_known(auth))
-WATCH: Final = Requirement(f"{ANY.told}, on this node or on the node that served the dashboard", NOTHING.check)
+WATCH: Final = Requirement(f"{ANY.description}, on this node or on the node that served the dashboard", NOTHING.check)
 OPERATE: Final = Requirement("`operate`", lambda access, auth: access.check(auth, Action.OPERATE))
 ADMIN: Final = Requirement("`admin`", lambda access, auth: access.check(auth, Action.ADMIN))
 READ_ALL: Final = Requirement("`read` on all keys", lambda access, auth: access.check(auth, Action.READ))
@@ -45,12 +45,14 @@ WRITE_KEYS: Final = Requirement(
     "`write` on the keys involved", lambda access, auth: access.check_some(auth, Action.WRITE)
 )
 KEYS: Final = Requirement("`read` and `write` on the keys involved", ANY.check)
-TRANSACTION: Final = Requirement(f"{KEYS.told}; if it is not for a key-value store, {WRITE_ALL.told}", ANY.check)
+TRANSACTION: Final = Requirement(
+    f"{KEYS.description}; if it is not for a key-value store, {WRITE_ALL.description}", ANY.check
+)
 KEEP: Final = Requirement("`write` on one of the lease's keys", WRITE_SOME.check)
-ASK_LEASE: Final = Requirement(f"{ANY.told}; to renew the lease, {KEEP.told}", ANY.check)
+ASK_LEASE: Final = Requirement(f"{ANY.description}; to renew the lease, {KEEP.description}", ANY.check)
 OWN: Final = Requirement("`admin`, unless the caller is that user or has that role", ANY.check)
 OWN_PASSWORD: Final = Requirement(
-    f"{ADMIN.told}; to change your own password, the current password is enough", NOTHING.check
+    f"{ADMIN.description}; to change your own password, the current password is enough", NOTHING.check
 )
 
 #: Returns the names of the keys attached to a lease.
@@ -136,7 +138,7 @@ def check_lease(access: Access, auth: AuthContext, names: Collection[str], actio
             access.check(auth, action, _key(name))
 
 
-def check_keeping(access: Access, auth: AuthContext, names: Collection[str]) -> None:
+def check_renewal(access: Access, auth: AuthContext, names: Collection[str]) -> None:
     """Check that the caller may renew a lease.
 
     This requires ``write`` on one of the lease's keys or, if the lease has no keys, on any key.

@@ -73,7 +73,7 @@ class _HeldPermission:
 class Users:
     """The cluster's users and roles. Implements :class:`~txvbcast.security.access.Access`.
 
-    Call :meth:`settle` after changing users or roles.
+    Call :meth:`recheck_held` after changing users or roles.
 
     :ivar users: the users, by name.
     :ivar roles: the permissions of each role that is not built in, by role name.
@@ -106,7 +106,7 @@ class Users:
         """Return the name of the user who owns the token with this digest, or None."""
         return self._owners.get(digest)
 
-    def settle(self) -> None:
+    def recheck_held(self) -> None:
         """Recheck all held permissions after users or roles change, and revoke those that are no longer granted."""
         self._permissions.clear()
         for held in tuple(self._held):
@@ -119,7 +119,7 @@ class Users:
 
     def may(self, auth: AuthContext, action: Action, key_range: KeyRange = EVERYTHING) -> bool:
         """Return whether the caller may perform ``action`` on every key in ``key_range``."""
-        if auth is OPEN or auth.may_everything:
+        if auth is OPEN or auth.has_all_permissions:
             return True
         granted = self._permissions.get(auth.user)
         return (self._permissions_of(auth.user) if granted is None else granted).allow(action, key_range)
@@ -137,7 +137,7 @@ class Users:
 
         :raises Forbidden: if the caller lacks the permission.
         """
-        if not auth.may_everything and not self._permissions_of(auth.user).allow_some(action):
+        if not auth.has_all_permissions and not self._permissions_of(auth.user).allow_some(action):
             raise self._deny(auth, action, None)
 
     def check_known(self, auth: AuthContext) -> None:
@@ -145,7 +145,7 @@ class Users:
 
         :raises Forbidden: if the caller has no permissions.
         """
-        if not auth.may_everything and not self._permissions_of(auth.user):
+        if not auth.has_all_permissions and not self._permissions_of(auth.user):
             raise self._deny(auth, None, None)
 
     def hold(
@@ -156,7 +156,7 @@ class Users:
         :return: a function that stops monitoring the permission.
         :raises Forbidden: if the caller lacks the permission now.
         """
-        if auth.may_everything:
+        if auth.has_all_permissions:
             return _release_nothing
         error = self._find_denial(auth, action, key_range)
         if error is not None:

@@ -355,7 +355,7 @@ class Service(service.Service):
         member_ids.clear()
         member_ids.update({member.name: member.id for member in started.node.network.members})
         if started.api is not None:
-            started.api.connections.tell_nodes()
+            started.api.connections.send_node_list()
 
     def _cannot_start(self, failure: Failure) -> None:
         assert failure.value is not None

@@ -21,7 +21,7 @@ from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.support import Support
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.authentication import Authenticator
-from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_machine
+from txvbcast.api.listeners.listener_set import ListenerSet, listen_on_local_socket
 from txvbcast.api.native.protocol import ClientPort
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.api.native.session import OUTSTANDING_MAX, PortInfo
@@ -29,7 +29,7 @@ from txvbcast.config import Address
 from txvbcast.config.addresses import reached_by
 from txvbcast.config.reloading import Reloaded
 from txvbcast.managers import BUILT_IN as MANAGERS
-from txvbcast.net.listening import cannot_listen, listen_when_there
+from txvbcast.net.listening import cannot_listen, listen_when_available
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.service.components import Components
 from txvbcast.service.running_node import RunningNode
@@ -68,7 +68,7 @@ class ApiContext:
             is_open=config.insecure,
             http_host=config.listen.http.host,
             is_member=lambda node_id: any(member.id == node_id for member in node.network.members),
-            tell=node.driver.tell,
+            emit_event=node.driver.emit_event,
         )
         return cls(
             components=components,
@@ -113,15 +113,15 @@ class ApiServers:
             return
         addresses, site = self._addresses, self._http.site
         self._http.start()
-        await self._listen_tcp("client", addresses.client, self.listeners.of_clients(self._native))
-        await self._listen_tcp("http", addresses.http, self.listeners.of_http(site))
+        await self._listen_tcp("client", addresses.client, self.listeners.for_native(self._native))
+        await self._listen_tcp("http", addresses.http, self.listeners.for_http(site))
         self._listen_on_local_socket()
         if addresses.etcd is not None and self._etcd is not None:
-            await self._listen_tcp("etcd", addresses.etcd, self.listeners.of_etcd(self._etcd))
+            await self._listen_tcp("etcd", addresses.etcd, self.listeners.for_etcd(self._etcd))
 
     def connection_counts(self) -> dict[str, int]:
         """Return the number of open connections of each port."""
-        counts = {"client": self.connections.connected, "http": self._http.site.places.connected}
+        counts = {"client": self.connections.connected, "http": self._http.site.limiter.connected}
         if self._etcd is not None:
             counts["etcd"] = self._etcd.connected
         return counts
@@ -149,15 +149,15 @@ class ApiServers:
                 raise cannot_listen(f"listen.{key}", error) from error
             self._ports.append(port)
 
-        await listen_when_there(self._reactor, f"listen.{key}", address, listen, lambda: not self._is_draining)
+        await listen_when_available(self._reactor, f"listen.{key}", address, listen, lambda: not self._is_draining)
 
     def _listen_on_local_socket(self) -> None:
         """Open the Unix socket for commands on this machine.  If that fails, they use TCP."""
         if self._is_draining:
             return
-        factory = self.listeners.of_machine(self._http.site)
+        factory = self.listeners.for_local_socket(self._http.site)
         try:
-            self._ports.append(listen_on_machine(self._reactor, self._addresses.http, factory, LISTEN_BACKLOG))
+            self._ports.append(listen_on_local_socket(self._reactor, self._addresses.http, factory, LISTEN_BACKLOG))
         except OSError as error:
             log.info(
                 "cannot open the Unix socket for local commands ({reason}); they will use TCP",
@@ -214,7 +214,7 @@ def _http_api(context: ApiContext, requests_max: int) -> HttpApi:
         reload=context.reload,
         pages=node.viewer_tokens,
         support=Support(node.driver, lambda: components.config, context.recent_log, {*ADAPTERS, *MANAGERS}),
-        by_authorization=context.authenticator.by_field,
+        by_authorization=context.authenticator.by_header,
         is_own_name=context.listeners.is_own_name,
     )
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from txvbcast import errors
 from txvbcast.config import Config
 from txvbcast.config.file import load
-from txvbcast.config.reloading import Reloaded, differences, taken_over
+from txvbcast.config.reloading import Reloaded, differences, with_reloadable
 from txvbcast.security.credentials import Credentials
 from txvbcast.service.components import Components, load_credentials, protocol_config
 from txvbcast.service.lifecycle import Started
@@ -19,7 +19,7 @@ def reload_config(components: Components, started: Started | None) -> Reloaded:
     """
     before = components.config
     on_disk = before if before.file is None else load(before.file)
-    config = taken_over(before, on_disk)
+    config = with_reloadable(before, on_disk)
     credentials = load_credentials(config)
     if started is not None and before.insecure and not config.insecure:
         _check_all_use_tls(before, started)
@@ -46,10 +46,10 @@ def _use_credentials(components: Components, started: Started | None, credential
     if started is None:
         return
     started.node.network.use(credentials)
-    started.node.network.let_in_plain(insecure)
+    started.node.network.accept_plaintext(insecure)
     if started.api is not None:
         started.api.listeners.use(credentials)
-        started.api.listeners.let_in_plain(insecure)
+        started.api.listeners.accept_plaintext(insecure)
 
 
 def _check_all_use_tls(config: Config, started: Started) -> None:

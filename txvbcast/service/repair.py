@@ -85,4 +85,4 @@ def report_repair(driver: Driver, set_aside: corrupt_files.SetAside) -> None:
     """Log a completed repair, and publish its ``node_repaired`` event."""
     reason = f"moved the corrupt files to {set_aside.path}; rejoining the cluster as a new disk"
     log.warn("{reason}; delete that folder once this node is normal", reason=reason)
-    driver.tell("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})
+    driver.emit_event("node_repaired", reason, {"path": str(set_aside.path), "corruption": set_aside.reason})

@@ -157,7 +157,7 @@ def make_driver(
         turn=components.turn,
         credentials=components.credentials,
         page_key=page_key,
-        told=callbacks.members_changed,
+        on_members_changed=callbacks.members_changed,
     )
     driver = network.receiver = Driver(
         protocol_config(components.config),

@@ -118,7 +118,7 @@ class ClientLinks(Watcher):
     def on_members(self, node: SimNode) -> None:
         """Its clients hear of it."""
         if node.node_id in self.connections:
-            self.connections[node.node_id].tell_nodes()
+            self.connections[node.node_id].send_node_list()
 
     def on_stop(self, node: SimNode) -> None:
         """An operator stops it: clients hear of it first."""

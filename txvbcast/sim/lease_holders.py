@@ -15,7 +15,7 @@ import msgspec
 from twisted.python.failure import Failure
 
 from txvbcast.errors import Committed
-from txvbcast.kv.lessor import GIVEN_UP, Lessor
+from txvbcast.kv.lessor import TAKEOVER_KINDS, Lessor
 from txvbcast.kv.manager import KeyValueManager
 from txvbcast.sim.cluster import Cluster
 from txvbcast.sim.node import SimNode
@@ -121,7 +121,7 @@ class Holders(Watcher):
             )
         member = node.driver.replica.peers[holder.node.node_id].core
         away_s = node.clock.seconds() - member.since_s
-        is_held = member.standing is Standing.INACTIVE and member.kind not in GIVEN_UP
+        is_held = member.standing is Standing.INACTIVE and member.kind not in TAKEOVER_KINDS
         if is_held and DECIDED_S < away_s < HOLD_MAX_S:
             raise Violation(f"a lease runs out though its holder is away with node {holder.node.node_id}, as announced")
 

@@ -95,8 +95,8 @@ class Backups:
         :param without_quorum: record in the backup that no quorum confirmed this node to be up to date.
         """
         config, seq = self._config, self._driver.applied
-        snapshot = self._driver.states.lend()
-        after = snapshot.prefix.seq if snapshot.runs else 0
+        snapshot = self._driver.states.pin_snapshot()
+        after = snapshot.prefix.seq if snapshot.deltas else 0
         self._store.pin_log(after)
         members = tuple(member.id for member in config.members)
         origin = (config.cluster_name, config.cluster_id, config.node_id, members)
@@ -109,7 +109,7 @@ class Backups:
         return backup
 
     def _unpin(self, snapshot: StoredSnapshot, after: int) -> None:
-        self._driver.states.take_back(snapshot)
+        self._driver.states.unpin_snapshot(snapshot)
         self._store.unpin_log(after)
 
 

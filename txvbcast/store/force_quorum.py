@@ -34,7 +34,7 @@ class Survivor:
     epoch: int
 
 
-def look(config: Config) -> Survivor:
+def inspect_survivor(config: Config) -> Survivor:
     """Return a summary of the data from which a new cluster would start.
 
     :raises StoreError: the node is running, or has no data.

@@ -35,7 +35,7 @@ BATCH_ENTRIES: Final = 1000
 BATCH_BYTES: Final = 4 << 20
 
 
-def refuse_used(config: Config) -> None:
+def reject_used_directory(config: Config) -> None:
     """Check that the data directory is empty, apart from the remains of an interrupted :func:`restore`.
 
     :raises StoreError: the directory contains other files.
@@ -64,7 +64,7 @@ def restore(chunks: Iterable[bytes], config: Config) -> BackupHeader:
     make_directory(data_dir)
     with contextlib.ExitStack() as at_end, database.store_errors(data_dir):
         at_end.callback(DirectoryLock.take(data_dir).release)
-        refuse_used(config)
+        reject_used_directory(config)
         _clear(data_dir)
         staging = data_dir / UNFINISHED_NAME
         staging.mkdir(mode=0o700)

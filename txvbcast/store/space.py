@@ -83,13 +83,13 @@ class DiskUsage:
         """A human-readable description of a shortage of space, or an empty string if there is enough."""
         if not self._samples:
             return ""
-        left, left_s = about_size(self.space.free), self.full_in_s
+        left, left_s = format_approximate_size(self.space.free), self.full_in_s
         if left_s is not None:
             return f"{left} free, full in {format_duration(round(left_s))} at the current rate"
         return f"{left} free" if self.space.free < FREE_BYTES_MIN else ""
 
 
-def about_size(size_bytes: float) -> str:
+def format_approximate_size(size_bytes: float) -> str:
     """Format a size with at most one decimal place, in the largest unit up to GiB that fits."""
     for unit in ("B", "KiB", "MiB"):
         if size_bytes < 1024:

@@ -58,7 +58,7 @@ def first_text(key: bytes) -> str | None:
             low = middle + 1
         else:
             high = middle
-    return stem + chr(low) if low <= sys.maxunicode else behind(stem)
+    return stem + chr(low) if low <= sys.maxunicode else prefix_end(stem)
 
 
 def range_of(key: bytes) -> tuple[bytes, bytes]:
@@ -72,7 +72,7 @@ def range_of_prefix(prefix: bytes) -> tuple[bytes, bytes | None]:
     return prefix or b"\0", stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
-def behind(prefix: str) -> str | None:
+def prefix_end(prefix: str) -> str | None:
     """Return the smallest string that sorts after all strings with ``prefix``, or None if there is none."""
     stem = prefix.rstrip(chr(sys.maxunicode))
     return stem[:-1] + chr(ord(stem[-1]) + 1) if stem else None

@@ -130,9 +130,9 @@ class StreamTests(DashboardCase):
 
     async def test_update_each_second_has_the_throughput_and_latency_samples(self) -> None:
         client = await self.watch()
-        self.node.figures.performed += 70
-        self.node.figures.committed[Mode.BROADCAST].observe(0.003, 50)
-        self.node.figures.committed[Mode.TWO_PHASE].observe(0.001, 20)
+        self.node.node_metrics.performed += 70
+        self.node.node_metrics.committed[Mode.BROADCAST].observe(0.003, 50)
+        self.node.node_metrics.committed[Mode.TWO_PHASE].observe(0.001, 20)
         self.let_pass_a_second()
         (update,) = await self.updates(client)
         self.assertIn([250, 70, 2, 2000, 4.0], update["samples"])
@@ -143,7 +143,7 @@ class StreamTests(DashboardCase):
         status = {**self.node.status(), "state": "catching_up"}
         self.patch(self.node, "status", lambda: status)
         self.let_pass_a_second()
-        self.node.figures.performed += 10_000
+        self.node.node_metrics.performed += 10_000
         self.let_pass_a_second()
         status["state"] = "normal"
         self.let_pass_a_second()
@@ -277,11 +277,11 @@ class TimelineTests(DashboardCase):
         self.assertLess(len(self.api._dashboard.live._standings._changed), 10)
 
     def test_slowest_latency_is_its_bucket_bound_or_twice_the_last_bound(self) -> None:
-        figures = NodeMetrics()
-        work = timeline.WorkSamples(figures)
-        figures.committed[Mode.BROADCAST].observe(0.0001, 1)
+        node_metrics = NodeMetrics()
+        work = timeline.WorkSamples(node_metrics)
+        node_metrics.committed[Mode.BROADCAST].observe(0.0001, 1)
         work.sample(1)
-        figures.committed[Mode.BROADCAST].observe(100.0, 1)
+        node_metrics.committed[Mode.BROADCAST].observe(100.0, 1)
         work.sample(2)
         self.assertEqual([sample[4] for sample in work.samples], [BOUNDS_S[0] * 1000, BOUNDS_S[-1] * 2000])
 

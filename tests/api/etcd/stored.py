@@ -41,7 +41,7 @@ class StoredClient(Client):
         [response] = self.messages(stream, UNARY[path].response) or [self.status(stream)]
         return response
 
-    def heard(self, path: str, stream: int) -> list[Any]:
+    def take_responses(self, path: str, stream: int) -> list[Any]:
         """Return the responses that have arrived on a stream since the last call."""
         self.pump()
         found = self.messages(stream, STREAMING[path].response)

@@ -22,7 +22,7 @@ from txvbcast.api.http2 import writer
 from txvbcast.api.http2.connection import CLOSE_TIMEOUT_S
 from txvbcast.api.http2.frames import ErrorCode
 from txvbcast.api.listeners.http_channel import BESIDE_MAX
-from txvbcast.api.listeners.receive_budget import BUDGET_BYTES, STILL_S
+from txvbcast.api.listeners.receive_budget import BUDGET_BYTES, STALL_S
 
 
 class ConnectionLimitTests(TestCase):
@@ -110,7 +110,7 @@ class SlowClientTests(TestCase):
             other.h2.send_data(stream, b"\0" + size.to_bytes(4) + bytes(1000))
         other.pump()
         self.assertLess(other.h2.local_flow_control_window(streams[-1]), 16_384)
-        slow.side.clock.advance(STILL_S)
+        slow.side.clock.advance(STALL_S)
         other.pump()
         self.assertGreater(other.h2.local_flow_control_window(streams[-1]), size - 2000)
         self.assertIsNone(slow.status(held))
@@ -168,7 +168,7 @@ class SlowClientTests(TestCase):
         client.h2.send_data(outside, start + bytes(1000))
         client.pump()
         self.assertLess(client.h2.local_flow_control_window(outside), 16_384)
-        client.side.clock.advance(STILL_S)
+        client.side.clock.advance(STALL_S)
         client.pump()
         self.assertEqual({client.reset_code(stream) for stream in inside}, {ErrorCode.ENHANCE_YOUR_CALM})
         self.assertGreater(client.h2.local_flow_control_window(outside), size - 2000)

@@ -207,7 +207,7 @@ class WatchTests(ServicesCase):
         create = WatchRequest(create_request={"key": b"a", "watch_id": 3, "start_revision": 2})
         requests = (create, WatchRequest(cancel_request={"watch_id": 3}), create)
         self.client.send(stream, b"".join(with_prefix(each.SerializeToString()) for each in requests), ends=False)
-        responses = self.client.heard(in_memory_port.WATCH, stream)
+        responses = self.client.take_responses(in_memory_port.WATCH, stream)
         revisions = [event.kv.mod_revision for response in responses for event in response.events]
         self.assertEqual(revisions, [2, 2, 3, 4])
 
@@ -221,7 +221,7 @@ class WatchTests(ServicesCase):
         received = [
             [
                 (response.watch_id, event.kv.value, event.prev_kv.value)
-                for response in self.client.heard(in_memory_port.WATCH, stream)
+                for response in self.client.take_responses(in_memory_port.WATCH, stream)
                 for event in response.events
             ]
             for stream in streams
@@ -239,7 +239,7 @@ class WatchTests(ServicesCase):
         stream = self.watch(key=b"a", filters=[7])
         self.ask(in_memory_port.PUT, key=b"a")
         self.ask(in_memory_port.DELETE, key=b"a")
-        responses = self.client.heard(in_memory_port.WATCH, stream)
+        responses = self.client.take_responses(in_memory_port.WATCH, stream)
         self.assertEqual([len(response.events) for response in responses], [0, 1, 1])
 
     def test_progress_request_is_answered_when_the_lagging_watch_is_cancelled(self) -> None:
@@ -254,7 +254,8 @@ class WatchTests(ServicesCase):
         )
         self.client.send(stream, b"".join(with_prefix(each.SerializeToString()) for each in requests), ends=False)
         received = [
-            (response.watch_id, len(response.events)) for response in self.client.heard(in_memory_port.WATCH, stream)
+            (response.watch_id, len(response.events))
+            for response in self.client.take_responses(in_memory_port.WATCH, stream)
         ]
         self.assertEqual(received, [(0, 0), (0, 1), (0, 0), (-1, 0)])
 
@@ -262,7 +263,7 @@ class WatchTests(ServicesCase):
         for _ in range(3):
             self.ask(in_memory_port.PUT, key=b"a", value=bytes(watch.FRAGMENT_BYTES))
         stream = self.watch(key=b"a", start_revision=2)
-        responses = self.client.heard(in_memory_port.WATCH, stream)
+        responses = self.client.take_responses(in_memory_port.WATCH, stream)
         self.assertEqual([len(response.events) for response in responses], [0, 1, 1, 1])
 
 
@@ -292,7 +293,9 @@ class StreamLimitTests(ServicesCase):
         self.client.send(stream, with_prefix(LeaseKeepAliveRequest(ID=5).SerializeToString()) * 2)
         for each in waiting:
             each.callback(LeaseTime(10, 10_000))
-        self.assertEqual([response.TTL for response in self.client.heard(in_memory_port.KEEP_ALIVE, stream)], [10, 10])
+        self.assertEqual(
+            [response.TTL for response in self.client.take_responses(in_memory_port.KEEP_ALIVE, stream)], [10, 10]
+        )
 
     def test_watch_limit_also_counts_watches_that_the_server_ended(self) -> None:
         self.patch(watch, "WATCHES_MAX", 2)

@@ -58,7 +58,7 @@ class TlsCase(unittest.TestCase):
         port = EtcdPort(self.services.methods(), documents, reactor, by_token=by_token)
         credentials = shown(self.certs) if has_tls else None
         listeners = ListenerSet(reactor, credentials, is_open, "127.0.0.1", lambda node_id: True)
-        listening = reactor.listenTCP(0, listeners.of_etcd(port), interface="127.0.0.1")
+        listening = reactor.listenTCP(0, listeners.for_etcd(port), interface="127.0.0.1")
         self.addCleanup(port.close)
         self.addCleanup(listening.stopListening)
         return f"127.0.0.1:{listening.getHost().port}"

@@ -77,7 +77,7 @@ class DeliveryCase(ServicesCase):
 
     def responses(self) -> list[Any]:
         """Return the responses since the last call, without those that confirm a new watch."""
-        return [each for each in self.client.heard(in_memory_port.WATCH, self.stream) if not each.created]
+        return [each for each in self.client.take_responses(in_memory_port.WATCH, self.stream) if not each.created]
 
     def received(self) -> list[tuple[str, int]]:
         """Return the kind and revision of each event, cancellation and progress notification since the last call."""
@@ -204,7 +204,9 @@ class SnapshotTests(DeliveryCase):
         self.apply(put(b"n/1", b"old"))
         stream = self.client.call(OBSERVE, LeaderRequest(name=b"n"))
         self.miss(delete(b"n/1"), put(b"n/2", b"new"))
-        self.assertEqual([response.kv.value for response in self.client.heard(OBSERVE, stream)], [b"old", b"new"])
+        self.assertEqual(
+            [response.kv.value for response in self.client.take_responses(OBSERVE, stream)], [b"old", b"new"]
+        )
 
     def wait_for_lock(self) -> int:
         """Queue for a lock that lease 1 holds, with lease 2. Return the stream of the call."""

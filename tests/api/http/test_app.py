@@ -31,7 +31,7 @@ from txvbcast.api.http.site import ApiRequest, problem_body
 from txvbcast.api.interfaces import HttpLimits
 from txvbcast.api.listeners.http_channel import BESIDE_MAX, REQUEST_S
 from txvbcast.api.listeners.http_request import EXCESS_BYTES_MAX
-from txvbcast.api.listeners.receive_budget import STILL_S, ReceiveBudget
+from txvbcast.api.listeners.receive_budget import STALL_S, ReceiveBudget
 from txvbcast.errors import Aborted, Committed, NoQuorum, OutcomeUnknown, Overloaded, Unsafe
 from txvbcast.kv import sorted_keys
 from txvbcast.wire.messages import ChangeMember, MemberChange, Mode, Role
@@ -464,13 +464,13 @@ class ConnectionTests(HttpCase):
             self.assertIn("use another node", document["detail"])
         self.assertEqual((await self.ask("GET", "/v1/status"))[0], 200)
         self.node.holding.pop(0).callback(0)
-        await until(lambda: not self.api.site.places.is_overloaded)
+        await until(lambda: not self.api.site.limiter.is_overloaded)
         self.node.holding = None
         await self.refused(404, "not-found", "GET", "/v1/kv/a")
 
     async def test_partial_bodies_stay_within_the_receive_budget_and_all_complete(self) -> None:
         size = self.limits.payload_bytes_max - 1024
-        self.api.site.room = ReceiveBudget(self.clock, 3 * size)
+        self.api.site.budget = ReceiveBudget(self.clock, 3 * size)
         head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
         clients = [await self.raw(head + bytes(size - 1)) for _ in range(12)]
         held = [0]
@@ -485,15 +485,15 @@ class ConnectionTests(HttpCase):
 
     async def test_stalled_body_loses_its_budget_but_a_slow_one_keeps_it(self) -> None:
         size = self.limits.payload_bytes_max - 1024
-        self.api.site.room = ReceiveBudget(self.clock, 2 * size)
+        self.api.site.budget = ReceiveBudget(self.clock, 2 * size)
         head = b"PUT /v1/kv/a HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
         still, slow = [await self.raw(head + b"a") for _ in range(2)]
-        await until(lambda: len(self.api.site.room._reserved) == 2)
+        await until(lambda: len(self.api.site.budget._reserved) == 2)
         whole = await self.raw(head + bytes(size))
-        await until(lambda: bool(self.api.site.room._waiting))
+        await until(lambda: bool(self.api.site.budget._waiting))
         slow.transport.write(b"b")
-        await until(lambda: len(self.api.site.room._stalled) == 1)
-        self.clock.advance(STILL_S)
+        await until(lambda: len(self.api.site.budget._stalled) == 1)
+        self.clock.advance(STALL_S)
         await until(lambda: b"200 OK" in whole.got)
         await still.lost
         self.assertIn(b"408 Request Timeout", still.got)
@@ -501,7 +501,7 @@ class ConnectionTests(HttpCase):
 
     def held_bytes(self) -> int:
         """Return the total size of the partially received bodies."""
-        channels = self.api.site.places._idle
+        channels = self.api.site.limiter._idle
         return sum(request.content.tell() for channel in channels for request in channel.requests if request.content)
 
 

@@ -67,7 +67,7 @@ class Node:
     """A metrics source with a fixed status."""
 
     def __init__(self) -> None:
-        self.figures = NodeMetrics()
+        self.node_metrics = NodeMetrics()
         self.document = real_status()
 
     def status(self) -> dict[str, Any]:
@@ -129,7 +129,7 @@ class MetricsTests(unittest.SynchronousTestCase):
         self.assertEqual(dict(of_members[4:8]), {"normal": 0, "inactive": 1, "catching_up": 0, "failed": 0})
 
     def test_flight_latencies_fill_cumulative_buckets(self) -> None:
-        latencies = self.node.figures.committed[Mode.TWO_PHASE]
+        latencies = self.node.node_metrics.committed[Mode.TWO_PHASE]
         for latency_s in (0.0004, 0.0005, 0.003, 100.0):
             latencies.observe(latency_s, 10)
         found = self.samples()

@@ -23,8 +23,8 @@ class RedactorTests(unittest.SynchronousTestCase):
     def test_known_secret_patterns_are_redacted(self) -> None:
         redactor = Redactor()
         for text, left in (
-            (f"hooks[0] has failed; it has printed '{SECRET}\\n'", "hooks[0] has failed; it has printed (redacted)"),
-            (f"it ended with exit code 3: {SECRET}: more", "it ended with exit code 3: (redacted)"),
+            (f"timed out after 2s; output: {SECRET}", "timed out after 2s; output: (redacted)"),
+            (f"vmtoolsd printed an invalid reply: b'{SECRET}'", "vmtoolsd printed an invalid reply: (redacted)"),
             (f"exited with code 3; output: '{SECRET}'", "exited with code 3; output: (redacted)"),
             (f"exited with code 3: {SECRET}: more", "exited with code 3: (redacted)"),
             (f"terminated by signal 9: {SECRET}", "terminated by signal 9: (redacted)"),
@@ -45,7 +45,7 @@ class RedactorTests(unittest.SynchronousTestCase):
         for text in (
             "node_inactive node 1: it announced its absence (freeze) (standing inactive, expected_ms 4000)",
             "adapter qmp connected to unix:/run/guest.sock",
-            "it ended with exit code 3",
+            "exited with code 3",
             "key 'greeting' has version 4, the transaction expects version 1",
         ):
             self.assertEqual(Redactor().text(text), text)

@@ -14,7 +14,7 @@ from tests.api.http.test_metrics import real_status
 from tests.api.native.test_protocol import FACTS, HELLO, submit
 from txvbcast.api.http.app import HttpApi
 from txvbcast.api.http.site import ApiRequest
-from txvbcast.api.native.permissions import NEEDS
+from txvbcast.api.native.permissions import REQUIREMENTS
 from txvbcast.api.native.registry import ClientConnections
 from txvbcast.node.user_admin import UserAdmin
 from txvbcast.security.access import NOBODY, AuthContext, Trust
@@ -88,7 +88,7 @@ def allow(node: FakeNode, *roles: str) -> None:
     node.users.roles["elsewhere"] = (Permission(Allowed.WRITE, b"x/", b"x0"),)
     node.users.roles["k"] = (Permission(Allowed.WRITE, b"k", b"l"),)
     node.users.put("eve", User(roles))
-    node.users.settle()
+    node.users.recheck_held()
 
 
 class UsersCase(Revisions, HttpCase):
@@ -103,7 +103,7 @@ class UsersCase(Revisions, HttpCase):
 
     def authenticate_as(self, auth: AuthContext) -> None:
         """Treat all further requests as authenticated as ``auth``, regardless of their connection."""
-        self.patch(ApiRequest, "auth", property(lambda request: auth, lambda request, told: None))
+        self.patch(ApiRequest, "auth", property(lambda request: auth, lambda request, description: None))
 
 
 class RoutePermissionTests(UsersCase):
@@ -136,9 +136,9 @@ class RoutePermissionTests(UsersCase):
             if path in ("/healthz", "/readyz", "/page/main.js"):
                 self.assertEqual(code, 200)
             else:
-                told = document["type"] if path != "/" else document.decode()
+                description = document["type"] if path != "/" else document.decode()
                 self.assertEqual(code, 401, path)
-                self.assertIn("Log in" if path == "/" else "urn:txvbcast:error:unauthenticated", told)
+                self.assertIn("Log in" if path == "/" else "urn:txvbcast:error:unauthenticated", description)
                 self.assertIn("Basic", headers.getRawHeaders("www-authenticate")[0])
 
     async def test_each_role_allows_exactly_its_routes(self) -> None:
@@ -150,11 +150,11 @@ class RoutePermissionTests(UsersCase):
             {READ_KEYS, WRITE_KEYS, KEYS, KEEP, TRANSACTION},
             {route for route, need in needs.items() if need is NOTHING},
         )
-        told = {route: need.told.partition(";")[0] for route, need in needs.items()}
+        description = {route: need.description.partition(";")[0] for route, need in needs.items()}
         refused = {route for route, status in (await self.statuses()).items() if status == 403}
         self.assertEqual(refused, set(needs) - free)
         refused = {route for route, status in (await self.statuses("elsewhere")).items() if status == 403}
-        above = {route for route in needs if told[route] in ("`operate`", "`admin`")}
+        above = {route for route in needs if description[route] in ("`operate`", "`admin`")}
         self.assertEqual(refused, above | {route for route, need in needs.items() if need in of_keys})
         for roles, allowed in (
             (("k",), ()),
@@ -162,7 +162,7 @@ class RoutePermissionTests(UsersCase):
             (("admin",), ("`operate`", "`admin`")),
         ):
             refused = {route for route, status in (await self.statuses(*roles)).items() if status == 403}
-            self.assertEqual(refused, {route for route in above if told[route] not in allowed}, roles)
+            self.assertEqual(refused, {route for route in above if description[route] not in allowed}, roles)
 
     async def test_every_part_of_a_transaction_is_checked(self) -> None:
         self.authenticate_as(EVE)
@@ -303,12 +303,12 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
         self.connect()
 
     def connect(self) -> None:
-        self.told: list[Any] = []
+        self.description: list[Any] = []
         connections = ClientConnections(self.node, [self.node.kv], FACTS, self.node.leases, access=self.node.users)
-        self.connection = connections.open("", self.told.append, lambda: None)
+        self.connection = connections.open("", self.description.append, lambda: None)
         self.connection.received(HELLO)
         self.connection.auth = EVE
-        self.told.clear()
+        self.description.clear()
 
     def failures(self, queries: Iterable[Any], *roles: str) -> set[type]:
         """Return the query types that are forbidden to eve with these roles."""
@@ -317,14 +317,14 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
             allow(self.node, *roles)
             self.connect()
             self.connection.received(query)
-            if any(getattr(told, "kind", None) is FailureKind.FORBIDDEN for told in self.told):
+            if any(getattr(description, "kind", None) is FailureKind.FORBIDDEN for description in self.description):
                 found.add(type(query))
         return found
 
     def test_each_role_allows_exactly_its_queries(self) -> None:
-        self.assertEqual({type(query) for query in QUERIES}, set(NEEDS))
-        self.assertEqual(set(NEEDS), set(self.connection.queries._answers))
-        self.assertEqual(self.failures(QUERIES), set(NEEDS) - {m.Unfollow})
+        self.assertEqual({type(query) for query in QUERIES}, set(REQUIREMENTS))
+        self.assertEqual(set(REQUIREMENTS), set(self.connection.queries._answers))
+        self.assertEqual(self.failures(QUERIES), set(REQUIREMENTS) - {m.Unfollow})
         of_keys = {m.GetKeys, m.ListKeys, m.ReadSpans, m.AskChanges, m.AskLease}
         serving = {m.AskWork, m.CastVotes}
         self.assertEqual(self.failures(QUERIES, "elsewhere"), of_keys | serving)
@@ -337,16 +337,24 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
             looking = encode_command(TxnCommand((Txn((), 1), RangeOp(key, key + b"\0"))))
             self.connect()
             self.connection.received(m.ReadSpans(1, "kv", (), 5000, looking))
-            self.assertEqual([type(told) for told in self.told], [kind])
+            self.assertEqual([type(description) for description in self.description], [kind])
 
     def test_only_forbidden_transactions_of_a_batch_fail_and_the_rest_keep_their_offsets(self) -> None:
         allow(self.node, "k")
         payloads = [put_payload(key, b"2") for key in ("k1", "j", "k2", "k3", "i")]
         payloads.append(encode_command(RevokeLease(LEASE)))
         self.connection.received(submit(1, *payloads, rm="kv"))
-        refused = [(told.places, told.kind) for told in self.told if isinstance(told, m.Failed)]
+        refused = [
+            (description.places, description.kind)
+            for description in self.description
+            if isinstance(description, m.Failed)
+        ]
         self.assertEqual(refused, [((1,), FailureKind.FORBIDDEN), ((4,), FailureKind.FORBIDDEN)])
-        done = [(told.place, len(told.results)) for told in self.told if isinstance(told, m.Committed)]
+        done = [
+            (description.place, len(description.results))
+            for description in self.description
+            if isinstance(description, m.Committed)
+        ]
         self.assertEqual(done, [(0, 1), (2, 2), (5, 1)])
         self.assertEqual({key for key, _, _ in self.node.kv.items()}, {"k1", "k2", "k3"})
         self.assertEqual(self.node.outcomes["s#12"].seq, self.node.outcomes["s#13"].seq)
@@ -356,23 +364,30 @@ class NativePermissionTests(Revisions, unittest.SynchronousTestCase):
         allow(self.node, "k")
         self.connection.received(submit(1, b"x"))
         self.connection.received(submit(2))
-        self.assertEqual([told.kind for told in self.told], [FailureKind.FORBIDDEN, FailureKind.BAD_REQUEST])
+        self.assertEqual(
+            [description.kind for description in self.description], [FailureKind.FORBIDDEN, FailureKind.BAD_REQUEST]
+        )
         allow(self.node, "write")
         self.connection.received(submit(3, b"x"))
         self.connection.received(submit(4, encode_users(ChangeUser("eve")), rm=USERS_MANAGER))
-        self.assertEqual([getattr(told, "kind", None) for told in self.told[2:]], [None, FailureKind.BAD_REQUEST])
+        self.assertEqual(
+            [getattr(description, "kind", None) for description in self.description[2:]],
+            [None, FailureKind.BAD_REQUEST],
+        )
 
     def test_watch_and_subscription_fail_when_their_permission_is_revoked(self) -> None:
         allow(self.node, "k")
         first = self.node.kv.store.history.last_seq + 1
         self.connection.received(m.AskChanges(1, "kv", "k", first))
         self.connection.received(m.Follow(2))
-        self.assertEqual(self.told, [])
+        self.assertEqual(self.description, [])
         allow(self.node, "k", "read")
         allow(self.node, "elsewhere")
-        self.assertEqual([(told.query, told.kind) for told in self.told], [(1, FailureKind.FORBIDDEN)])
+        self.assertEqual(
+            [(description.query, description.kind) for description in self.description], [(1, FailureKind.FORBIDDEN)]
+        )
         allow(self.node)
         self.node.events.add("node_normal")
         self.node.submit("kv", put_payload("k", b"3"))
-        self.assertEqual([told.query for told in self.told], [1, 2])
+        self.assertEqual([description.query for description in self.description], [1, 2])
         self.assertEqual(self.node.users._held, {})

@@ -43,7 +43,7 @@ class ListenerCase(unittest.TestCase):
     def setUp(self) -> None:
         self.there = directory(Path(self.mktemp()), CLUSTER, nodes=3)
         self.site = ApiSite(WhoAmI(), 1 << 16, 100, reactor)
-        self.site.by_authorization = Authenticator(Users(), reactor).by_field
+        self.site.by_authorization = Authenticator(Users(), reactor).by_header
 
     def listeners(self, has_tls: bool = True, is_open: bool = False, clock: Any = reactor) -> ListenerSet:
         credentials = shown(self.there) if has_tls else None

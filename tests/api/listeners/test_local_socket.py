@@ -17,8 +17,8 @@ class LocalSocketTests(ListenerCase):
 
     def open(self, host: str, port: int, **options: bool) -> Any:
         """Open the local socket of a node whose HTTP address is ``host`` and ``port``."""
-        listening = listener_set.listen_on_machine(
-            reactor, Address(host, port), self.listeners(**options).of_machine(self.site), 5
+        listening = listener_set.listen_on_local_socket(
+            reactor, Address(host, port), self.listeners(**options).for_local_socket(self.site), 5
         )
         self.addCleanup(listening.stopListening)
 

@@ -45,7 +45,7 @@ class TlsOnlyNodeTests(TlsCase):
         def listen(*args: object) -> None:
             raise taken
 
-        self.patch(api_servers, "listen_on_machine", listen)
+        self.patch(api_servers, "listen_on_local_socket", listen)
         await self.start()
         node = str(self.configs[0].listen.http)
         code, response = await self.vbcast("status", "--node", node)
@@ -82,7 +82,7 @@ class TlsOnlyNodeTests(TlsCase):
         for credentials in programs.values():
             for connecting in connections.values():
                 await connecting(tls=credentials)
-        self.there.succeed(NOW)
+        self.there.rotate_ca(NOW)
         for name in self.there.names():
             self.there.renew(name, NOW)
         self.there.retire()

@@ -17,7 +17,7 @@ from txvbcast.api.listeners import tls_sniffer
 from txvbcast.api.listeners.authentication import FAILURES_MAX, PAUSE_S, Authenticator
 from txvbcast.api.listeners.listener_set import PLAIN_MAX
 from txvbcast.api.listeners.tls_sniffer import HANDSHAKE_S
-from txvbcast.security.credentials import told
+from txvbcast.security.credentials import format_time
 
 
 def basic(name: str, password: str) -> str:
@@ -29,13 +29,13 @@ class AdmissionTests(ListenerCase):
     """The clients that a port accepts, and the identities that it assigns."""
 
     async def test_insecure_port_accepts_plaintext_and_identifies_tls_clients(self) -> None:
-        port = self.listen(self.listeners(is_open=True).of_http(self.site))
+        port = self.listen(self.listeners(is_open=True).for_http(self.site))
         self.assertEqual(await self.identity(port), "open")
         self.assertEqual(await self.identity(port, program(self.there)), "named admin")
         self.assertEqual(await self.identity(port, program(self.there, None)), "none")
 
     async def test_node_certificate_has_full_access_only_for_a_member(self) -> None:
-        port = self.listen(self.listeners().of_http(self.site))
+        port = self.listen(self.listeners().for_http(self.site))
         self.assertEqual(await self.identity(port, program(self.there, "node2")), "local")
         with capturedLogs() as events:
             for _ in range(2):
@@ -45,18 +45,18 @@ class AdmissionTests(ListenerCase):
         self.assertEqual(response, [why])
 
     async def test_user_certificate_that_expires_soon_is_logged_once(self) -> None:
-        port = self.listen(self.listeners().of_http(self.site))
+        port = self.listen(self.listeners().for_http(self.site))
         with capturedLogs() as events:
             await self.identity(port, program(self.there))
             end = self.there.renew("admin", NOW, datetime.timedelta(days=20)).not_valid_after_utc
             for _ in range(2):
                 self.assertEqual(await self.identity(port, program(self.there)), "named admin")
         response = [formatEvent(event) for event in events if event["log_namespace"] == tls_sniffer.__name__]
-        why = f"the certificate of user admin expires on {told(end)}; renew it with vbcast cert renew"
+        why = f"the certificate of user admin expires on {format_time(end)}; renew it with vbcast cert renew"
         self.assertEqual(response, [why])
 
     async def test_plaintext_on_a_tls_only_port_is_rejected_with_the_https_url(self) -> None:
-        port = self.listen(self.listeners().of_http(self.site))
+        port = self.listen(self.listeners().for_http(self.site))
         status, response, headers = await self.ask(port, Authorization=f"Bearer {TOKEN}")
         self.assertEqual((status, headers["Content-Type"]), (400, "application/problem+json"))
         self.assertIn(f"use https://127.0.0.1:{port}", json.loads(response)["detail"])
@@ -64,7 +64,7 @@ class AdmissionTests(ListenerCase):
     async def test_recent_plaintext_clients_are_listed_up_to_a_limit(self) -> None:
         clock = Clock()
         found = self.listeners(is_open=True, clock=clock)
-        port = self.listen(found.of_http(self.site))
+        port = self.listen(found.for_http(self.site))
         await self.identity(port, program(self.there))
         self.assertEqual(found.plain_programs(), [])
         await self.identity(port)
@@ -76,7 +76,7 @@ class AdmissionTests(ListenerCase):
         self.assertEqual(len(found.plain_programs()), PLAIN_MAX)
 
     async def test_tls_on_a_plaintext_port_is_rejected_with_advice(self) -> None:
-        port = self.listen(self.listeners(has_tls=False, is_open=True).of_http(self.site))
+        port = self.listen(self.listeners(has_tls=False, is_open=True).for_http(self.site))
         self.assertEqual(await self.identity(port), "open")
         response = await in_thread(exchange, port, client_hello())
         self.assertTrue(response.startswith(b"HTTP/1.1 400 "))
@@ -84,19 +84,19 @@ class AdmissionTests(ListenerCase):
 
     async def test_plaintext_is_detected_from_the_first_byte(self) -> None:
         listeners = self.listeners(is_open=True)
-        port = self.listen(listeners.of_http(self.site))
+        port = self.listen(listeners.for_http(self.site))
         request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"
         response = await in_thread(exchange, port, *(request[at : at + 1] for at in range(len(request))))
         self.assertTrue(response.endswith(b"\r\n\r\nopen"), response)
 
     async def test_new_connections_succeed_after_credentials_are_replaced(self) -> None:
         listeners = self.listeners()
-        port = self.listen(listeners.of_http(self.site))
+        port = self.listen(listeners.for_http(self.site))
         listeners.use(listeners._credentials)  # type: ignore[arg-type]
         self.assertEqual(await self.identity(port, program(self.there)), "named admin")
 
     async def test_tls_only_node_rejects_foreign_host_names(self) -> None:
-        port = self.listen(self.listeners().of_http(self.site))
+        port = self.listen(self.listeners().for_http(self.site))
         admin = program(self.there)
         for name in ("localhost", "node1.example", "NODE1.example.:8412", "alpha", "[::1]:8412", "192.0.2.7"):
             self.assertEqual(await self.identity(port, admin, Host=name), "named admin")
@@ -112,9 +112,9 @@ class LoginTests(ListenerCase):
 
     def setUp(self) -> None:
         super().setUp()
-        self.site.by_authorization = Authenticator(Users(), Clock()).by_field  # a clock that never advances
+        self.site.by_authorization = Authenticator(Users(), Clock()).by_header  # a clock that never advances
         self.nobody = program(self.there, None)
-        self.port = self.listen(self.listeners().of_http(self.site))
+        self.port = self.listen(self.listeners().for_http(self.site))
 
     async def test_valid_token_or_password_authenticates_and_overrides_a_certificate(self) -> None:
         for response in (f"Bearer {TOKEN}", f"bearer  {TOKEN} ", basic("bob", PASSWORD)):
@@ -166,7 +166,7 @@ class HandshakeTests(ListenerCase):
 
     async def test_stalled_handshake_times_out(self) -> None:
         clock = Clock()
-        listener: Any = self.listeners(clock=clock).of_http(self.site)
+        listener: Any = self.listeners(clock=clock).for_http(self.site)
         connection = self.dial(self.listen(listener))
         await self.until(lambda: listener._handshakes)
         clock.advance(HANDSHAKE_S)
@@ -175,7 +175,7 @@ class HandshakeTests(ListenerCase):
 
     async def test_handshake_over_the_per_address_limit_is_aborted(self) -> None:
         self.patch(tls_sniffer, "HANDSHAKES_MAX", 1)
-        listener: Any = self.listeners().of_http(self.site)
+        listener: Any = self.listeners().for_http(self.site)
         port = self.listen(listener)
         first = self.dial(port)
         await self.until(lambda: listener._handshakes)
@@ -185,7 +185,7 @@ class HandshakeTests(ListenerCase):
         self.assertEqual(await self.identity(port, program(self.there)), "named admin")
 
     async def test_repeated_handshake_failure_is_logged_once(self) -> None:
-        listener: Any = self.listeners().of_http(self.site)
+        listener: Any = self.listeners().for_http(self.site)
         port = self.listen(listener)
         for _ in range(2):
             await in_thread(exchange, port, client_hello(), b"\x17\x03\x03\x00\x01x")

@@ -12,7 +12,7 @@ from tests.kv.snapshots import install_snapshot
 from txvbcast.api.native import kv
 from txvbcast.api.native.kv import stores
 from txvbcast.client import HistoryCompacted
-from txvbcast.client.kv_results import Watching
+from txvbcast.client.kv_results import WatchCursor
 from txvbcast.errors import NoQuorum
 from txvbcast.kv import change_feed, history, waiters
 from txvbcast.wire import client_messages as m
@@ -101,7 +101,7 @@ class WatchTests(KeyCase):
         self.patch(change_feed, "CHANGES_AT_ONCE", 10)
         self.put("a", *(f"a{number:02}" for number in range(25)), "a")
         self.node.submit("kv", encode_command(DeleteRangeOp(b"a", None)))
-        client, watching, received = await self.welcomed(), Watching("kv", "a", 28), []
+        client, watching, received = await self.welcomed(), WatchCursor("kv", "a", 28), []
         for query in range(1, 5):
             question = msgspec.structs.replace(watching.question, query=query)
             answer = await self.ask(client, question)
@@ -120,7 +120,7 @@ class WatchTests(KeyCase):
         self.node.submit("kv", encode_command(DeleteRangeOp(b"0", None)))
         client, query = await self.welcomed(), 0
         for prefix, expected in (("0", 10), ("15", 1), ("34", 1), ("x", 0)):
-            watching = Watching("kv", prefix, 37)
+            watching = WatchCursor("kv", prefix, 37)
             while watching.question.first == 37:
                 query += 1
                 watching.add(await self.ask(client, msgspec.structs.replace(watching.question, query=query)))
@@ -146,7 +146,7 @@ class WatchTests(KeyCase):
 
     async def test_start_beyond_the_log_reports_lost_changes(self) -> None:
         self.put("a")
-        client, watching = await self.welcomed(), Watching("kv", "a", 4)
+        client, watching = await self.welcomed(), WatchCursor("kv", "a", 4)
         error = self.assertRaises(HistoryCompacted, watching.add, await self.ask(client, watching.question))
         self.assertEqual((error.asked, error.oldest), (4, 1))
         self.assertIn("seq 4 is beyond the end of the log", str(error))
@@ -219,9 +219,9 @@ class RangeAndLeaseTests(KeyCase):
     async def test_query_runs_only_read_only_transactions(self) -> None:
         self.put("a")
         client = await self.welcomed()
-        look = TxnCommand((Txn((), 1), RangeOp(b"a", b"b")))
-        answer = await self.ask(client, m.ReadSpans(1, "kv", (), 500, encode_command(look)))
-        self.assertEqual((answer.applied, decode_outcome(answer.result)), (2, self.node.kv.look(look)))
+        evaluate = TxnCommand((Txn((), 1), RangeOp(b"a", b"b")))
+        answer = await self.ask(client, m.ReadSpans(1, "kv", (), 500, encode_command(evaluate)))
+        self.assertEqual((answer.applied, decode_outcome(answer.result)), (2, self.node.kv.evaluate(evaluate)))
         put = TxnCommand((PutOp(b"a", b""),))
         for query, wrong in enumerate((encode_command(put), put_payload("a", b""), b"?"), start=2):
             answer = await self.ask(client, m.ReadSpans(query, "kv", (), 500, wrong))

@@ -189,10 +189,10 @@ class HandshakeTests(ClientCase):
 
     async def test_node_list_is_sent_only_when_it_changes(self) -> None:
         client = await self.welcomed()
-        self.connections.tell_nodes()
+        self.connections.send_node_list()
         nodes = (m.NodeLine(8, "eight", "192.0.2.8:8411"),)
         self.connections.facts = attrs.evolve(FACTS, nodes=lambda host: nodes)
-        self.connections.tell_nodes()
+        self.connections.send_node_list()
         self.assertEqual(await self.ask(client, m.Ping(7)), m.Pong(0, nodes))
         self.assertEqual(await self.answers(client), [m.Pong(7)])
 
@@ -854,7 +854,7 @@ class EventTests(ClientCase):
 
     async def test_subscription_over_the_limit_is_rejected(self) -> None:
         client = await self.welcomed()
-        client.say(*(m.Follow(n) for n in range(1, client_queries.FOLLOWERS_MAX + 2)))
+        client.say(*(m.Follow(n) for n in range(1, client_queries.SUBSCRIBERS_MAX + 2)))
         (failed,) = await self.answers(client)
         self.assertEqual((failed.query, failed.kind), (17, FailureKind.BAD_REQUEST))
         self.assertIn("already has 16 event subscriptions", failed.reason)

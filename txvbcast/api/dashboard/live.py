@@ -49,7 +49,7 @@ class LiveFeed:
         self._node_id = node_id
         self._clock = clock
         self._wall_s = wall_s
-        self._work = WorkSamples(node.figures)
+        self._work = WorkSamples(node.node_metrics)
         self._standings = StandingTimeline()
         self._listeners: dict[Listener, None] = {}
         self._samples = 0

@@ -55,7 +55,7 @@ class ViewerTokens:
         user = sessions.owner(token, lambda name: self.own_key.encode(), self.wall_s())
         if user is None:
             raise Unauthenticated("the viewer token is invalid for this node or has expired; reload the dashboard")
-        return AuthContext(Trust.NAMED, user) if user and not auth.may_everything else auth
+        return AuthContext(Trust.NAMED, user) if user and not auth.has_all_permissions else auth
 
     def sources(self) -> str:
         """Return the other nodes' addresses for the Content-Security-Policy, which cannot express IPv6 addresses."""

@@ -133,7 +133,7 @@ class AuthService:
         :raises CallError: if the change is rejected or times out.
         """
         try:
-            await self._admin.perform(command, REQUEST_S)
+            await self._admin.execute(command, REQUEST_S)
         except NotChanged as refusal:
             failure = None if refusal.failure is None else _FAILURES.get(refusal.failure)
             raise failure or _precondition(str(refusal)) from refusal

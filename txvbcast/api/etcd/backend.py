@@ -74,7 +74,7 @@ class KvManagerView(Protocol):
     def store(self) -> Any:
         """The key-value store, a :class:`KvStoreView`."""
 
-    def look(self, transaction: TxnCommand, /) -> CommandResult:
+    def evaluate(self, transaction: TxnCommand, /) -> CommandResult:
         """Evaluate a read-only transaction against the local store."""
 
     def sort_keys(self) -> Iterator[None]:

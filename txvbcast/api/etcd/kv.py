@@ -103,7 +103,7 @@ class KvService:
             is_local = all(step.serializable for step in _ranges(request))
             if not (is_local and self._node.driver.serves_local_reads):
                 await self._node.read_barrier()
-            result = self._node.kv.look(command)
+            result = self._node.kv.evaluate(command)
         else:
             result = await self._node.submit(command)
         response = self._txn_response(request, response_of(result).steps[0])

@@ -28,7 +28,7 @@ from txvbcast.api.grpc.calls import CallError, CallStream, Code, Method
 from txvbcast.api.listeners.caller import CallInfo
 from txvbcast.errors import Forbidden
 from txvbcast.security.access import AuthContext
-from txvbcast.security.requirements import check_keeping
+from txvbcast.security.requirements import check_renewal
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import CommandFailure, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
@@ -145,7 +145,7 @@ class KeepAlive:
         if len(self._waiting) >= WAITING_MAX:
             raise TOO_MANY
         auth = self._stream.caller.auth
-        if not auth.may_everything:
+        if not auth.has_all_permissions:
             self._check(auth, message.ID)
         pending = self._node.leases.keep(message.ID)
         self._waiting.add(pending)
@@ -154,7 +154,7 @@ class KeepAlive:
     def _check(self, auth: AuthContext, lease: int) -> None:
         """Raise a permission error unless the caller may renew the lease."""
         try:
-            check_keeping(self._node.access, auth, self._node.store.held.get(lease, ()))
+            check_renewal(self._node.access, auth, self._node.store.held.get(lease, ()))
         except Forbidden as error:
             raise denial(auth) from error
 

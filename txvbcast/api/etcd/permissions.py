@@ -61,7 +61,7 @@ class PermissionGuard:
     def _call(self, method: Method, request: Any, caller: CallInfo) -> Any:
         assert method.call is not None
         auth = caller.auth
-        if auth is not OPEN and not auth.may_everything:
+        if auth is not OPEN and not auth.has_all_permissions:
             if method.path in _VALIDATORS:
                 _VALIDATORS[method.path](request)
             try:

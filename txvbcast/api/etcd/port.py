@@ -50,7 +50,7 @@ class EtcdConnection(Protocol):
         prepare(self._tcp)
         self._port.opened(self)
 
-    def meet(self, auth: AuthContext) -> None:
+    def set_auth(self, auth: AuthContext) -> None:
         """Record the caller's identity, which the listener determines before any data is delivered."""
         self._auth = auth
 
@@ -62,7 +62,7 @@ class EtcdConnection(Protocol):
             if len(data) < _SNIFF_BYTES and PREFACE.startswith(data):
                 return
             self._protocol = self._port.build_http_protocol(self, is_http_2=data.startswith(PREFACE[:_SNIFF_BYTES]))
-            self._protocol.meet(self._auth)
+            self._protocol.set_auth(self._auth)
             self._protocol.makeConnection(self._tcp)
         self._protocol.dataReceived(data)
 

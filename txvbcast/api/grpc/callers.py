@@ -34,7 +34,7 @@ def authenticate(method: Method, caller: CallInfo, by_token: ByToken) -> CallInf
     :raises CallError: if the token is invalid, the client's address is being throttled, or the connection lacks the
         required TLS.
     """
-    if caller.auth.may_everything:
+    if caller.auth.has_all_permissions:
         return caller
     if caller.auth == WITHOUT_TLS:
         raise TLS_REQUIRED

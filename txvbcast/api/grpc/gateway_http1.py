@@ -159,15 +159,15 @@ class JsonSite(Site):
     requestFactory = JsonRequest
 
     def __init__(
-        self, gateway: Gateway, body_bytes_max: int, places: ConnectionLimiter, room: ReceiveBudget, reactor: Any
+        self, gateway: Gateway, body_bytes_max: int, limiter: ConnectionLimiter, budget: ReceiveBudget, reactor: Any
     ) -> None:
         super().__init__(  # type: ignore[no-untyped-call]
             Resource(), parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
         )
         self.gateway = gateway
         self.body_bytes_max = body_bytes_max
-        self.places = places
-        self.room = room
+        self.limiter = limiter
+        self.budget = budget
 
     def log(self, request: object) -> None:
         """Skip the access log, because there may be hundreds of requests per second."""

@@ -211,7 +211,7 @@ class HttpApi:
         except ValueError as error:
             raise bad_field("rm", str(error)) from error
         auth = auth_of(request)
-        if not auth.may_everything:
+        if not auth.has_all_permissions:
             is_kv = self._kv is not None and body.rm == self._kv.name
             check_transaction(self.access, auth, payload, self._keys.lease_keys if is_kv else None)
         committed = await self._submitter.submit(

@@ -156,13 +156,13 @@ class KeyRequests:
         query = read_query(request.uri, *PARAMETERS)
         command = transaction(read_body(body_of(request), TransactionBody))
         auth = auth_of(request)
-        if not auth.may_everything:
+        if not auth.has_all_permissions:
             check_operation(self._access, auth, command, self.lease_keys)
         kv = self.store_with_revisions("transactions on several keys")
         if command.changes_nothing:
             await self._node.read_barrier(parsing.timeout_s(query))
             await sort_cooperatively(kv)
-            result, seq = kv.look(command), self._node.applied
+            result, seq = kv.evaluate(command), self._node.applied
         else:
             committed, result = await submit_command(self._submitter, kv, command, query, "then")
             seq = committed.seq

@@ -22,7 +22,7 @@ from txvbcast.api.http.submit import Submitter
 from txvbcast.api.interfaces import LeaseControl
 from txvbcast.config.units import DURATION_S_MAX
 from txvbcast.security.access import Access, Action
-from txvbcast.security.requirements import check_keeping, check_lease
+from txvbcast.security.requirements import check_lease, check_renewal
 from txvbcast.wire.key_names import key_of
 from txvbcast.wire.kv_operations import NUMBER_MAX, GrantLease, RevokeLease
 from txvbcast.wire.messages import LeaseTime
@@ -94,7 +94,7 @@ class LeaseRequests:
         """Renew a lease for its full TTL."""
         _check_id(lease)
         query = read_query(request.uri, "timeout_ms")
-        check_keeping(self._access, auth_of(request), self._keys.lease_keys(lease))
+        check_renewal(self._access, auth_of(request), self._keys.lease_keys(lease))
         self._keys.store_with_revisions("leases")
         time = await self._await_master(self._lessor.keep(lease), query)
         return respond(request, _existing(lease, time))

@@ -34,7 +34,7 @@ class MetricsSource(Protocol):
     """The part of the driver that metrics are read from."""
 
     @property
-    def figures(self) -> NodeMetrics:
+    def node_metrics(self) -> NodeMetrics:
         """The node's counters and latency histograms."""
 
     def status(self) -> dict[str, Any]:
@@ -46,7 +46,7 @@ class MetricsSample:
     """A node's status and counters at the time of one scrape."""
 
     status: Mapping[str, Any]
-    figures: NodeMetrics
+    node_metrics: NodeMetrics
 
 
 #: The label values, followed by the sample's value.  A sample whose value is None is omitted.
@@ -95,7 +95,7 @@ class LatencyMetric:
     def family(self, sample: MetricsSample) -> Metric:
         """Build the histogram family with its current samples."""
         family = HistogramMetricFamily(self.name, self.help, labels=self.labels)
-        for mode, latencies in sample.figures.committed.items():
+        for mode, latencies in sample.node_metrics.committed.items():
             buckets = list(zip(_BOUNDS, accumulate(latencies.flights), strict=True))
             family.add_metric([mode.value], buckets, latencies.sum_s)
         return family
@@ -179,14 +179,14 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
     _one("txvbcast_epoch", "Epoch of this node's log; increases with each new master",
          lambda sample: epochs.number_of(sample.status["epoch"])),
     _one("txvbcast_master_changes_total", "Master changes observed by this node",
-         lambda sample: sample.figures.events["master_changed"]),
+         lambda sample: sample.node_metrics.events["master_changed"]),
     _one("txvbcast_elections_total", "Elections in which this node was a candidate",
-         lambda sample: sample.figures.elections),
+         lambda sample: sample.node_metrics.elections),
     MetricSpec(
         "txvbcast_events_total",
         "Events raised by this node, by kind",
         ("kind",),
-        lambda sample: ((kind, sample.figures.events[kind]) for kind in EVENT_KINDS),
+        lambda sample: ((kind, sample.node_metrics.events[kind]) for kind in EVENT_KINDS),
     ),
     # transactions
     LatencyMetric(
@@ -197,16 +197,16 @@ METRICS: Final[tuple[MetricSpec | LatencyMetric, ...]] = (
         "txvbcast_transactions_committed_total",
         "Transactions submitted through this node that were committed",
         ("mode",),
-        lambda sample: ((mode.value, each.transactions) for mode, each in sample.figures.committed.items()),
+        lambda sample: ((mode.value, each.transactions) for mode, each in sample.node_metrics.committed.items()),
     ),
     MetricSpec(
         "txvbcast_transactions_failed_total",
         "Transactions submitted through this node that failed or have an unknown outcome",
         ("kind",),
-        lambda sample: sample.figures.failed.items(),
+        lambda sample: sample.node_metrics.failed.items(),
     ),
     _one("txvbcast_transactions_performed_total", "Transactions applied by this node, wherever they were submitted",
-         lambda sample: sample.figures.performed),
+         lambda sample: sample.node_metrics.performed),
     _status("txvbcast_transactions_pending", "Transactions pending on this node", "pending"),
     # the log
     _status("txvbcast_log_committed_entries_total", "Log entries that this node knows to be committed",
@@ -317,7 +317,7 @@ class Metrics:
     async def render(self, accepted: str) -> tuple[bytes, str]:
         """Return the encoded metrics and their content type, given the request's ``Accept`` header."""
         encode, kind = choose_encoder(accepted)
-        sample = MetricsSample(self._node.status(), self._node.figures)
+        sample = MetricsSample(self._node.status(), self._node.node_metrics)
         text = bytearray()
         for chunk in _chunks(chain((metric.family(sample) for metric in METRICS), self._process.collect())):
             await deferLater(self._clock, 0.0)

@@ -16,8 +16,7 @@ _PATTERNS: Final = tuple(
     re.compile(pattern, re.IGNORECASE | re.DOTALL)
     for pattern in (
         # Output of the user's hooks and commands.
-        r"(it has printed |printed an invalid line |; output: ).+",
-        r"(it ended with exit code \d+: |it was ended by signal \d+: ).+",
+        r"(printed an invalid (?:line|reply:) |; output: ).+",
         r"(exited with code \d+: |terminated by signal \d+: ).+",
         # Invalid configuration values quoted in error messages.
         r"(, got )[^;\n]+",

@@ -81,7 +81,7 @@ class ApiRequest(BoundedRequest):
         except Problem as problem:
             self._reject(problem)
             return
-        header = None if self.auth.may_everything else self.field("authorization")
+        header = None if self.auth.has_all_permissions else self.field("authorization")
         if header is None:
             super().process()  # type: ignore[no-untyped-call]
         else:
@@ -128,7 +128,7 @@ class ApiRequest(BoundedRequest):
                 f"host {host[:_QUOTED_CHARS_MAX]!r} is not in this node's certificate; use a name from the certificate "
                 "or an IP address, or add the name with vbcast cert renew --host",
             )
-        if self.path.startswith(_CLIENT_PATHS) and channel.site.places.is_overloaded:
+        if self.path.startswith(_CLIENT_PATHS) and channel.site.limiter.is_overloaded:
             raise Problem("overloaded", "too many outstanding requests; use another node")
         if self.is_too_large:
             raise self._too_large()
@@ -180,15 +180,15 @@ class ApiSite(Site):
             resource, parsePOSTFormSubmission=False, timeout=REQUEST_S, reactor=reactor
         )
         self.body_bytes_max = body_bytes_max
-        self.places = ConnectionLimiter(requests_max)
-        self.room = ReceiveBudget(reactor)
-        self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_field
+        self.limiter = ConnectionLimiter(requests_max)
+        self.budget = ReceiveBudget(reactor)
+        self.by_authorization = by_authorization or Authenticator(Open(), reactor).by_header
         self.is_own_name = is_own_name
 
     def stopFactory(self) -> None:
         """Close all connections.  The process may keep running, and clients must not reach the stopped node."""
         super().stopFactory()
-        self.places.close()
+        self.limiter.close()
 
     def log(self, request: object) -> None:
         """Skip the access log, because hundreds of transactions per second would bury the important messages."""

@@ -145,7 +145,7 @@ class UserRequests:
         """Submit a change to users or roles, and raise a problem if it is rejected."""
         timeout_s = parsing.timeout_s(read_query(request.uri, "timeout_ms"))
         try:
-            await self._admin.perform(command, timeout_s)
+            await self._admin.execute(command, timeout_s)
         except NotChanged as error:
             raise _problem(error) from error
 

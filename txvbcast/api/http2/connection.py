@@ -61,7 +61,7 @@ class Http2Connection(Protocol):
         self._writer: FrameWriter
         self._streams: Demultiplexer
 
-    def meet(self, auth: AuthContext) -> None:
+    def set_auth(self, auth: AuthContext) -> None:
         """Record the caller's identity, which the listener determines before any data is delivered."""
         self.auth = auth
 
@@ -103,9 +103,9 @@ class Http2Connection(Protocol):
 
     def _on_busy(self, is_busy: bool) -> None:
         if is_busy:
-            self._context.limiter.asked(self)
+            self._context.limiter.mark_busy(self)
         elif not self._is_closing:
-            self._context.limiter.answered(self)
+            self._context.limiter.mark_idle(self)
 
     # --- back-pressure ---
 

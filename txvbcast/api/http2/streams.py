@@ -130,7 +130,7 @@ class Http2Stream(OutStream):
         if self._credit_bytes < _CREDIT_BYTES_MIN:
             raise H2StreamError(ErrorCode.FLOW_CONTROL_ERROR)
         if self._uses_budget:
-            self._owner.budget.heard(self)
+            self._owner.budget.mark_active(self)
 
     def on_budget_available(self) -> None:
         """Open the receive window for the rest of a large message, now that budget is reserved for it."""

@@ -144,7 +144,7 @@ class Authenticator:
         finally:
             self._checks.release()
 
-    async def by_field(self, header: str, address: str) -> AuthContext:
+    async def by_header(self, header: str, address: str) -> AuthContext:
         """Authenticate a caller by the value of an HTTP ``Authorization`` header.
 
         :raises Unauthenticated: if the header is malformed or the credentials are invalid.

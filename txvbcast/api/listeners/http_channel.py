@@ -38,15 +38,15 @@ class ApiChannel(HTTPChannel):
 
     def connectionMade(self) -> None:
         super().connectionMade()  # type: ignore[no-untyped-call]
-        self.site.places.opened(self)
+        self.site.limiter.opened(self)
 
-    def meet(self, auth: AuthContext) -> None:
+    def set_auth(self, auth: AuthContext) -> None:
         """Record the caller's identity, which the listener has determined before the first request."""
         self.auth = auth
 
     def reserve_budget(self, body_bytes: int) -> None:
         """Reserve receive budget for a request body, and pause reading until it is available."""
-        budget: ReceiveBudget = self.site.room
+        budget: ReceiveBudget = self.site.budget
         if not budget.enter(self, body_bytes):
             self.transport.pauseProducing()
 
@@ -56,28 +56,28 @@ class ApiChannel(HTTPChannel):
 
     def on_stalled(self) -> None:
         """Time the request out, because its body has stalled while others wait for receive budget."""
-        self.site.room.leave(self)
+        self.site.budget.leave(self)
         self.timeoutConnection()
 
     def resetTimeout(self) -> None:
         """Note incoming data.  Only the first chunk of a request restarts the timeout."""
-        self.site.room.heard(self)
+        self.site.budget.mark_active(self)
         if not self._begun:
             self._begun = True
-            self.site.places.heard(self)
+            self.site.limiter.mark_active(self)
             super().resetTimeout()  # type: ignore[no-untyped-call]
 
     def allContentReceived(self) -> None:
         """Release the receive budget, and mark the connection as waiting for a response."""
-        self.site.room.leave(self)
-        self.site.places.asked(self)
+        self.site.budget.leave(self)
+        self.site.limiter.mark_busy(self)
         super().allContentReceived()  # type: ignore[no-untyped-call]
 
     def requestDone(self, request: Any) -> None:
         """Mark the connection as idle after a response, or close it if the site has stopped."""
         self._begun = False
-        self.site.places.answered(self)
-        if self.site.places.is_closed:
+        self.site.limiter.mark_idle(self)
+        if self.site.limiter.is_closed:
             self.persistent = False
         super().requestDone(request)  # type: ignore[no-untyped-call]
 
@@ -88,8 +88,8 @@ class ApiChannel(HTTPChannel):
         super().timeoutConnection()  # type: ignore[no-untyped-call]
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self.site.room.leave(self)
-        self.site.places.gone(self)
+        self.site.budget.leave(self)
+        self.site.limiter.gone(self)
         super().connectionLost(reason)  # type: ignore[no-untyped-call]
 
 
@@ -132,18 +132,18 @@ class ConnectionLimiter:
             del self._idle[longest]
             longest.timeoutConnection()
 
-    def heard(self, channel: LimitedConnection) -> None:
+    def mark_active(self, channel: LimitedConnection) -> None:
         """Mark a connection as recently active, because a request has begun to arrive."""
         if channel in self._idle:
             del self._idle[channel]
             self._idle[channel] = None
 
-    def asked(self, channel: LimitedConnection) -> None:
+    def mark_busy(self, channel: LimitedConnection) -> None:
         """Mark a connection as waiting for a response, which protects it from eviction."""
         self._idle.pop(channel, None)
         self._waiting.add(channel)
 
-    def answered(self, channel: LimitedConnection) -> None:
+    def mark_idle(self, channel: LimitedConnection) -> None:
         """Mark a connection as idle, because its response has been sent."""
         self._waiting.discard(channel)
         self._idle[channel] = None

@@ -48,7 +48,7 @@ class ListenerSet:
     :param is_open: whether plaintext clients are accepted, with all permissions.
     :param http_host: the host of the node's HTTP address.
     :param is_member: returns whether a node ID belongs to a current member.
-    :param tell: raises a node event, given its kind, reason and details.
+    :param emit_event: raises a node event, given its kind, reason and details.
     """
 
     def __init__(
@@ -58,7 +58,7 @@ class ListenerSet:
         is_open: bool,
         http_host: str,
         is_member: Callable[[int], bool],
-        tell: Callable[[str, str, Mapping[str, object]], None] = lambda kind, reason, facts: None,
+        emit_event: Callable[[str, str, Mapping[str, object]], None] = lambda kind, reason, facts: None,
     ) -> None:
         self._reactor = reactor
         self._credentials = credentials
@@ -66,7 +66,7 @@ class ListenerSet:
         self._http_host = http_host
         self._names = self._own_names()
         self._is_member = is_member
-        self._emit = tell
+        self._emit = emit_event
         self._is_new = LogOnce(reactor.seconds)
         self._contexts: list[PortTLS] = []
         self._plaintext_seen: dict[tuple[str, str], float] = {}  # by address and port, the latest last
@@ -79,19 +79,19 @@ class ListenerSet:
         for tls in self._contexts:
             tls.use(credentials)
 
-    def of_clients(self, port: Any) -> TlsSniffer:
+    def for_native(self, port: Any) -> TlsSniffer:
         """Return the listener for the native port, whose protocol itself reports unexpected TLS handshakes."""
         return self._listener("client", port, (), tls12=False)
 
-    def of_http(self, site: Any) -> TlsSniffer:
+    def for_http(self, site: Any) -> TlsSniffer:
         """Return the listener for the HTTP API."""
         return self._listener("http", site, (_HTTP_1,), tls12=True, no_tls=_NO_TLS)
 
-    def of_etcd(self, port: Any) -> TlsSniffer:
+    def for_etcd(self, port: Any) -> TlsSniffer:
         """Return the listener for the etcd API."""
         return self._listener("etcd", port, HTTP_PROTOCOLS, tls12=True, no_tls=_NO_TLS)
 
-    def of_machine(self, site: Any) -> TlsSniffer:
+    def for_local_socket(self, site: Any) -> TlsSniffer:
         """Return the HTTP listener for the local socket, where root and the node's own user have all permissions."""
 
         def auth(transport: Any) -> AuthContext:
@@ -149,7 +149,7 @@ class ListenerSet:
         """Return the origins of the plaintext connections that are open although TLS is configured."""
         return sorted({origin for transport, origin in self._from.items() if transport.connected})
 
-    def let_in_plain(self, is_open: bool) -> None:
+    def accept_plaintext(self, is_open: bool) -> None:
         """Set whether new plaintext clients are accepted with all permissions.  Open connections are unaffected."""
         self._is_open = is_open
 
@@ -162,13 +162,13 @@ class ListenerSet:
         return (self._http_host, *certified)
 
 
-def listen_on_machine(reactor: Any, listen: Address, listener: TlsSniffer, backlog: int) -> Any:
+def listen_on_local_socket(reactor: Any, listen: Address, listener: TlsSniffer, backlog: int) -> Any:
     """Listen on the local socket, and return the listening port.
 
     :param listen: the node's HTTP address, from which the socket's name is derived.
     :raises OSError: if the platform has no abstract sockets, or the name is in use.
     """
-    if not local_socket.IS_THERE:
+    if not local_socket.IS_SUPPORTED:
         raise OSError(errno.ENOSYS, "abstract Unix sockets require Linux")
     try:
         return reactor.listenUNIX(local_socket.name_of(listen), listener, backlog)

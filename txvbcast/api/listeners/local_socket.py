@@ -18,7 +18,7 @@ from typing import Final
 from txvbcast.config import Address
 
 #: Whether the platform supports abstract sockets.
-IS_THERE: Final = sys.platform == "linux"
+IS_SUPPORTED: Final = sys.platform == "linux"
 
 _PREFIX: Final = "\0vbcast-http-"
 
@@ -71,7 +71,7 @@ def dial(host: str, port: int, timeout_s: float) -> socket.socket | None:
     :return: the connected socket, or None if ``host`` is not a loopback address or no trusted node is listening.
     """
     loopback = _loopback(host)
-    if not loopback or not IS_THERE:
+    if not loopback or not IS_SUPPORTED:
         return None
     for name in (f"{_PREFIX}{Address(loopback, port)}", f"{_PREFIX}{port}"):
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -15,7 +15,7 @@ from txvbcast.runtime.sockets import READ_BYTES
 BUDGET_BYTES: Final = 64 * 1024 * 1024
 
 #: How long a request with a reservation may stall while others are waiting.
-STILL_S: Final = 2.0
+STALL_S: Final = 2.0
 
 
 class BudgetWaiter(Protocol):
@@ -60,7 +60,7 @@ class ReceiveBudget:
         self._take(waiter, size_bytes)
         return True
 
-    def heard(self, waiter: BudgetWaiter) -> None:
+    def mark_active(self, waiter: BudgetWaiter) -> None:
         """Record that more of a request has arrived, so that it does not count as stalled."""
         self._stalled.discard(waiter)
 
@@ -83,7 +83,7 @@ class ReceiveBudget:
     def _watch(self) -> None:
         if self._waiting and self._next_check is None:
             self._stalled = set(self._reserved)
-            self._next_check = self._reactor.callLater(STILL_S, self._check_stalled)
+            self._next_check = self._reactor.callLater(STALL_S, self._check_stalled)
 
     def _check_stalled(self) -> None:
         self._next_check = None

@@ -21,7 +21,7 @@ from zope.interface import implementer
 
 from txvbcast.security.access import LOCAL, NOBODY, OPEN, AuthContext, Trust
 from txvbcast.security.contexts import PortTLS, peer_of
-from txvbcast.security.credentials import WARNED, told
+from txvbcast.security.credentials import EXPIRY_WARNING, format_time
 from txvbcast.security.expiry import now
 from txvbcast.security.identity import Principal, UserIdentity
 from txvbcast.security.log_once import LogOnce
@@ -46,7 +46,7 @@ HANDSHAKES_MAX: Final = 512
 class TlsSniffer(Factory):
     """A factory that wraps a port's own factory and detects whether each connection uses TLS.
 
-    :param inner: the port's own factory.  Each of its protocols has a method ``meet``, which receives the
+    :param inner: the port's own factory.  Each of its protocols has a method ``set_auth``, which receives the
         :class:`AuthContext` before any data.  When TLS starts, ``makeConnection`` is called again with the TLS
         transport.
     :param reactor: provides IReactorTime.
@@ -117,9 +117,9 @@ class TlsSniffer(Factory):
         if certificate is None or not isinstance(peer, UserIdentity):
             return
         end = certificate.to_cryptography().not_valid_after_utc
-        if end <= now() + WARNED and self._is_new((peer, end)):
+        if end <= now() + EXPIRY_WARNING and self._is_new((peer, end)):
             message = "the certificate of user {name} expires on {end}; renew it with vbcast cert renew"
-            log.warn(message, name=peer.name, end=told(end))
+            log.warn(message, name=peer.name, end=format_time(end))
 
     def identify(self, peer: Principal | None, host: str) -> AuthContext:
         """Return the identity of a client at ``host`` whose certificate names ``peer``."""
@@ -161,7 +161,7 @@ class _SniffingProtocol(Protocol):
         sniffer = self._sniffer
         if data[0] != HANDSHAKE or not (sniffer.tls or sniffer.no_tls):
             self.transport.protocol = self._own
-            self._own.meet(sniffer.plain(self.transport))
+            self._own.set_auth(sniffer.plain(self.transport))
             self._own.dataReceived(data)
         elif sniffer.tls is None:
             self.transport.write(sniffer.no_tls)
@@ -190,7 +190,7 @@ class _SniffingProtocol(Protocol):
         self.transport.wrappedProtocol = self._own
         peer = peer_of(self.transport)
         self._sniffer.check_expiry(self.transport.getPeerCertificate(), peer)
-        self._own.meet(self._sniffer.identify(peer, self._host))
+        self._own.set_auth(self._sniffer.identify(peer, self._host))
 
     def _end_handshake(self) -> bool:
         """Cancel the handshake timeout.  Return whether a handshake was in progress."""

@@ -165,7 +165,7 @@ def read_spans(store: WatchedKv, query: m.ReadSpans, applied: int) -> ToClient:
         if not isinstance(transaction, TxnCommand) or not transaction.changes_nothing:
             reason = "a query can only run a read-only transaction; submit transactions that write"
             return m.QueryFailed(query.query, FailureKind.BAD_REQUEST, reason)
-        result = encode_outcome(store.kv.look(transaction))
+        result = encode_outcome(store.kv.evaluate(transaction))
     found: list[m.SpanRead] = []
     remaining_bytes = SPANS_BYTES_MAX
     for key_range in query.spans:

@@ -14,15 +14,15 @@ from txvbcast.security.requirements import (
     READ_KEYS,
     WRITE_ALL,
     Requirement,
-    check_keeping,
     check_operation,
+    check_renewal,
 )
 from txvbcast.wire import client_messages as m
 from txvbcast.wire.key_names import range_of
 from txvbcast.wire.key_range import EVERYTHING, KeyRange, with_prefix
 from txvbcast.wire.kv import decode_operation
 
-NEEDS: Final[Mapping[type, Requirement]] = {
+REQUIREMENTS: Final[Mapping[type, Requirement]] = {
     m.GetKeys: READ_KEYS,
     m.ListKeys: READ_KEYS,
     m.ReadSpans: READ_KEYS,
@@ -42,7 +42,7 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
 
     :raises Forbidden: if a permission is missing.
     """
-    NEEDS[type(query)].check(access, auth)
+    REQUIREMENTS[type(query)].check(access, auth)
     match query:
         case m.GetKeys():
             for key in query.keys:
@@ -55,7 +55,7 @@ def check_query(access: Access, auth: AuthContext, query: Any, stores: Mapping[s
             if query.transaction is not None:
                 check_operation(access, auth, decode_operation(query.transaction), lambda lease: ())
         case m.AskLease(renews=True) if query.rm in stores:
-            check_keeping(access, auth, stores[query.rm].keys_of(query.lease))
+            check_renewal(access, auth, stores[query.rm].keys_of(query.lease))
 
 
 def held_permission(query: Any) -> tuple[Action | None, KeyRange] | None:

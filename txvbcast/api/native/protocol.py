@@ -102,7 +102,7 @@ class ClientProtocol(TwistedProtocol):
         self._set_deadline(self._port.hello_timeout_s, self._on_hello_timeout)
         self._port.opened(self)
 
-    def meet(self, auth: AuthContext) -> None:
+    def set_auth(self, auth: AuthContext) -> None:
         """Record the caller's identity, which the listener has determined before the first message."""
         self._connection.auth = auth
 
@@ -173,7 +173,7 @@ class ClientProtocol(TwistedProtocol):
     def dataReceived(self, data: bytes) -> None:
         if self._state is _State.GREETING and len(self._start) < _START_BYTES:
             self._start += data[: _START_BYTES - len(self._start)]
-        self._port.budget.heard(self)
+        self._port.budget.mark_active(self)
         self._read(data)
 
     def _read(self, data: bytes) -> None:
@@ -341,7 +341,7 @@ class ClientPort(Factory):
         self.frame_bytes_max = min(connections.facts.payload_bytes_max + FRAME_SPARE_BYTES, FRAME_BYTES_MAX)
         self.budget = ReceiveBudget(reactor)
         self._open: dict[ClientProtocol, None] = {}
-        self._strangers: dict[ClientProtocol, None] = {}  # waiting for ClientHello, oldest first
+        self._awaiting_hello: dict[ClientProtocol, None] = {}  # waiting for ClientHello, oldest first
         self._closing: dict[ClientProtocol, None] = {}  # half-closed, oldest first
         self._closed: Deferred[None] | None = None
 
@@ -365,7 +365,7 @@ class ClientPort(Factory):
     def opened(self, connection: ClientProtocol) -> None:
         """Register a new connection, and evict another one if there are too many."""
         self._open[connection] = None
-        self._strangers[connection] = None
+        self._awaiting_hello[connection] = None
         if len(self._open) - len(self._closing) > self.connections.facts.clients_max + BESIDE_MAX:
             self._evict_one()
         if len(self._closing) > BESIDE_MAX:
@@ -374,24 +374,25 @@ class ClientPort(Factory):
     def _evict_one(self) -> None:
         """Evict the connection whose loss matters least: a standby, or else the oldest one without a handshake."""
         if not self.connections.evict_standby():
-            next(iter(self._strangers)).reject(
-                f"{len(self._strangers)} connections to this node have not sent ClientHello yet, and limits.clients "
+            next(iter(self._awaiting_hello)).reject(
+                f"{len(self._awaiting_hello)} connections to this node have not sent ClientHello yet, "
+                "and limits.clients "
                 f"allows {self.connections.facts.clients_max} clients; connect to another node, or raise the limit"
             )
 
     def handshake_completed(self, connection: ClientProtocol) -> None:
         """Record that a connection has completed its handshake."""
-        self._strangers.pop(connection, None)
+        self._awaiting_hello.pop(connection, None)
 
     def closing(self, connection: ClientProtocol) -> None:
         """Record that a connection is half-closed."""
-        self._strangers.pop(connection, None)
+        self._awaiting_hello.pop(connection, None)
         self._closing[connection] = None
 
     def gone(self, connection: ClientProtocol) -> None:
         """Remove a closed connection."""
         del self._open[connection]
-        self._strangers.pop(connection, None)
+        self._awaiting_hello.pop(connection, None)
         self._closing.pop(connection, None)
         self._check_all_gone()
 

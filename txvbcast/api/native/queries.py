@@ -32,7 +32,7 @@ from txvbcast.wire.messages import LeaseTime
 QUERIES_MAX: Final = 1024
 
 #: Maximum number of event subscriptions per connection.
-FOLLOWERS_MAX: Final = 16
+SUBSCRIBERS_MAX: Final = 16
 
 #: How long a lagging node tries to catch up to a position that the client obtained from another node.
 FOLLOW_S: Final = 5.0
@@ -251,7 +251,7 @@ class QueryHandler:
 
     def _answer(self, query: Any) -> None:
         auth = self._get_auth()
-        if not auth.may_everything:
+        if not auth.has_all_permissions:
             self._answer_checked(query, auth)
             return
         response = self._find(query)
@@ -381,8 +381,8 @@ class QueryHandler:
     # --- events ----------------------------------------------------------------------------
 
     def _follow(self, query: m.Follow) -> ToClient | None:
-        if len(self._subscribers) >= FOLLOWERS_MAX:
-            raise _BadRequest(f"this connection already has {FOLLOWERS_MAX} event subscriptions; end one first")
+        if len(self._subscribers) >= SUBSCRIBERS_MAX:
+            raise _BadRequest(f"this connection already has {SUBSCRIBERS_MAX} event subscriptions; end one first")
         self._subscribers[query.query] = self._begin(query)
         self._send_events(query.query)
         return None

@@ -115,10 +115,10 @@ class ClientConnections:
             connection.leave("standby connection evicted to admit an active client")
         return connection is not None
 
-    def tell_nodes(self) -> None:
+    def send_node_list(self) -> None:
         """Notify all clients that the members or their addresses have changed."""
         for connection in tuple(self._open):
-            connection.tell_nodes()
+            connection.send_node_list()
 
     def gone(self, connection: ClientConnection) -> None:
         """Remove a closed connection."""

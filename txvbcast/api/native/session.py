@@ -246,7 +246,7 @@ class ClientConnection:
         """Ask a standby client to leave, and close the connection."""
         self._end(Leaving(reason), "")
 
-    def tell_nodes(self) -> None:
+    def send_node_list(self) -> None:
         """Send the list of nodes if it has changed since it was last sent."""
         nodes = self._connections.facts.nodes(self._host)
         if nodes != self._nodes:
@@ -323,7 +323,7 @@ class ClientConnection:
                 "this port requires TLS; pass tls= to connect(), with this cluster's certificate files "
                 "(see docs/development/python-client.md)"
             )
-        if token and not self.auth.may_everything:
+        if token and not self.auth.has_all_permissions:
             try:
                 self.auth = self._connections.by_token(token, self._peer)
             except Unauthenticated as error:

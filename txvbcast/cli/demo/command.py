@@ -21,7 +21,7 @@ from rich.console import Console
 
 from txvbcast.cli.demo.show import Demo
 from txvbcast.cli.exit_codes import ExitCode
-from txvbcast.cli.local_cluster import ENDS, LocalCluster, LocalNode, ended_like_interrupted
+from txvbcast.cli.local_cluster import ENDS, LocalCluster, LocalNode, signals_as_interrupt
 from txvbcast.cli.session import NODE_VARIABLE
 from txvbcast.cli.tables import console
 from txvbcast.errors import ConfigError
@@ -66,7 +66,7 @@ def demo(context: click.Context, keep: bool, nodes: int, directory: Path | None,
     _, root_json = context.find_object(tuple) or (None, False)
     as_json = as_json or root_json
     out = console(on_stderr=as_json)
-    with ended_like_interrupted():
+    with signals_as_interrupt():
         try:
             report = _run(DemoContext(nodes, directory, keep, out))
         except KeyboardInterrupt:
@@ -136,7 +136,7 @@ def end_nodes(nodes: Iterable[LocalNode], timeout_s: float) -> None:
     before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *ENDS)}
     try:
         for node in nodes:
-            node.ask_to_stop()
+            node.request_stop()
         give_up_at_s = time.monotonic() + timeout_s
         for node in nodes:
             if node.process is not None:

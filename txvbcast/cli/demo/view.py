@@ -79,7 +79,7 @@ class StatusPoller:
         return masters.pop() if len(masters) == 1 else None
 
     def _poll(self, node_id: int, api: Api) -> None:
-        with api.keeping() as node:
+        with api.persistent() as node:
             while not self._ended.wait(POLL_INTERVAL_S):
                 requested_s = time.monotonic()
                 try:

@@ -66,7 +66,7 @@ class KeyWriter:
 
     def _write_each(self, lines: Sequence[KeyLine], started: Event) -> None:
         started.wait()
-        with self.nodes.keeping() as nodes:
+        with self.nodes.persistent() as nodes:
             for line in lines:
                 if self._failures:
                     return

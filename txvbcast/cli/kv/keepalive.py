@@ -79,7 +79,7 @@ class RenewedLease:
                 else:
                     keep_alive.on_failed(sent_s, failed.message)
             else:
-                keep_alive.on_kept(sent_s)
+                keep_alive.on_renewed(sent_s)
         if keep_alive.lost:
             with contextlib.suppress(ProcessLookupError):
                 self._on_lost()

@@ -59,9 +59,9 @@ class ExternalManager:
         self._listeners.append(listener)
         return lambda: self._listeners.remove(listener)
 
-    def engage(self, registration_id: str, holder: object) -> Registration:
-        """Register a client that serves this manager; see :meth:`ExternalVotes.engage`."""
-        return self._votes.engage(registration_id, holder)
+    def register(self, registration_id: str, holder: object) -> Registration:
+        """Register a client that serves this manager; see :meth:`ExternalVotes.register`."""
+        return self._votes.register(registration_id, holder)
 
     def leave(self, registration: Registration, holder: object) -> None:
         """Record that a client has disconnected; see :meth:`ExternalVotes.leave`."""

@@ -118,7 +118,7 @@ class ExternalVotes:
         """The registrations of the clients that are currently connected."""
         return [registration for registration in self._registrations.values() if registration.holder is not None]
 
-    def engage(self, life: str, holder: object) -> Registration:
+    def register(self, life: str, holder: object) -> Registration:
         """Attach the connection ``holder`` to the registration with ID ``life``, or to a new one if that is unknown."""
         registration = self._registrations.pop(life, None) or Registration()
         self._registrations[registration.life] = registration
