@@ -1,1 +1,1 @@
-"""Tests of the protocol."""
+"""Tests of the consensus core."""

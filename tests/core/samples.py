@@ -1,4 +1,4 @@
-"""What the tests of the core's parts are made of: a node's context, flights, entries, epochs."""
+"""Factories and helpers for testing the core's components: contexts, flights, entries and epochs."""
 
 from __future__ import annotations
 
@@ -19,71 +19,71 @@ from txvbcast.wire.messages import Entry, Flight, FlightId, Label, Message, Mode
 
 Kind = TypeVar("Kind")
 
-#: Epochs in the order of their numbers; the node id of their master is the second part of the name.
+#: Epochs in ascending order, named by counter and master's node id.
 E1_1 = epochs.pair(1, 1)
 E2_2 = epochs.pair(2, 2)
 E3_3 = epochs.pair(3, 3)
 
 
 def examples(count: int = 100, **more: Any) -> settings:
-    """How many examples a property is tried on; a slow machine is not a failure."""
+    """Return Hypothesis settings that run ``count`` examples."""
     return settings(max_examples=count, **more)
 
 
 def config(node_id: int = 1, nodes: int = 3, **parts: Any) -> ProtocolConfig:
-    """A configuration of nodes 1 to ``nodes`` with the default timing."""
+    """Return a configuration of nodes 1 to ``nodes`` with the default timing."""
     members = tuple(MemberConfig(k, f"node{k}", Address("127.0.0.1", 8400 + k)) for k in range(1, nodes + 1))
     return ProtocolConfig(node_id, members, **parts)
 
 
 def stored(incarnation: int = 1, **known: Any) -> StoredState:
-    """What a store knows; by default an empty one in its first life."""
+    """Return a log store's metadata; by default that of an empty store in its first incarnation."""
     fresh = StoredState(incarnation, "disk", promised_epoch=0, log_epoch=0, committed=0, last_seq=0)
     return msgspec.structs.replace(fresh, **known)
 
 
 def context(node_id: int = 1, nodes: int = 3, incarnation: int = 1, **parts: Any) -> ReplicaContext:
-    """What the parts of a node share."""
+    """Return the context of a node with an empty store."""
     return ReplicaContext(config(node_id, nodes, **parts), stored(incarnation))
 
 
 def journal(shared: ReplicaContext) -> Journal:
-    """An empty log of all configured nodes."""
+    """Return an empty log whose members are all configured nodes."""
     return Journal(shared, initial(member.id for member in shared.config.members))
 
 
 def effects(shared: ReplicaContext) -> list[Effect]:
-    """What was asked for since the last call, in order."""
+    """Return and clear the queued effects."""
     out, shared.out = shared.out, []
     return out
 
 
 def acts(shared: ReplicaContext) -> list[Effect]:
-    """The same without what is only told to people."""
+    """Return and clear the queued effects, omitting ``Notify``."""
     return [effect for effect in effects(shared) if not isinstance(effect, Notify)]
 
 
 def only(kind: type[Kind], things: list[Any]) -> list[Kind]:
-    """Those of one class."""
+    """Return the items of ``things`` that are instances of ``kind``."""
     return [thing for thing in things if isinstance(thing, kind)]
 
 
 def signals(shared: ReplicaContext) -> list[Signal]:
-    """What the parts have told each other since the last call."""
-    told = list(shared.signals)
+    """Return and clear the queued signals."""
+    queued = list(shared.signals)
     shared.signals.clear()
-    return told
+    return queued
 
 
 def to_self(shared: ReplicaContext) -> list[Message]:
-    """The messages of the node to itself since the last call."""
+    """Return and clear the messages that the node has sent to itself."""
     messages = list(shared.loopback)
     shared.loopback.clear()
     return messages
 
 
 def last_token(shared: ReplicaContext) -> int:
-    """Of the latest Persist that was asked for."""
+    """Return the token of the latest queued ``Persist``."""
     return only(Persist, shared.out)[-1].token
 
 
@@ -98,7 +98,7 @@ def flight(
     labels: tuple[Label, ...] = (),
     indices: tuple[int, ...] | None = None,
 ) -> Flight:
-    """A flight of ``origin``; no older one of it is under way."""
+    """Return a flight from ``origin``; by default it is that node's oldest outstanding one."""
     oldest = number if oldest is None else oldest
     return Flight(FlightId(origin, incarnation, number), mode, born, oldest, items, indices, labels=labels)
 
@@ -106,12 +106,12 @@ def flight(
 def standing(
     node_id: int, to: Standing, voter: bool = True, incarnation: int = 1, change_id: int = 0, **more: Any
 ) -> StandingEntry:
-    """What the log may say of a member."""
+    """Return a standing entry for a member."""
     return StandingEntry(node_id, to, voter, incarnation, change_id, **more)
 
 
 def entry(seq: int, what: Flight | StandingEntry | None = None, epoch: int = E1_1) -> Entry:
-    """An entry of the log; by default of a flight with its own seq for a number."""
+    """Return a log entry; by default it holds a flight whose number equals ``seq``."""
     if isinstance(what, StandingEntry):
         return Entry(seq, epoch, standing=what)
     return Entry(seq, epoch, flight=what or flight(seq))

@@ -1,4 +1,4 @@
-"""How well absences were foretold, and how many there were."""
+"""Tests of absence counters and estimate accuracy."""
 
 from __future__ import annotations
 
@@ -31,20 +31,17 @@ records = st.builds(
 
 
 def took(actual_s: float, **other: Any) -> PastAbsence:
-    """An absence that was announced, and last expected, to take 4 s."""
+    """Return the record of an absence that was estimated at 4 s and lasted ``actual_s``."""
     return absence(1, **{"announced_s": 4.0, "expected_s": 4.0, "actual_s": actual_s, **other})
 
 
 class PredictionTests(unittest.TestCase):
-    """Announced against actual."""
-
     def only(self, *past: PastAbsence) -> Prediction:
-        """The one prediction about these."""
+        """Return the single prediction for these records."""
         (prediction,) = predictions(past, MARGIN)
         return prediction
 
-    def test_as_announced(self) -> None:
-        """All over in time."""
+    def test_absences_that_end_in_time_are_all_within_the_estimate(self) -> None:
         self.assertEqual(
             self.only(took(4.0), took(3.0), took(2.0)),
             Prediction(
@@ -61,40 +58,33 @@ class PredictionTests(unittest.TestCase):
             ),
         )
 
-    def test_too_short(self) -> None:
-        """Some of them kept to the margin, some to nothing."""
+    def test_short_estimates_lower_the_fractions_and_raise_the_needed_margin(self) -> None:
         found = self.only(took(3.0), took(6.0), took(6.1), took(8.0))
         self.assertEqual((found.within_announced, found.within_believed), (0.25, 0.5))
         self.assertEqual((found.needed_ms, found.needed_margin), (8000, 2.0))
 
-    def test_announced_anew(self) -> None:
-        """The others believe in the last estimate; how good the first one was is another question."""
+    def test_margin_uses_the_last_estimate_and_ratio_the_first(self) -> None:
         found = self.only(took(8.0, expected_s=8.0, basis="told"))
         self.assertEqual((found.within_announced, found.within_believed, found.ratio), (0.0, 1.0, 2.0))
         self.assertEqual((found.needed_margin, found.basis), (1.0, "told"))
 
-    def test_overdue(self) -> None:
-        """Nobody knows how long it took; longer than is believed, in any case."""
+    def test_overdue_absence_counts_as_outside_the_margin(self) -> None:
         found = self.only(took(6.0, outcome="overdue"), took(4.0))
         self.assertEqual((found.count, found.overdue, found.within_announced, found.within_believed), (2, 1, 0.5, 0.5))
 
-    def test_nothing_is_told_by(self) -> None:
-        """A change that did not happen, or a record that is damaged."""
+    def test_cancelled_failed_and_corrupt_records_are_ignored(self) -> None:
         past = [took(1.0, outcome="cancelled"), took(1.0, outcome="failed"), took(1.0, outcome="")]
         past += [took(1.0, announced_s=0.0), took(1.0, expected_s=-1.0)]
         self.assertEqual(predictions(past, MARGIN), [])
 
-    def test_nine_of_ten(self) -> None:
-        """One that took exceptionally long does not count."""
+    def test_needed_duration_ignores_one_outlier_in_ten(self) -> None:
         self.assertEqual(self.only(*(took(1.0) for _ in range(9)), took(100.0)).needed_ms, 1000)
 
-    def test_latest(self) -> None:
-        """What was long ago is forgotten."""
+    def test_only_the_latest_records_count(self) -> None:
         found = self.only(*(took(100.0) for _ in range(50)), *(took(1.0, basis="learned") for _ in range(PAST_MAX)))
         self.assertEqual((found.count, found.needed_ms, found.basis), (PAST_MAX, 1000, "learned"))
 
-    def test_each_kind_and_source(self) -> None:
-        """By themselves, in the order of the alphabet."""
+    def test_predictions_are_per_kind_and_source_in_sorted_order(self) -> None:
         past = [took(1.0, source="qmp"), took(2.0, source="azure"), took(3.0, source="azure", kind="freeze")]
         found = [(each.kind, each.source, each.needed_ms) for each in predictions(past, MARGIN)]
         wanted = [("freeze", "azure", 3000), ("migrate_out", "azure", 2000), ("migrate_out", "qmp", 1000)]
@@ -102,20 +92,16 @@ class PredictionTests(unittest.TestCase):
 
     @examples()
     @given(st.lists(records, max_size=20))
-    def test_shares(self, past: list[PastAbsence]) -> None:
-        """Whatever the records hold."""
+    def test_results_stay_in_range_for_any_records(self, past: list[PastAbsence]) -> None:
         for each in predictions(past, MARGIN):
-            for share in (each.within_announced, each.within_believed):
-                self.assertTrue(0 <= share <= 1, each)
+            for fraction in (each.within_announced, each.within_believed):
+                self.assertTrue(0 <= fraction <= 1, each)
             self.assertTrue(0 <= each.overdue <= each.count)
             self.assertGreaterEqual(min(each.ratio, each.needed_ms, each.needed_margin), 0)
 
 
 class CounterTests(unittest.TestCase):
-    """Numbers that only rise."""
-
-    def test_count(self) -> None:
-        """Each absence that has ended, by kind and source."""
+    def test_ended_absences_are_counted_by_kind_and_source(self) -> None:
         counters = Counters()
         self.assertEqual(counters.documents(), [])
         for past in (
@@ -139,8 +125,7 @@ class CounterTests(unittest.TestCase):
         azure |= {"announced_s_total": 4.0, "actual_s_total": 2.0}
         self.assertEqual(counters.documents(), [azure, qmp])
 
-    def test_bounded(self) -> None:
-        """Sources without end are counted together."""
+    def test_sources_beyond_the_limit_are_counted_together(self) -> None:
         counters = Counters()
         for number in range(PAIRS_MAX + 5):
             counters.count(took(1.0, source=f"program {number}"))
@@ -150,8 +135,7 @@ class CounterTests(unittest.TestCase):
 
     @examples()
     @given(st.lists(records, max_size=20))
-    def test_rising(self, past: list[PastAbsence]) -> None:
-        """Whatever comes, no number falls."""
+    def test_counters_never_decrease(self, past: list[PastAbsence]) -> None:
         counters = Counters()
         before: list[tuple[Any, ...]] = []
         for record in past:

@@ -1,4 +1,4 @@
-"""A coordinator under a flood: what it refuses by how long those before have waited, and what it never does."""
+"""Tests of a coordinator's admission control under overload."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from twisted.trial import unittest
 
 from tests.core.samples import context, effects, journal
 from txvbcast.config import LimitsConfig
-from txvbcast.core.admission import STOP_WAITS, UNHURRIED_PENDING
+from txvbcast.core.admission import OVERLOAD_PENDING_MIN, STALL_WAITS
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.effects import ReplyOverloaded
 from txvbcast.core.inputs import Submitted
@@ -14,12 +14,12 @@ from txvbcast.wire.messages import Mode
 
 WAIT_S = 0.012
 TIMEOUT_S = 5.0
-#: The cluster of these tests: it orders whatever is under way after so long, ten times in ``limits.wait``.
+#: The duration of one simulated commit round; ten rounds fit in ``limits.wait``.
 ROUND_S = WAIT_S / 10
 
 
-class ClientConnection(unittest.SynchronousTestCase):
-    """The submissions of a node whose master answers one flight after the other."""
+class AdmissionCase(unittest.SynchronousTestCase):
+    """A coordinator whose master commits one flight at a time."""
 
     def setUp(self) -> None:
         self.context = context(limits=LimitsConfig(wait_s=WAIT_S, flights=2))
@@ -29,7 +29,7 @@ class ClientConnection(unittest.SynchronousTestCase):
         self.worst_s = 0.0
 
     def submit(self, count: int) -> str:
-        """So many transactions come at once; why they are refused, empty if they are not."""
+        """Submit ``count`` transactions. Return the reason for their rejection, or an empty string."""
         self.tickets += 1
         self.submissions.submit(Submitted(self.tickets, Mode.BROADCAST, (b"x",) * count, TIMEOUT_S))
         self.submissions.dispatch()
@@ -37,7 +37,7 @@ class ClientConnection(unittest.SynchronousTestCase):
         return refused[0] if refused else ""
 
     def answer(self) -> int:
-        """The first flight is ordered and applied; how many transactions that answers."""
+        """Apply the oldest outstanding flight, and return the number of transactions that it completes."""
         if not self.submissions.in_progress:
             return 0
         flight = next(iter(self.submissions.in_progress.values())).core
@@ -49,7 +49,7 @@ class ClientConnection(unittest.SynchronousTestCase):
         return count
 
     def run_open(self, rounds: int, due: int, capacity: int) -> int:
-        """In each round ``due`` transactions come, and about ``capacity`` can be answered; how many are refused."""
+        """Submit ``due`` and complete about ``capacity`` transactions per round. Return the number rejected."""
         refused, credit = 0, 0
         for _ in range(rounds):
             self.context.now_s += ROUND_S
@@ -61,72 +61,66 @@ class ClientConnection(unittest.SynchronousTestCase):
         return refused
 
 
-class FloodTests(ClientConnection):
-    """More comes than can be answered."""
+class OverloadTests(AdmissionCase):
+    """More transactions arrive than the cluster can commit."""
 
-    def test_waiting_is_bounded(self) -> None:
-        """Twice as much as can be answered: the rest is refused, and what is taken waits for a few times the bound."""
-        capacity = UNHURRIED_PENDING // 5
+    def test_double_load_is_shed_and_waiting_time_stays_limited(self) -> None:
+        capacity = OVERLOAD_PENDING_MIN // 5
         refused = self.run_open(1000, 2 * capacity, capacity)
         self.assertGreater(refused, 1000 * capacity // 2)
         self.assertLess(self.worst_s, 4 * WAIT_S)
-        self.assertLess(self.submissions.pending, 6 * UNHURRIED_PENDING)
+        self.assertLess(self.submissions.pending, 6 * OVERLOAD_PENDING_MIN)
 
-    def test_it_ends(self) -> None:
-        """Nothing is refused when half as much comes, and nothing soon after a flood."""
-        capacity = UNHURRIED_PENDING // 5
+    def test_nothing_is_rejected_at_half_load_or_soon_after_an_overload(self) -> None:
+        capacity = OVERLOAD_PENDING_MIN // 5
         self.assertEqual(self.run_open(1000, capacity // 2, capacity), 0)
         self.assertGreater(self.run_open(200, 2 * capacity, capacity), 0)
         self.run_open(40, capacity // 2, capacity)
         self.assertEqual(self.run_open(1000, capacity // 2, capacity), 0)
 
-    def test_reason(self) -> None:
-        """It names the bound, and says what to do."""
-        self.submit(UNHURRIED_PENDING)
+    def test_rejection_names_the_limit_and_the_remedy(self) -> None:
+        self.submit(OVERLOAD_PENDING_MIN)
         self.submit(1)
         self.context.now_s += WAIT_S / 2
         self.answer()
-        self.submit(UNHURRIED_PENDING)
+        self.submit(OVERLOAD_PENDING_MIN)
         self.context.now_s += WAIT_S
         reason = self.submit(1)
         self.assertRegex(reason, r"more than 12 ms \(limits\.wait\); send fewer at a time")
 
 
-class PatienceTests(ClientConnection):
-    """What is not a flood."""
+class NoOverloadTests(AdmissionCase):
+    """Delays that must not count as overload."""
 
-    def test_clients_that_wait_for_their_answers(self) -> None:
-        """1024 under way are never refused, however slow the cluster is."""
+    def test_clients_that_wait_for_their_results_are_never_rejected(self) -> None:
         for _ in range(20):
-            self.assertEqual(self.submit(UNHURRIED_PENDING // 2), "")
+            self.assertEqual(self.submit(OVERLOAD_PENDING_MIN // 2), "")
             self.context.now_s += WAIT_S
-            self.assertEqual(self.submit(UNHURRIED_PENDING // 2), "")
+            self.assertEqual(self.submit(OVERLOAD_PENDING_MIN // 2), "")
             self.context.now_s += 2 * WAIT_S
             while self.answer():
                 pass
 
-    def test_stop(self) -> None:
-        """While nothing is answered, and afterwards for as long as that took, only limits.pending counts."""
+    def test_only_the_pending_limit_applies_during_and_after_a_stall(self) -> None:
         self.submit(1)
         stop_s = 0.8
         for _ in range(80):
             self.context.now_s += stop_s / 80
-            if self.context.now_s > STOP_WAITS * WAIT_S:
+            if self.context.now_s > STALL_WAITS * WAIT_S:
                 self.assertEqual(self.submit(110), "")
-        self.assertGreater(self.submissions.pending, 4 * UNHURRIED_PENDING)
+        self.assertGreater(self.submissions.pending, 4 * OVERLOAD_PENDING_MIN)
         self.answer()
         self.context.now_s += 0.9 * stop_s
         self.answer()
         self.assertEqual(self.submit(1), "")
-        self.submit(UNHURRIED_PENDING)
+        self.submit(OVERLOAD_PENDING_MIN)
         self.context.now_s += 0.2 * stop_s
         self.answer()
         self.submit(1)
         self.assertIn("limits.pending", self.submit(20_000))
 
-    def test_no_master(self) -> None:
-        """Who has no master waits for one."""
-        self.submit(UNHURRIED_PENDING)
+    def test_delay_is_not_an_overload_while_there_is_no_master(self) -> None:
+        self.submit(OVERLOAD_PENDING_MIN)
         self.context.now_s += 2 * WAIT_S
         self.submissions.on_master(0)
         self.assertEqual(self.submit(1), "")

@@ -1,4 +1,4 @@
-"""Whether the members' states are the same: who has another one than most others stops."""
+"""Tests of snapshot checksums: a node whose checksum differs from the majority's stops."""
 
 from __future__ import annotations
 
@@ -10,50 +10,47 @@ from txvbcast.sim.world import World
 from txvbcast.wire.messages import SnapshotChecksum
 
 
-class SumsTests(unittest.TestCase):
-    """Simulated clusters whose nodes are told what their states are."""
+class SnapshotChecksumTests(unittest.TestCase):
+    """Simulated clusters whose nodes are given their snapshot checksums."""
 
     def world(self, nodes: int) -> World:
-        """One that has settled."""
+        """Return a settled cluster."""
         world = World(1, nodes)
         world.run_until(world.quiet, 10, "the cluster has a master")
         return world
 
     def kept(self, world: World, seq: int, *checksums: int) -> None:
-        """Each node has put a state on disk, with what has changed since the one before."""
+        """Record a snapshot at ``seq`` on each node in turn, with the given checksums."""
         for node, checksum in zip(world.nodes.values(), checksums, strict=False):
-            node.driver.replica.sums.on_kept(SnapshotChecksum(seq - 10, seq, 5, checksum))
+            node.driver.replica.sums.on_retained(SnapshotChecksum(seq - 10, seq, 5, checksum))
 
-    def doubts(self, world: World) -> set[int]:
-        """Up to where the nodes have said that nobody knows whose state is right."""
-        return {node.driver.replica.sums.doubted for node in world.nodes.values()}
+    def undecided(self, world: World) -> set[int]:
+        """Return the seqs for which the nodes have reported a mismatch without a majority."""
+        return {node.driver.replica.sums.undecided_seq for node in world.nodes.values()}
 
-    def test_same(self) -> None:
-        """Nobody minds."""
+    def test_equal_checksums_report_nothing(self) -> None:
         world = self.world(3)
         for seq in range(10, 200, 10):
             self.kept(world, seq, seq, seq, seq)
             world.run(0.5)
-        self.assertEqual(self.doubts(world), {0})
-        self.assertLess(max(len(node.driver.replica.sums.heard) for node in world.nodes.values()), 10)
+        self.assertEqual(self.undecided(world), {0})
+        self.assertLess(max(len(node.driver.replica.sums.reported) for node in world.nodes.values()), 10)
 
-    def test_other_than_most(self) -> None:
-        """The one who is wrong stops, be it the master, and though the others have gone on."""
+    def test_outvoted_node_stops_even_if_it_is_the_master(self) -> None:
         for wrong in (1, 2, 3):
             world = self.world(3)
             self.kept(world, 10, *(10 + (node_id == wrong) for node_id in world.nodes))
             error = self.assertRaises(Violation, world.run, 1)
-            self.assertIn(f"node {wrong} stopped: StateDiffers('the state of this node as of seq 10", str(error))
+            self.assertIn(f'node {wrong} stopped: StateDiffers("snapshot checksum at seq 10 differs', str(error))
             self.flushLoggedErrors(StateDiffers)
 
-    def test_waits_for_most(self) -> None:
-        """One that is early is no majority, and neither is one of two."""
+    def test_no_node_stops_without_a_majority(self) -> None:
         world = self.world(3)
         self.kept(world, 10, 1, 2)
         world.run(1)
-        self.assertEqual(self.doubts(world), {0})
+        self.assertEqual(self.undecided(world), {0})
 
         world = self.world(2)
         self.kept(world, 10, 1, 2)
         world.run(1)
-        self.assertEqual(self.doubts(world), {0, 10})
+        self.assertEqual(self.undecided(world), {0, 10})

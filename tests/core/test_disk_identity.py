@@ -1,4 +1,4 @@
-"""Which disk speaks for a member: what disks show and forget, how the log names them, and who is taken in anew."""
+"""Tests of disk registration, the detection of disks that have lost data, and re-admission."""
 
 from __future__ import annotations
 
@@ -38,29 +38,29 @@ from txvbcast.wire.messages import (
 
 CATCHING_UP, FAILED, INACTIVE, NORMAL = Standing.CATCHING_UP, Standing.FAILED, Standing.INACTIVE, Standing.NORMAL
 #: The first incarnation of a member's second disk, and of its third.
-SECOND_LIFE, THIRD_LIFE = 1 << INCARNATION_BITS, 2 << INCARNATION_BITS
-#: How many times slower a simulated disk is that answers after some seconds.
+SECOND_DISK_INCARNATION, THIRD_DISK_INCARNATION = 1 << INCARNATION_BITS, 2 << INCARNATION_BITS
+#: Slowdown factor that makes a simulated disk take seconds per write.
 STALLED = 10_000.0
 
 
 def hello(node_id: int, **known: Any) -> Identity:
-    """What a node says of itself: by default it has the disk that it began with."""
+    """Return a node's identity; by default it has its original disk."""
     return msgspec.structs.replace(Identity(1, f"new-{node_id}", start=node_id), **known)
 
 
 def grant(epoch: int, log_epoch: int = 0, last: int = 0, disk_id: str = "new-2") -> Grant:
-    """A promise of ``epoch``, by a disk whose log ends with ``last``."""
+    """Return a grant of ``epoch`` from a disk whose log ends at ``last``."""
     return Grant(epoch, log_epoch, last, committed=0, voters=(1, 2, 3), runs=(), disk_id=disk_id)
 
 
-def row(node_id: int, disk_id: str, voter: bool, to: Standing, life: int = 0, change_id: int = 0) -> MemberRow:
-    """Of a log that says who the members are."""
+def row(node_id: int, disk_id: str, voter: bool, to: Standing, incarnation: int = 0, change_id: int = 0) -> MemberRow:
+    """Return a membership row that includes the member's name and address."""
     line = {"name": f"node{node_id}", "peer": f"127.0.0.1:{8400 + node_id}", "role": Role.MEMBER}
-    return MemberRow(node_id, disk_id, voter, to, life, change_id, LEVEL, **line)
+    return MemberRow(node_id, disk_id, voter, to, incarnation, change_id, LEVEL, **line)
 
 
 class DisksCase(unittest.TestCase):
-    """Node 1 and what it knows of the disks of three members."""
+    """Node 1's disk registry in a cluster of three."""
 
     def setUp(self) -> None:
         self.context = ReplicaContext(config(1), stored(disk_id="new-1", start=1))
@@ -68,55 +68,55 @@ class DisksCase(unittest.TestCase):
         self.disks = DiskRegistry(self.context, self.journal)
 
     def link(self, peer: int, **known: Any) -> None:
-        """A link is opened, as the replica hears of it."""
+        """Open a link to ``peer``, whose identity has the given fields."""
         identity = hello(peer, **known)
         self.disks.on_link(peer, identity)
-        self.context.listen_to(peer, identity)
+        self.context.add_link(peer, identity)
 
     def append(self, what: Flight | StandingEntry | MembersEntry | None = None) -> None:
-        """The log goes on with this."""
+        """Append an entry to the log."""
         seq = self.journal.tail + 1
-        is_named = isinstance(what, MembersEntry)
-        self.journal.append((Entry(seq, E1_1, members=what) if is_named else entry(seq, what),))
+        is_self_registered = isinstance(what, MembersEntry)
+        self.journal.append((Entry(seq, E1_1, members=what) if is_self_registered else entry(seq, what),))
 
-    def found(self) -> None:
-        """Everybody is there, and the log begins with their disks."""
+    def bootstrap(self) -> None:
+        """Link all members and bootstrap the log with their disks."""
         self.link(2)
         self.link(3)
-        self.append(self.disks.founding({1: self.disks.identity, **self.disks.heard}))
+        self.append(self.disks.bootstrap_entry({1: self.disks.identity, **self.disks.identities}))
         self.append()
 
-    def taken_in(self, node_id: int) -> MembersEntry | None:
-        """What a master would order for that member now."""
-        return self.disks.taken_in(self.journal.table[node_id])
+    def admission_entry(self, node_id: int) -> MembersEntry | None:
+        """Return the admission entry that a master would now order for the member."""
+        return self.disks.admission_entry(self.journal.table[node_id])
 
 
-class Comparisons(DisksCase):
-    """What a disk says, beside what it had shown."""
+class DataLossTests(DisksCase):
+    """Comparing a disk's Hello with what it reported earlier."""
 
     def doubts(self) -> list[Doubt]:
-        """What was sent to node 2 since the last call."""
+        """Return the ``Doubt`` messages sent to node 2 since the last call."""
         sent = only(Send, effects(self.context))
         self.assertEqual({each.to for each in sent} - {2}, set())
         return [each.message for each in sent if isinstance(each.message, Doubt)]
 
-    def test_forgotten(self) -> None:
-        """One process forgets nothing that it has said; the next one on that disk nothing that was promised."""
+    def test_disk_is_untrusted_if_it_falls_behind_what_it_reported(self) -> None:
+        """The same process is held to its Hellos and grants; a later process only to the grants."""
         before: dict[str, Any] = {"incarnation": 5, "log_epoch": E2_2, "stored": 7}
         later = {"start": 9, "incarnation": 6}
         granted = [grant(E3_3, E2_2, 6), grant(E1_1, E1_1, 9)]
         cases: list[tuple[list[Grant], dict[str, int], str]] = [
             ([], {}, ""),
-            ([], {"promised": E1_1}, "it had promised epoch 2.2, and does not know of it"),
-            ([], {"stored": 6}, "its log went to 7 in epoch 2.2, and does not any more"),
+            ([], {"promised": E1_1}, "the disk has lost its promise of epoch 2.2"),
+            ([], {"stored": 6}, "the disk's log no longer reaches seq 7 in epoch 2.2"),
             ([], {"promised": E3_3, "log_epoch": E3_3, "stored": 1}, ""),
-            ([], {"start": 9}, "it has had incarnation 5 already, and begins it again"),
+            ([], {"start": 9}, "the disk had already reached incarnation 5, but started with it again"),
             ([], {**later, "promised": 0, "log_epoch": 0, "stored": 0}, ""),
-            (granted, later, "it had promised epoch 3.3, and does not know of it"),
+            (granted, later, "the disk has lost its promise of epoch 3.3"),
             (
                 granted,
                 {**later, "promised": E3_3, "stored": 5},
-                "its log went to 6 in epoch 2.2, and does not any more",
+                "the disk's log no longer reaches seq 6 in epoch 2.2",
             ),
             (granted, {**later, "promised": E3_3, "stored": 6}, ""),
             (granted, {"start": 0, "incarnation": 1, "promised": 0, "stored": 0}, ""),
@@ -130,106 +130,91 @@ class Comparisons(DisksCase):
             self.link(2, **{**before, "promised": E2_2, **changes})
             self.assertEqual(self.doubts(), [Doubt("new-2", reason)] if reason else [], (grants, changes))
 
-    def test_master_has_ordered_it(self) -> None:
-        """The process whose orders this node holds had all of them; the next one on its disk need not."""
-        for later, reason in (({}, "its log went to 3 in epoch 2.2, and does not any more"), ({"start": 9}, "")):
+    def test_masters_process_must_still_have_the_entries_it_ordered(self) -> None:
+        for later, reason in (({}, "the disk's log no longer reaches seq 3 in epoch 2.2"), ({"start": 9}, "")):
             self.setUp()
             self.link(2, promised=E2_2, log_epoch=E2_2, stored=1)
             self.journal.adopt(0, tuple(entry(seq, epoch=E2_2) for seq in (1, 2, 3)), E2_2)
             self.link(2, incarnation=2, promised=E2_2, log_epoch=E2_2, stored=2, **later)
             self.assertEqual(self.doubts(), [Doubt("new-2", reason)] if reason else [])
 
-    def test_once_doubted(self) -> None:
-        """Always doubted, whatever it says; under another name it is another disk."""
-        self.found()
+    def test_untrusted_disk_stays_untrusted_until_it_has_a_new_id(self) -> None:
+        self.bootstrap()
         for last in (6, 7):
             self.link(2, stored=last)
-            self.assertTrue(self.disks.speaks(2))
+            self.assertTrue(self.disks.is_registered(2))
         for last in (6, 8):
             self.link(2, stored=last)
         self.assertEqual(len(self.doubts()), 2)
-        self.assertFalse(self.disks.speaks(2))
+        self.assertFalse(self.disks.is_registered(2))
         self.link(2, disk_id="new-copy", was="new-2")
         self.assertEqual(self.doubts(), [])
 
 
-class Votes(DisksCase):
-    """Whose word counts."""
-
-    def test_named(self) -> None:
-        """The disk that the log names, as far as this node knows; one in doubt no more."""
-        self.found()
-        self.assertTrue(all(map(self.disks.speaks, (1, 2, 3))))
+class QuorumCountingTests(DisksCase):
+    def test_only_the_trusted_registered_disk_counts(self) -> None:
+        self.bootstrap()
+        self.assertTrue(all(map(self.disks.is_registered, (1, 2, 3))))
         self.link(2, disk_id="new-x")
-        self.assertEqual([self.disks.speaks(node_id) for node_id in (1, 2, 3)], [True, False, True])
+        self.assertEqual([self.disks.is_registered(node_id) for node_id in (1, 2, 3)], [True, False, True])
         self.assertEqual(
             [self.disks.counts(2, disk_id) for disk_id in ("new-x", "new-2", "new-3")], [False, True, False]
         )
-        self.disks.doubted["new-3"] = "it was set back"
-        self.assertFalse(self.disks.speaks(3) or self.disks.counts(3, "new-3"))
+        self.disks.untrusted["new-3"] = "it was rolled back"
+        self.assertFalse(self.disks.is_registered(3) or self.disks.counts(3, "new-3"))
 
-    def test_not_heard_yet(self) -> None:
-        """A member has its disk until another one is heard of."""
+    def test_member_counts_until_an_unregistered_disk_is_seen(self) -> None:
         self.append()
-        self.assertTrue(self.disks.speaks(2))
+        self.assertTrue(self.disks.is_registered(2))
         self.link(2)
-        self.assertFalse(self.disks.speaks(2))
+        self.assertFalse(self.disks.is_registered(2))
 
-    def test_grants(self) -> None:
-        """By the disks that have granted: not those in doubt, nor those that the log does not name."""
-        self.found()
+    def test_grants_from_untrusted_or_unregistered_disks_do_not_count(self) -> None:
+        self.bootstrap()
         best = msgspec.structs.replace(grant(E2_2, E1_1, 2, "new-1"), disks=self.journal.disks)
         self.assertTrue(self.disks.elects({1: best, 2: grant(E2_2)}, best))
         self.assertFalse(self.disks.elects({1: best, 2: grant(E2_2, disk_id="new-x")}, best))
-        self.disks.doubted["new-2"] = "it was set back"
+        self.disks.untrusted["new-2"] = "it was rolled back"
         self.assertFalse(self.disks.elects({1: best, 2: grant(E2_2)}, best))
 
 
-class Founding(DisksCase):
-    """The entry with which all members go on together."""
-
+class BootstrapEntryTests(DisksCase):
     def rows(self, *without: int) -> dict[int, MemberRow]:
-        """Of the entry, if these members are lost."""
-        identities = {1: self.disks.identity, **self.disks.heard}
-        found = self.disks.founding({peer: each for peer, each in identities.items() if peer not in without})
-        self.assertEqual((found.founding, found.reason), (True, "every member is there"))
+        """Return the rows of the bootstrap entry if the given members are lost."""
+        identities = {1: self.disks.identity, **self.disks.identities}
+        found = self.disks.bootstrap_entry({peer: each for peer, each in identities.items() if peer not in without})
+        self.assertEqual((found.founding, found.reason), (True, "all members are present"))
         return {row.node_id: row for row in found.rows}
 
-    def test_first_entry(self) -> None:
-        """Everybody is a normal voter, with the disk and the incarnation that it has."""
+    def test_first_entry_makes_every_member_a_normal_voter(self) -> None:
         self.link(2, incarnation=4)
         self.link(3, disk_id="disk-3")
         expected = [(1, "new-1", 1), (2, "new-2", 4), (3, "disk-3", 1)]
-        rows = [row(node_id, disk_id, True, NORMAL, life) for node_id, disk_id, life in expected]
+        rows = [row(node_id, disk_id, True, NORMAL, incarnation) for node_id, disk_id, incarnation in expected]
         self.assertEqual(list(self.rows().values()), rows)
 
-    def test_log_that_goes_on(self) -> None:
-        """Who has another disk, or a copy, begins another life with it; nobody loses its vote."""
-        self.found()
+    def test_later_bootstrap_restores_votes_and_gives_a_copied_disk_a_new_incarnation(self) -> None:
+        self.bootstrap()
         self.append(standing(2, INACTIVE, voter=False, change_id=3))
         self.link(3, disk_id="new-copy", was="new-3")
         rows = self.rows()
         self.assertEqual(rows[2], row(2, "new-2", True, INACTIVE, 1, 3))
-        self.assertEqual(rows[3], row(3, "new-copy", True, CATCHING_UP, SECOND_LIFE))
+        self.assertEqual(rows[3], row(3, "new-copy", True, CATCHING_UP, SECOND_DISK_INCARNATION))
 
-    def test_lost_member(self) -> None:
-        """No disk speaks for it from then on; it is taken in like any other when it comes."""
-        self.found()
+    def test_lost_member_has_no_disk_until_it_is_readmitted(self) -> None:
+        self.bootstrap()
         self.append(MembersEntry(tuple(self.rows(3).values()), founding=True))
         self.assertEqual(self.journal.table[3].row(), row(3, NO_DISK, False, FAILED, 1))
-        self.assertFalse(self.disks.speaks(3))
-        taken_in = self.taken_in(3)
-        assert taken_in is not None
-        self.assertEqual(taken_in.rows[0].disk_id, "new-3")
+        self.assertFalse(self.disks.is_registered(3))
+        admission_entry = self.admission_entry(3)
+        assert admission_entry is not None
+        self.assertEqual(admission_entry.rows[0].disk_id, "new-3")
 
 
-class Leading(DisksCase):
-    """Who may be master of a log that is founded anew."""
-
-    def test_founders_alone(self) -> None:
-        """A member whose disk was given up is none of them: it has no vote."""
-        self.found()
-        lost = self.disks.founding({2: self.disks.heard[2], 3: self.disks.heard[3]})
+class BootstrapElectionTests(DisksCase):
+    def test_member_whose_disk_was_given_up_cannot_win(self) -> None:
+        self.bootstrap()
+        lost = self.disks.bootstrap_entry({2: self.disks.identities[2], 3: self.disks.identities[3]})
         self.append(lost)
         self.link(3, disk_id="new-copy", was="new-3")
         mastership = Mastership.make(self.context, self.journal, self.disks)
@@ -244,7 +229,7 @@ class Leading(DisksCase):
 
 class PermitTests(unittest.SynchronousTestCase):
     def roles(self, may_bootstrap: bool) -> set[str]:
-        """The roles that a lone node with an empty log takes within ten seconds."""
+        """Return the roles that a lone node with an empty log takes within ten seconds."""
         replica = Replica(config(nodes=1), stored(may_bootstrap=may_bootstrap))
         replica.step(0.0, Restored((), last=True))
         roles = set()
@@ -258,11 +243,9 @@ class PermitTests(unittest.SynchronousTestCase):
         self.assertNotIn("claiming", self.roles(may_bootstrap=False))
 
 
-class Copying(DisksCase):
-    """A witness takes copies of the state."""
-
-    def test_older_than_the_log(self) -> None:
-        """One that ends before the log begins would leave a gap."""
+class WitnessCopyTests(DisksCase):
+    def test_snapshot_outside_the_retained_and_applied_log_is_ignored(self) -> None:
+        """A snapshot that ends before the log begins would leave a gap."""
         adopted = SimpleNamespace(transfer=None, adopted=True)
         copies = WitnessSnapshots(self.context, self.journal, cast(Any, adopted), is_wanted=True, source=2)
         for _ in range(9):
@@ -271,80 +254,73 @@ class Copying(DisksCase):
         taken = []
         for seq in (4, 5, 9, 10):
             copies.name, copies.offset = "", 0
-            self.assertTrue(copies.on_piece(2, SnapshotChunk(E1_1, E1_1, "state", seq, E1_1, 3, 0, b"all")))
+            self.assertTrue(copies.on_chunk(2, SnapshotChunk(E1_1, E1_1, "state", seq, E1_1, 3, 0, b"all")))
             taken += [each.piece.seq for each in only(ReceiveSnapshotChunk, effects(self.context))]
         self.assertEqual(taken, [5, 9])
 
 
-class TakingIn(DisksCase):
-    """What a master orders for disks that the log does not name."""
+class ReadmissionTests(DisksCase):
+    """The entries that a master orders for unregistered disks."""
 
-    def test_entry(self) -> None:
-        """The member has no vote and another life until it has caught up; the reason says what kind of disk it is."""
-        self.found()
+    def test_readmitted_member_catches_up_without_a_vote_under_a_new_incarnation(self) -> None:
+        self.bootstrap()
         self.append(standing(2, INACTIVE, change_id=3))
-        for was, kind in (("", "another disk"), ("new-2", "a disk that is a copy or was set back")):
+        for was, kind in (("", "a new disk"), ("new-2", "a copied or rolled-back disk")):
             self.link(2, disk_id="new-x", was=was)
-            expected = row(2, "new-x", False, CATCHING_UP, SECOND_LIFE)
-            reason = f"node 2 has {kind}: it gets what it lacks, then its vote"
-            self.assertEqual(self.taken_in(2), MembersEntry((expected,), reason=reason))
+            expected = row(2, "new-x", False, CATCHING_UP, SECOND_DISK_INCARNATION)
+            reason = f"node 2 has {kind}: it will vote once it has caught up"
+            self.assertEqual(self.admission_entry(2), MembersEntry((expected,), reason=reason))
 
-    def test_no_need(self) -> None:
-        """Nor for who is away, or is about to come back under another name."""
-        self.found()
-        self.assertEqual([self.taken_in(node_id) for node_id in (1, 2, 3)], [None] * 3)
+    def test_registered_unlinked_and_untrusted_disks_are_not_admitted(self) -> None:
+        self.bootstrap()
+        self.assertEqual([self.admission_entry(node_id) for node_id in (1, 2, 3)], [None] * 3)
         self.link(2, disk_id="new-x", stored=7)
         del self.context.links[2]
-        self.assertIsNone(self.taken_in(2))
+        self.assertIsNone(self.admission_entry(2))
         self.link(2, disk_id="new-x", stored=6)
-        self.assertIsNone(self.taken_in(2))
+        self.assertIsNone(self.admission_entry(2))
 
-    def test_log_of_old_programs(self) -> None:
-        """They could not read the entry."""
+    def test_no_disk_is_admitted_at_feature_level_one(self) -> None:
+        """Versions at that feature level could not read the entry."""
         self.append()
         self.link(2)
-        self.assertFalse(self.disks.speaks(2))
-        self.assertIsNone(self.taken_in(2))
+        self.assertFalse(self.disks.is_registered(2))
+        self.assertIsNone(self.admission_entry(2))
 
-    def test_one_at_a_time(self) -> None:
-        """The next one waits while the one before is there and catches up without a vote."""
-        self.found()
+    def test_next_disk_waits_while_the_previous_one_catches_up_without_a_vote(self) -> None:
+        self.bootstrap()
         self.link(3, disk_id="new-y")
         self.link(2, disk_id="new-x")
-        self.append(self.taken_in(2))
-        self.assertIsNone(self.taken_in(3))
+        self.append(self.admission_entry(2))
+        self.assertIsNone(self.admission_entry(3))
         del self.context.links[2]
-        self.assertIsNotNone(self.taken_in(3), "it is gone")
+        self.assertIsNotNone(self.admission_entry(3), "node 2 is disconnected")
         self.link(2, disk_id="new-z")
-        self.assertIsNotNone(self.taken_in(3), "it has yet another disk")
+        self.assertIsNotNone(self.admission_entry(3), "node 2 has changed its disk again")
         self.link(2, disk_id="new-x")
-        self.assertIsNone(self.taken_in(3))
+        self.assertIsNone(self.admission_entry(3))
         for to, voter in ((INACTIVE, False), (CATCHING_UP, True), (NORMAL, True)):
-            self.append(standing(2, to, voter, SECOND_LIFE))
-            self.assertIsNotNone(self.taken_in(3), to)
+            self.append(standing(2, to, voter, SECOND_DISK_INCARNATION))
+            self.assertIsNotNone(self.admission_entry(3), to)
 
-    def test_third_disk(self) -> None:
-        """Its incarnations are above all that the second could have had."""
-        self.found()
+    def test_third_disk_starts_above_all_incarnations_of_the_second(self) -> None:
+        self.bootstrap()
         self.link(2, disk_id="new-x")
-        self.append(self.taken_in(2))
-        self.append(standing(2, NORMAL, incarnation=SECOND_LIFE + 5))
+        self.append(self.admission_entry(2))
+        self.append(standing(2, NORMAL, incarnation=SECOND_DISK_INCARNATION + 5))
         self.link(2, disk_id="new-y")
-        third = self.taken_in(2)
+        third = self.admission_entry(2)
         assert third is not None
-        self.assertEqual(third.rows[0].incarnation, THIRD_LIFE)
+        self.assertEqual(third.rows[0].incarnation, THIRD_DISK_INCARNATION)
 
 
-class Levels(DisksCase):
-    """Clusters that are upgraded."""
-
+class FeatureLevelTests(DisksCase):
     def setUp(self) -> None:
         super().setUp()
         self.context.disk_id = "disk-1"
         self.append()
 
-    def test_rises(self) -> None:
-        """When every member is there with a new program; the entry names the disks that have spoken till then."""
+    def test_level_rises_and_registers_disks_once_all_members_support_it(self) -> None:
         self.link(2, disk_id="disk-2")
         self.assertIsNone(self.disks.raised_level())
         self.link(3, disk_id="new-3", level=1)
@@ -353,14 +329,13 @@ class Levels(DisksCase):
         raised = self.disks.raised_level()
         names = ("disk-1", "disk-2", NO_DISK)
         rows = tuple(row(k, disk_id, True, NORMAL) for k, disk_id in enumerate(names, 1))
-        reason = f"every member's program understands level {LEVEL}"
+        reason = f"all members support feature level {LEVEL}"
         self.assertEqual(raised, MembersEntry(rows, reason=reason, starts_chain=True))
         self.append(raised)
         self.assertIsNone(self.disks.raised_level())
-        self.assertEqual([self.taken_in(node_id) is None for node_id in (1, 2, 3)], [True, True, False])
+        self.assertEqual([self.admission_entry(node_id) is None for node_id in (1, 2, 3)], [True, True, False])
 
-    def test_objection(self) -> None:
-        """Old programs are linked with as long as they can read the log."""
+    def test_link_to_an_old_version_is_rejected_only_after_the_level_rises(self) -> None:
         old = hello(3, level=1)
         self.assertIsNone(self.disks.objection(3, old))
         self.link(2)
@@ -369,33 +344,29 @@ class Levels(DisksCase):
         self.assertIsNone(self.disks.objection(3, hello(3)))
         self.assertEqual(
             self.disks.objection(3, old),
-            f"the log of this cluster has level {LEVEL}, and the program of node 3 understands level 1: "
-            "start node 3 with the version that the others have",
+            f"this cluster is at feature level {LEVEL}, but node 3 supports only feature level 1: "
+            "start node 3 with the same version as the other members",
         )
 
 
-class OwnDisk(DisksCase):
-    """What becomes of this node's disk."""
-
-    def test_doubt(self) -> None:
-        """It goes on under another name, and on new links, once that is on disk."""
-        self.found()
+class OwnDiskTests(DisksCase):
+    def test_untrusted_disk_gets_a_new_id_and_resets_links_once_that_is_durable(self) -> None:
+        self.bootstrap()
         effects(self.context)
-        self.disks.doubt("node 2 says so")
-        told, (persist,) = only(Notify, self.context.out), acts(self.context)
+        self.disks.mark_untrusted("node 2 says so")
+        events, (persist,) = only(Notify, self.context.out), acts(self.context)
         self.assertEqual(persist, Persist(3, committed=0, disk_id=self.context.disk_id, was="new-1", level=LEVEL))
-        self.assertFalse(self.disks.speaks(1))
-        reason = "this node's disk may be a copy, or an older one (node 2 says so): the cluster takes it in anew"
-        self.assertEqual([each.reason for each in told], [reason])
+        self.assertFalse(self.disks.is_registered(1))
+        reason = "this node's disk may have been copied or rolled back (node 2 says so); the cluster will re-admit it"
+        self.assertEqual([each.reason for each in events], [reason])
         self.journal.on_persisted(3)
-        self.assertEqual(only(ResetLinks, acts(self.context)), [ResetLinks("the disk of this node has another id")])
+        self.assertEqual(only(ResetLinks, acts(self.context)), [ResetLinks("this node's disk id has changed")])
 
-    def test_taken_in(self) -> None:
-        """The log gives it another life, once that is on disk; nobody has to know its former names any more."""
-        self.found()
-        self.disks.doubt("")
+    def test_readmitted_disk_takes_its_new_incarnation_once_that_is_durable(self) -> None:
+        self.bootstrap()
+        self.disks.mark_untrusted("")
         effects(self.context)
-        row = MemberRow(1, self.context.disk_id, False, CATCHING_UP, SECOND_LIFE, 0, LEVEL)
+        row = MemberRow(1, self.context.disk_id, False, CATCHING_UP, SECOND_DISK_INCARNATION, 0, LEVEL)
         self.disks.on_row(msgspec.structs.replace(row, disk_id="new-1"))
         self.assertEqual(acts(self.context), [])
         self.append(MembersEntry((row,)))
@@ -404,16 +375,16 @@ class OwnDisk(DisksCase):
         effects(self.context)
         self.disks.on_row(row)
         (persist,) = acts(self.context)
-        self.assertEqual((persist.incarnation, persist.was), (SECOND_LIFE, ""))
-        self.assertFalse(self.disks.is_named)
+        self.assertEqual((persist.incarnation, persist.was), (SECOND_DISK_INCARNATION, ""))
+        self.assertFalse(self.disks.is_self_registered)
         self.journal.on_persisted(persist.token)
-        self.assertEqual(list(self.context.signals), [IncarnationKept(SECOND_LIFE)])
-        self.assertEqual([self.disks.on_life_kept(SECOND_LIFE) for _ in range(2)], [True, False])
-        self.assertEqual((self.context.incarnation, self.context.was), (SECOND_LIFE, ""))
+        self.assertEqual(list(self.context.signals), [IncarnationKept(SECOND_DISK_INCARNATION)])
+        self.assertEqual([self.disks.on_incarnation_kept(SECOND_DISK_INCARNATION) for _ in range(2)], [True, False])
+        self.assertEqual((self.context.incarnation, self.context.was), (SECOND_DISK_INCARNATION, ""))
 
 
-class SecondLives(unittest.SynchronousTestCase):
-    """Node 3 has been given another disk, and is killed before the life that it begins by the log is on that."""
+class InterruptedReadmissionTests(unittest.SynchronousTestCase):
+    """Node 3 has a new disk, and is killed before its new incarnation is durable."""
 
     def setUp(self) -> None:
         self.world = world = World(5, 3)
@@ -421,23 +392,24 @@ class SecondLives(unittest.SynchronousTestCase):
         world.crash(3)
         world.change_disk(3, Disk("new-x"))
         world.restart(3)
-        world.run_until(self.is_named, 5.0, "the log that names the disk is on it", every_s=0.00001)
+        world.run_until(
+            self.is_self_registered, 5.0, "node 3 has stored the entry that registers its disk", every_s=0.00001
+        )
         world.disk_factor[3] = STALLED
         world.run(0.1)
 
-    def is_named(self) -> bool:
-        """Whether the entry that names its disk is there."""
+    def is_self_registered(self) -> bool:
+        """Return whether node 3 has stored the entry that registers its disk."""
         replica = self.world.nodes[3].driver.replica
-        return 0 < replica.journal.tail == replica.journal.stored and replica.disks.speaks(3)
+        return 0 < replica.journal.tail == replica.journal.stored and replica.disks.is_registered(3)
 
     def start_again(self) -> None:
-        """Kill it; all disks are quick from then on."""
+        """Kill and restart node 3, and restore all disks to normal speed."""
         self.world.crash(3)
         self.world.disk_factor.update({2: 1.0, 3: 1.0})
         self.world.restart(3)
 
-    def test_transactions(self) -> None:
-        """What it proposed before is not taken for what it proposes afterwards."""
+    def test_flights_before_and_after_the_restart_are_not_confused(self) -> None:
         self.world.disk_factor[2] = STALLED  # the master orders, and nothing is committed
         self.world.submit(3, b"before")
         self.world.run(0.1)
@@ -446,8 +418,7 @@ class SecondLives(unittest.SynchronousTestCase):
         self.world.run_until(self.world.quiet, 60.0, "everything is settled")
         self.world.check()
 
-    def test_no_doubt(self) -> None:
-        """Its disk has forgotten nothing, whatever the process said on a link that was opened meanwhile."""
+    def test_disk_stays_trusted_despite_a_hello_sent_before_the_restart(self) -> None:
         self.world.network.break_link(3, 1, "it is opened again")
         self.world.run(0.1)
         self.start_again()
@@ -455,11 +426,8 @@ class SecondLives(unittest.SynchronousTestCase):
         self.assertEqual([event["reason"] for *_, event in self.world.events if event["kind"] == "node_disk"], [])
 
 
-class Names(unittest.TestCase):
-    """Disks in the table."""
-
-    def test_is_same_disk(self) -> None:
-        """By name; where there is none every disk that is not marked as new."""
+class DiskIdTests(unittest.TestCase):
+    def test_disk_matches_by_id_or_if_unmarked_when_none_is_registered(self) -> None:
         cases = [
             ("new-a", "new-a", True),
             ("new-a", "new-b", False),
@@ -472,16 +440,14 @@ class Names(unittest.TestCase):
         for named, disk_id, expected in cases:
             self.assertEqual(is_same_disk(named, disk_id), expected, (named, disk_id))
 
-    def test_renamed(self) -> None:
-        """The latest names, the last one last."""
+    def test_only_the_latest_former_ids_are_kept_in_order(self) -> None:
         was = ""
         for number in range(NAMES_KEPT + 3):
             was = renamed(was, f"new-{number}")
         self.assertEqual(was.split(), [f"new-{number}" for number in range(3, NAMES_KEPT + 3)])
         self.assertEqual(renamed("", "a"), "a")
 
-    def test_with_members(self) -> None:
-        """A row changes its member, and begins an absence or a life only with another standing or key."""
+    def test_row_updates_since_only_if_the_standing_or_absence_changes(self) -> None:
         before = initial((1, 2, 3))
         named, away = MemberRow(1, "a", False, NORMAL, 0, 0, 2), MemberRow(2, "b", True, CATCHING_UP, 5, 1, 2)
         after = with_members(before, 9, MembersEntry((away, named, MemberRow(7, "c", True, NORMAL, 0, 0, 2))))

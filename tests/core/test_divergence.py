@@ -32,7 +32,7 @@ def members(seq, disk="new-{}", **fields):
 
 
 def history(last, fork_at=None, fork_epoch=E1_1):
-    """A log with a hash chain; from ``fork_at`` on it has other payloads than the usual one."""
+    """Return a log with a hash chain, whose payloads differ from the default from ``fork_at`` on."""
     forked = range(fork_at or last + 1, last + 1)
     return [
         members(1, starts_chain=True),
@@ -42,7 +42,7 @@ def history(last, fork_at=None, fork_epoch=E1_1):
 
 
 def node(node_id, entries, committed=None, epoch=None, **known):
-    """A started replica whose store holds these entries, by default all committed."""
+    """Return a started replica whose store holds these entries, by default all committed."""
     epoch = epoch or (entries[-1].epoch if entries else 0)
     committed = len(entries) if committed is None else committed
     known = {"disk_id": f"new-{node_id}", "start": node_id, **known}
@@ -52,13 +52,13 @@ def node(node_id, entries, committed=None, epoch=None, **known):
 
 
 def conflict(one, other):
-    """The reason for which either side rejects the link, or None."""
+    """Return the reason for which either side rejects the link, or None."""
     first = one.divergence.check(other.context.me, other.identity)
     return first or other.divergence.check(one.context.me, one.identity)
 
 
 class HelloTests(unittest.SynchronousTestCase):
-    """What two nodes find by comparing their Hellos."""
+    """Detecting divergence by comparing two nodes' Hellos."""
 
     def test_log_that_is_only_behind_may_link(self):
         for behind in ([], history(1), history(5), history(9)):
@@ -81,7 +81,7 @@ class HelloTests(unittest.SynchronousTestCase):
         self.assertIn("node 1 lacks committed entry 6", conflict(node(1, history(3), epoch=E2_2), node(2, history(6))))
 
     def from_snapshot(self, entries):
-        """A replica that has no hashes from before its last entry in memory."""
+        """Return a replica that has no hashes from before its last entry in memory."""
         replica = node(1, entries)
         replica.journal.begin_with(replica.journal.prefix(), 0.0)
         return replica
@@ -216,7 +216,7 @@ class OnLinkTests(unittest.SynchronousTestCase):
     def test_restored_node_stops_if_an_epoch_starts_without_its_log(self):
         restored = node(2, [entry(1), members(2, RESTORED)], committed=1)
         error = self.assertRaises(StateDiffers, restored.step, 0.0, Received(3, Start(E3_3, 0, (), 0)))
-        self.assertIn("its cluster has begun without it", str(error))
+        self.assertIn("its cluster was bootstrapped without it", str(error))
 
     def test_conflict_lasts_until_the_peer_restarts(self):
         self.receive(1, self.heartbeat(table_digest="another"))

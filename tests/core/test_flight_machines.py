@@ -1,4 +1,4 @@
-"""A flight at its coordinator and at a participant: what each input leads to, effect by effect."""
+"""Tests of the effects of each input to a flight's coordinator and participant state machines."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ VOTED = (TWO_PHASE, THREE_PHASE)
 ALL = frozenset({1, 2, 3})
 
 
-#: The flight of these tests: two transactions from the middle of one submission, and all of another one.
+#: The test flight's slices: two transactions from the middle of one submission, and all of another.
 EVERYBODY = (SubmissionSlice(101, 5, 2), SubmissionSlice(102, 0, 1))
 
 
 def place(number: int) -> SubmissionSlice:
-    """The one transaction in that place of the flight."""
+    """Return the slice for the single transaction at offset ``number`` of the flight."""
     return SubmissionSlice(101, 5 + number, 1) if number < 2 else EVERYBODY[1]
 
 
@@ -49,7 +49,7 @@ class CoordinatorCase(unittest.TestCase):
     """Node 1 coordinates a flight for the clients of submissions 101 and 102; node 2 is master."""
 
     def make(self, mode: Mode, items: int = 3) -> None:
-        """A flight that is not sent yet."""
+        """Create a flight without proposing it."""
         self.context = context()
         self.flight = flight(7, items=tuple(b"item %d" % place for place in range(items)), mode=mode)
         self.core = CoordinatorCore(
@@ -63,17 +63,17 @@ class CoordinatorCase(unittest.TestCase):
         )
 
     def send(self, waited: frozenset[int] = frozenset()) -> None:
-        """Send it; the votes of ``waited`` are needed."""
+        """Propose the flight, requiring the votes of ``waited``."""
         self.machine = CoordinatedFlight.propose(self.core, waited).machine
 
     def propose(self, mode: Mode, waited: frozenset[int] = ALL, items: int = 3) -> None:
-        """It is sent, and what that led to is forgotten."""
+        """Create and propose a flight, and discard the effects."""
         self.make(mode, items)
         self.send(waited if mode.voted else frozenset())
         self.led_to()
 
     def decide(self, mode: Mode = TWO_PHASE) -> None:
-        """Everybody has accepted everything."""
+        """Create a flight that is decided with all transactions accepted."""
         self.propose(mode, frozenset({3}))
         if mode.voted:
             self.vote(3)
@@ -81,44 +81,38 @@ class CoordinatorCase(unittest.TestCase):
         self.assert_phase("decided")
 
     def led_to(self) -> list[Any]:
-        """Effects since the last look; messages to this node itself come last."""
+        """Return the effects since the last call, followed by the node's messages to itself."""
         return [*effects(self.context), *to_self(self.context)]
 
     def vote(self, peer: int, *refused: int) -> None:
-        """A member refuses these places."""
+        """Cast the vote of ``peer``, rejecting the transactions at the given offsets."""
         self.machine.voted(peer, tuple(Refusal(place, f"no {place} at {peer}") for place in refused))
 
     def assert_phase(self, phase: str) -> None:
-        """What the other parts see."""
         self.assertEqual((self.core.phase, self.core.done), (phase, phase == "done"))
 
     def assert_silent(self, phase: str) -> None:
-        """Nothing came of it."""
+        """Assert that there were no effects and that the flight is in ``phase``."""
         self.assertEqual(self.led_to(), [])
         self.assert_phase(phase)
 
 
-class Proposing(CoordinatorCase):
-    """How it begins."""
-
-    def test_broadcast(self) -> None:
-        """Nobody votes, and the proposal itself asks the master to order it."""
+class ProposalTests(CoordinatorCase):
+    def test_broadcast_is_sent_to_all_and_decided_at_once(self) -> None:
         self.make(BROADCAST)
         self.send()
         propose = Propose(self.flight)
         self.assertEqual(self.led_to(), [Send(2, propose), Send(3, propose), propose])
         self.assert_phase("decided")
 
-    def test_broadcast_by_the_master(self) -> None:
-        """What it orders itself is not sent before that: the order carries it."""
+    def test_masters_own_broadcast_is_sent_only_to_itself(self) -> None:
         self.make(BROADCAST)
         self.core.master = 1
         self.send()
         self.assertEqual(self.led_to(), [Propose(self.flight)])
         self.assert_phase("decided")
 
-    def test_voted_on_by_the_master(self) -> None:
-        """Every member has to see it before it is ordered."""
+    def test_masters_own_voted_flight_is_sent_to_all(self) -> None:
         for mode in VOTED:
             self.make(mode)
             self.core.master = 1
@@ -126,8 +120,7 @@ class Proposing(CoordinatorCase):
             propose = Propose(self.flight)
             self.assertEqual(self.led_to(), [Send(2, propose), Send(3, propose), propose])
 
-    def test_voted(self) -> None:
-        """Every member gets it; only some are waited for."""
+    def test_voted_flight_is_sent_to_all_but_waits_only_for_the_given_members(self) -> None:
         for mode in VOTED:
             self.make(mode)
             self.send(frozenset({1, 3}))
@@ -136,8 +129,7 @@ class Proposing(CoordinatorCase):
             self.assert_phase("voting")
             self.assertEqual(self.core.waiting, {1, 3})
 
-    def test_voted_with_nobody_to_ask(self) -> None:
-        """Nobody can refuse: it is proposed and decided at once."""
+    def test_voted_flight_with_no_required_votes_is_decided_at_once(self) -> None:
         self.make(TWO_PHASE)
         self.send()
         propose = Propose(self.flight)
@@ -146,11 +138,8 @@ class Proposing(CoordinatorCase):
         self.assert_phase("decided")
 
 
-class Voting(CoordinatorCase):
-    """The first phase of the voted modes."""
-
-    def test_all_yes(self) -> None:
-        """With the last vote that is waited for, the master is asked to order everything."""
+class VotingTests(CoordinatorCase):
+    def test_last_required_vote_decides_the_flight(self) -> None:
         for mode in VOTED:
             self.propose(mode)
             self.vote(3)
@@ -160,11 +149,8 @@ class Voting(CoordinatorCase):
             self.assertEqual(self.led_to(), [Send(2, Decide(self.flight.id))])
             self.assert_phase("decided")
 
-    def test_refusal_that_is_not_waited_for(self) -> None:
-        """It is heeded if it is in time, and nobody is waited for because of it.
-
-        Found by a check of random runs: a member that had just come back refused in vain.
-        """
+    def test_timely_rejection_counts_even_if_the_vote_was_not_required(self) -> None:
+        """Found by simulation: the rejection of a member that had just returned was ignored."""
         self.propose(TWO_PHASE, frozenset({1, 3}))
         self.vote(3)
         self.vote(2, 0)
@@ -175,8 +161,7 @@ class Voting(CoordinatorCase):
             self.led_to(), [ReplyAborted((place(0),), "no 0 at 2", (2,)), Send(2, Decide(self.flight.id, (1, 2)))]
         )
 
-    def test_some_refused(self) -> None:
-        """Whose transaction is refused hears it when the votes are complete; the rest is ordered."""
+    def test_rejected_transactions_are_aborted_and_the_rest_decided_after_the_last_vote(self) -> None:
         self.propose(TWO_PHASE)
         self.vote(3, 1)
         self.vote(2, 1)
@@ -187,8 +172,7 @@ class Voting(CoordinatorCase):
         self.assert_phase("decided")
         self.assertEqual(self.core.unanswered, [(0, place(0)), (2, place(2))])
 
-    def test_all_refused(self) -> None:
-        """By several together: nothing is left to wait for, and what was prepared is released."""
+    def test_flight_is_withdrawn_as_soon_as_all_transactions_are_rejected(self) -> None:
         self.propose(TWO_PHASE)
         self.vote(3, 2, 0)
         self.vote(2, 1)
@@ -206,14 +190,12 @@ class Voting(CoordinatorCase):
         )
         self.assert_phase("done")
 
-    def test_refusal_of_a_place_that_is_not_there(self) -> None:
-        """Nothing of the flight is refused by it."""
+    def test_rejection_of_an_offset_out_of_range_is_ignored(self) -> None:
         self.propose(TWO_PHASE, frozenset({3}))
         self.vote(3, 3, 99)
         self.assertEqual(self.led_to(), [Send(2, Decide(self.flight.id))])
 
-    def test_excused(self) -> None:
-        """A member that goes away is not waited for; what it refused before stays refused."""
+    def test_excused_member_is_not_waited_for_but_its_rejections_stand(self) -> None:
         self.propose(TWO_PHASE)
         self.vote(3, 0)
         self.machine.excused(3)
@@ -226,16 +208,14 @@ class Voting(CoordinatorCase):
         )
         self.assert_phase("decided")
 
-    def test_excused_and_voted(self) -> None:
-        """A member that comes back in time has its say."""
+    def test_excused_member_can_still_reject(self) -> None:
         self.propose(TWO_PHASE)
         self.machine.excused(3)
         self.vote(3, 0, 1)
         self.assert_silent("voting")
         self.assertEqual(sorted(self.core.refusals), [0, 1])
 
-    def test_expired(self) -> None:
-        """Nobody was told to order it, so it did not and will not happen; the clients hear who did not vote."""
+    def test_timeout_aborts_the_flight_and_names_the_missing_voters(self) -> None:
         self.propose(TWO_PHASE)
         self.vote(1, 0)
         self.machine.expired("no answer in time")
@@ -251,35 +231,29 @@ class Voting(CoordinatorCase):
         )
         self.assert_phase("done")
 
-    def test_sent_again(self) -> None:
-        """The proposal only: there is no decision yet."""
+    def test_resend_during_voting_sends_only_the_proposal(self) -> None:
         self.propose(TWO_PHASE)
         self.machine.sent_again(2)
         self.machine.sent_again(3)
         self.assertEqual(self.led_to(), [Send(2, Propose(self.flight)), Send(3, Propose(self.flight))])
         self.assert_phase("voting")
 
-    def test_died(self) -> None:
-        """What is refused is refused for good; the rest waits to be proposed anew."""
+    def test_fencing_aborts_rejected_transactions_and_returns_the_rest(self) -> None:
         self.propose(TWO_PHASE)
         self.vote(3, 2)
-        self.machine.died()
+        self.machine.fenced()
         self.assertEqual(self.led_to(), [ReplyAborted((place(2),), "no 2 at 3", (3,))])
         self.assert_phase("done")
         self.assertEqual((self.core.returned, self.core.unanswered), (True, [(0, EVERYBODY[0])]))
 
-    def test_everywhere_says_nothing_about_it(self) -> None:
-        """It has no place in the log yet."""
+    def test_full_replication_is_ignored_during_voting(self) -> None:
         self.propose(THREE_PHASE)
         self.machine.everywhere()
         self.assert_silent("voting")
 
 
-class Decided(CoordinatorCase):
-    """It is in the master's hands."""
-
-    def test_no_master_to_tell(self) -> None:
-        """The decision goes to the next one, with the proposal."""
+class DecidedTests(CoordinatorCase):
+    def test_decision_without_a_master_goes_to_the_next_master_with_the_proposal(self) -> None:
         self.propose(TWO_PHASE, frozenset({3}))
         self.core.master = 0
         self.vote(3, 1)
@@ -288,8 +262,7 @@ class Decided(CoordinatorCase):
         self.machine.sent_again(3)
         self.assertEqual(self.led_to(), [Send(3, Propose(self.flight)), Send(3, Decide(self.flight.id, (0, 2)))])
 
-    def test_sent_again(self) -> None:
-        """A new link to a follower needs the payload only; a proposal in mode broadcast is its own decision."""
+    def test_resend_to_a_follower_or_of_a_broadcast_has_no_decision(self) -> None:
         self.decide()
         self.machine.sent_again(3)
         self.assertEqual(self.led_to(), [Send(3, Propose(self.flight))])
@@ -297,8 +270,7 @@ class Decided(CoordinatorCase):
         self.machine.sent_again(2)
         self.assertEqual(self.led_to(), [Send(2, Propose(self.flight))])
 
-    def test_master_no_more(self) -> None:
-        """What was to travel in an order, and nobody else has, is proposed to every member when another one orders."""
+    def test_former_masters_own_broadcast_is_proposed_to_all(self) -> None:
         self.make(BROADCAST)
         self.core.master = 1
         self.send()
@@ -312,15 +284,13 @@ class Decided(CoordinatorCase):
         self.machine.sent_again(3)
         self.assertEqual(self.led_to(), [Send(3, propose)])
 
-    def test_this_node_is_master(self) -> None:
-        """What it tells itself does not leave the node."""
+    def test_masters_own_decision_stays_on_the_node(self) -> None:
         self.propose(TWO_PHASE, frozenset({3}))
         self.core.master = 1
         self.vote(3)
         self.assertEqual(self.led_to(), [Decide(self.flight.id)])
 
-    def test_what_comes_late(self) -> None:
-        """Votes and absences are past."""
+    def test_late_votes_and_excuses_are_ignored(self) -> None:
         for mode in (BROADCAST, *VOTED):
             self.decide(mode)
             self.vote(2, 0, 1, 2)
@@ -328,8 +298,7 @@ class Decided(CoordinatorCase):
             self.machine.everywhere()
             self.assert_silent("decided")
 
-    def test_expired(self) -> None:
-        """It may happen yet, so the clients hear that nobody knows; and once."""
+    def test_timeout_reports_an_unknown_outcome_once(self) -> None:
         self.decide()
         self.machine.expired("no answer in time")
         self.assertEqual(self.led_to(), [ReplyUnknown(EVERYBODY, "no answer in time")])
@@ -338,19 +307,17 @@ class Decided(CoordinatorCase):
         self.machine.applied(12)
         self.assertEqual(self.led_to(), [ForgetResults(self.flight.id)])
 
-    def test_died(self) -> None:
-        """Its transactions wait to be proposed anew, but not for clients that have an answer already."""
+    def test_fencing_returns_only_transactions_without_a_result(self) -> None:
         self.decide()
-        self.machine.died()
+        self.machine.fenced()
         self.assert_silent("done")
-        self.assertEqual((self.core.returned, self.core.take_shares()), (True, EVERYBODY))
+        self.assertEqual((self.core.returned, self.core.take_slices()), (True, EVERYBODY))
         self.decide()
         self.machine.expired("no answer in time")
-        self.machine.died()
+        self.machine.fenced()
         self.assertEqual((self.core.returned, self.core.unanswered), (True, []))
 
-    def test_applied(self) -> None:
-        """In all modes but 3pc the clients hear committed at once."""
+    def test_applying_reports_success_at_once_except_in_3pc(self) -> None:
         for mode in (BROADCAST, TWO_PHASE):
             self.decide(mode)
             self.machine.applied(12)
@@ -358,16 +325,14 @@ class Decided(CoordinatorCase):
             self.assert_phase("done")
             self.assertFalse(self.core.returned)
 
-    def test_applied_in_part(self) -> None:
-        """The results are those of what was accepted, in the order of the entry's items."""
+    def test_partly_accepted_flight_reports_offsets_in_the_entry(self) -> None:
         self.propose(TWO_PHASE, frozenset({3}))
         self.vote(3, 0)
         self.led_to()
         self.machine.applied(12)
         self.assertEqual(self.led_to(), [ReplyCommitted((place(1), place(2)), (0, 1), self.flight.id, 12)])
 
-    def test_applied_when_one_was_refused_in_the_middle(self) -> None:
-        """A share that was torn apart is told in its parts, each with its place in the entry."""
+    def test_rejection_inside_a_slice_splits_its_result(self) -> None:
         self.propose(TWO_PHASE, frozenset({3}), items=5)
         self.vote(3, 1)
         self.led_to()
@@ -376,30 +341,25 @@ class Decided(CoordinatorCase):
         self.assertEqual(self.led_to(), [ReplyCommitted(rest, (0, 1, 3), self.flight.id, 12)])
 
 
-class Everywhere(CoordinatorCase):
-    """The third phase of 3pc."""
-
+class ThirdPhaseTests(CoordinatorCase):
     def setUp(self) -> None:
         self.decide(THREE_PHASE)
         self.machine.applied_here(12)
         self.assert_silent("applied")
         self.assertEqual(self.core.seq, 12)
 
-    def test_everywhere(self) -> None:
-        """Now the clients hear committed."""
+    def test_full_replication_reports_success(self) -> None:
         self.machine.everywhere()
         self.assertEqual(self.led_to(), [ReplyCommitted(EVERYBODY, (0, 2), self.flight.id, 12)])
         self.assert_phase("done")
 
-    def test_what_comes_late(self) -> None:
-        """It has taken effect; nothing has to be sent again."""
+    def test_late_votes_excuses_and_resends_are_ignored(self) -> None:
         self.vote(2, 0)
         self.machine.excused(2)
         self.machine.sent_again(2)
         self.assert_silent("applied")
 
-    def test_expired(self) -> None:
-        """It has happened here, but nobody knows whether every normal member holds it."""
+    def test_timeout_reports_an_unknown_outcome_once(self) -> None:
         self.machine.expired("no answer in time")
         self.assertEqual(self.led_to(), [ReplyUnknown(EVERYBODY, "no answer in time")])
         self.machine.expired("no answer in time")
@@ -410,38 +370,37 @@ class Everywhere(CoordinatorCase):
 
 
 def chart_of(name: str) -> dict[tuple[str, str], Decision]:
-    """What is decided about each pair."""
+    """Return the named machine's decision for each (state, input) pair."""
     (table,) = (table for table in STATE_TABLES if table.name == name)
     return {(cell.state, cell.input): cell.decision for cell in table.cells}
 
 
 votes = st.tuples(st.just("voted"), st.integers(1, 4), st.sets(st.integers(0, 3)))
 others = st.tuples(
-    st.sampled_from(["excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "died"]),
+    st.sampled_from(["excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "fenced"]),
     st.integers(1, 4),
     st.just(set[int]()),
 )
 
 
-class CoordinatorInGeneral(CoordinatorCase):
-    """Whatever happens, as far as it can happen."""
-
+class CoordinatorPropertyTests(CoordinatorCase):
     table = chart_of("CoordinatorMachine")
 
     @examples(300)
     @given(st.sampled_from(list(Mode)), st.lists(st.one_of(votes, others), max_size=10))
-    def test_one_answer_each(self, mode: Mode, happenings: list[tuple[str, int, set[int]]]) -> None:
-        """No client hears twice; aborted means never decided; only what nobody refused is asked for."""
+    def test_each_transaction_gets_one_result_and_the_decision_never_changes(
+        self, mode: Mode, steps: list[tuple[str, int, set[int]]]
+    ) -> None:
         self.propose(mode)
         everything: list[Any] = []
-        for name, number, places in happenings:
+        for name, number, offsets in steps:
             if self.table[self.core.phase, name] is Decision.FORBIDDEN:
                 continue
             before = self.core.phase
             if name == "voted":
-                self.vote(number, *sorted(places))
+                self.vote(number, *sorted(offsets))
             else:
-                arguments = {"expired": ("late",), "everywhere": (), "died": ()}.get(name, (number,))
+                arguments = {"expired": ("late",), "everywhere": (), "fenced": ()}.get(name, (number,))
                 getattr(self.machine, name)(*arguments)
             led_to = self.led_to()
             if name == "expired" and before != "voting":
@@ -450,17 +409,19 @@ class CoordinatorInGeneral(CoordinatorCase):
         self.assert_answers(everything)
 
     def assert_answers(self, everything: list[Any]) -> None:
-        """Of all that was ever done."""
+        """Assert that ``everything`` answers each transaction at most once and contains one decision at most."""
         answers: list[Any] = [
             *only(ReplyCommitted, everything),
             *only(ReplyAborted, everything),
             *only(ReplyUnknown, everything),
         ]
-        shares = [share for answer in answers for share in answer.shares]
-        heard = [(share.ticket, share.place + more) for share in shares for more in range(share.count)]
-        self.assertEqual(len(heard), len(set(heard)))
+        tx_slices = [tx_slice for answer in answers for tx_slice in answer.shares]
+        answered = [
+            (tx_slice.ticket, tx_slice.place + more) for tx_slice in tx_slices for more in range(tx_slice.count)
+        ]
+        self.assertEqual(len(answered), len(set(answered)))
         if self.core.done and not self.core.returned:
-            self.assertEqual(sorted(heard), [(101, 5), (101, 6), (102, 0)])
+            self.assertEqual(sorted(answered), [(101, 5), (101, 6), (102, 0)])
         decisions = only(Decide, [*everything, *(each.message for each in only(Send, everything))])
         self.assertLessEqual(len({each.accepted for each in decisions}), 1, "one decision, however often it is sent")
         for each in decisions:
@@ -480,7 +441,7 @@ class ParticipantTests(unittest.TestCase):
         self.name = self.held.id
 
     def reach(self, phase: str) -> None:
-        """A new one, in that phase; what led there is forgotten."""
+        """Create a new flight in ``phase``, and discard the effects."""
         self.setUp()
         if phase != "held":
             self.machine.asked()
@@ -489,8 +450,7 @@ class ParticipantTests(unittest.TestCase):
         effects(self.context)
         self.assertEqual(self.held.core.phase, phase)
 
-    def test_asked_and_prepared(self) -> None:
-        """The resource managers are asked, and their answer goes to the coordinator."""
+    def test_proposal_is_prepared_and_the_vote_goes_to_the_coordinator(self) -> None:
         self.machine.asked()
         self.assertEqual(effects(self.context), [Prepare(self.held.core.flight)])
         self.assertEqual((self.held.core.phase, self.held.core.since_s), ("preparing", 20.0))
@@ -499,8 +459,7 @@ class ParticipantTests(unittest.TestCase):
         self.assertEqual(effects(self.context), [Send(3, Vote(self.name, refused))])
         self.assertEqual(self.held.core.phase, "voted")
 
-    def test_asked_again(self) -> None:
-        """The managers are asked once; the vote is said as often as it is asked for."""
+    def test_duplicate_proposal_repeats_the_vote_but_not_the_prepare(self) -> None:
         self.reach("preparing")
         self.machine.asked()
         self.assertEqual(effects(self.context), [])
@@ -508,34 +467,30 @@ class ParticipantTests(unittest.TestCase):
         self.machine.asked()
         self.assertEqual(effects(self.context), [Send(3, Vote(self.name, (Refusal(0, "no"),)))])
 
-    def test_own_flight(self) -> None:
-        """The coordinator votes like any member, and tells itself."""
+    def test_coordinator_sends_its_own_vote_to_itself(self) -> None:
         self.held = HeldFlight.make(self.context, flight(4, origin=1, mode=TWO_PHASE))
         self.held.machine.asked()
         self.held.machine.prepared(())
         self.assertEqual(effects(self.context), [Prepare(self.held.core.flight)])
         self.assertEqual(to_self(self.context), [Vote(self.held.id)])
 
-    def test_applied(self) -> None:
-        """The applications settle with the entry itself, so nothing is left to say."""
+    def test_applying_ends_the_flight_without_effects(self) -> None:
         for phase in ("held", "preparing", "voted"):
             self.reach(phase)
             self.machine.applied()
             self.assertEqual((effects(self.context), self.held.core.phase), ([], "over"))
 
-    def test_released(self) -> None:
-        """The managers are told, if they were ever asked."""
-        for phase, told in (
+    def test_release_reaches_the_managers_only_if_they_were_asked(self) -> None:
+        for phase, expected in (
             ("held", []),
             ("preparing", [Release(self.name, "withdrawn")]),
             ("voted", [Release(self.name, "withdrawn")]),
         ):
             self.reach(phase)
             self.machine.released("withdrawn")
-            self.assertEqual((effects(self.context), self.held.core.phase), (told, "over"))
+            self.assertEqual((effects(self.context), self.held.core.phase), (expected, "over"))
 
-    def test_answer_after_the_end(self) -> None:
-        """Nobody is interested in the vote any more."""
+    def test_vote_after_the_release_is_not_sent(self) -> None:
         self.reach("preparing")
         self.machine.released("withdrawn")
         effects(self.context)
@@ -544,8 +499,7 @@ class ParticipantTests(unittest.TestCase):
 
     @examples()
     @given(st.lists(st.sampled_from(["asked", "prepared", "applied", "released"]), max_size=8))
-    def test_in_general(self, names: list[str]) -> None:
-        """Asked at most once, released at most once, and only what was asked."""
+    def test_flight_is_prepared_at_most_once_and_released_only_if_prepared(self, names: list[str]) -> None:
         self.setUp()
         for name in names:
             if self.table[self.held.core.phase, name] is not Decision.FORBIDDEN:
@@ -555,15 +509,9 @@ class ParticipantTests(unittest.TestCase):
         self.assertLessEqual(len(only(Release, done)), len(only(Prepare, done)))
 
 
-class SubmissionTests(unittest.SynchronousTestCase):
-    """A participant's proposals."""
-
-    def test_withdrawn_beyond_the_own_log(self) -> None:
-        """A coordinator that has performed a flight says no more of it than that: the log decides.
-
-        Found by random runs: a participant that lagged asked about a flight that its coordinator had applied
-        and forgotten, was told to release it, and had to perform it a moment later.
-        """
+class WithdrawTests(unittest.SynchronousTestCase):
+    def test_withdraw_beyond_the_applied_log_does_not_release(self) -> None:
+        """Found by simulation: a lagging participant released a flight that it had to apply a moment later."""
         shared = context(2)
         connection = Participant(shared, journal(shared))
         proposed = flight(1, mode=Mode.TWO_PHASE)
@@ -576,11 +524,8 @@ class SubmissionTests(unittest.SynchronousTestCase):
         self.assertEqual([type(effect) for effect in effects(shared)], [Release])
 
 
-class SubmissionsTests(unittest.SynchronousTestCase):
-    """A coordinator's submissions."""
-
-    def test_what_waits_for_a_master(self) -> None:
-        """It leaves at the end of the turn in which somebody is found to order it, and not with the next tick."""
+class CoordinatorQueueTests(unittest.SynchronousTestCase):
+    def test_queued_transactions_are_sent_in_the_turn_in_which_a_master_appears(self) -> None:
         shared = context(2)
         connection = Coordinator(shared, journal(shared))
         connection.submit(Submitted(1, BROADCAST, (b"x",), 5.0))
@@ -591,14 +536,13 @@ class SubmissionsTests(unittest.SynchronousTestCase):
         self.assertEqual(effects(shared), [SetTimer(TURN, 0.0)])
 
     def proposals(self, connection: Coordinator) -> list[Flight]:
-        """The flights that this node has sent to node 1 since the last look."""
+        """Return the flights that this node has proposed to node 1 since the last call."""
         sent = [each.message for each in only(Send, effects(connection.context)) if each.to == 1]
         return [message.flight for message in sent if isinstance(message, Propose)]
 
-    def test_names_of_a_batch_in_many_flights(self) -> None:
-        """Each transaction keeps its number where a batch is divided, and where dead flights are proposed anew."""
-        room_bytes = 3 * (10 + ITEM_OVERHEAD_BYTES) + 2 * (LABEL_OVERHEAD_BYTES + 3)
-        shared = context(2, limits=LimitsConfig(flight_bytes=room_bytes))
+    def test_request_ids_survive_splitting_and_reproposing(self) -> None:
+        flight_bytes = 3 * (10 + ITEM_OVERHEAD_BYTES) + 2 * (LABEL_OVERHEAD_BYTES + 3)
+        shared = context(2, limits=LimitsConfig(flight_bytes=flight_bytes))
         connection = Coordinator(shared, journal(shared))
         connection.on_master(1)
         items = tuple(b"%010d" % number for number in range(5))
@@ -614,16 +558,15 @@ class SubmissionsTests(unittest.SynchronousTestCase):
         connection.on_own_standing(1)
         effects(shared)
         connection.dispatch()
-        anew = self.proposals(connection)
-        self.assertEqual([flight.id.number for flight in anew], [3, 4])
+        reproposed = self.proposals(connection)
+        self.assertEqual([flight.id.number for flight in reproposed], [3, 4])
         names = {}
-        for each in anew:
+        for each in reproposed:
             names |= dict(zip(each.items, requests(each.labels), strict=True))
         expected = [Request("x"), Request("a", 8), Request("a", 9), Request("a", 10)]
         self.assertEqual(names, dict(zip((items[0], *items[2:]), expected, strict=True)))
 
-    def test_long_names(self) -> None:
-        """They take room in a flight, so that it fits a frame."""
+    def test_long_labels_count_towards_the_flight_size(self) -> None:
         shared = context(2, limits=LimitsConfig(flight_bytes=1000))
         connection = Coordinator(shared, journal(shared))
         connection.on_master(1)

@@ -1,4 +1,4 @@
-"""A follower's log, by hand: what it takes from whom."""
+"""Tests of log replication on a follower, driven message by message."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.now_s = 0.0
 
     def receive(self, peer: int, message: Message) -> list[Effect]:
-        """Let a message come in; everything is on disk at once, and the turn is over."""
+        """Deliver a message, complete its writes at once, and return all effects."""
         effects = self.replica.step(self.now_s, Received(peer, message))
         for effect in tuple(effects):
             if isinstance(effect, Persist):
@@ -72,19 +72,18 @@ class FollowerTests(unittest.SynchronousTestCase):
         return effects
 
     def sent(self, effects: list[Effect], kind: type[Message]) -> list[Message]:
-        """What of one kind was sent."""
+        """Return the messages of type ``kind`` that ``effects`` send."""
         return [effect.message for effect in effects if isinstance(effect, Send) and type(effect.message) is kind]
 
     def flight(self, number: int, origin: int = 1) -> Flight:
-        """A flight of one item."""
+        """Return a broadcast flight with one transaction."""
         return Flight(FlightId(origin, 1, number), Mode.BROADCAST, 0, 1, (b"x",))
 
     def order(self, seq: int, number: int, epoch: int = FIRST, origin: int = 1) -> Order:
-        """Its place."""
+        """Return an ORDER that refers to a flight by its id."""
         return Order(epoch, seq, 0, 0, flight=FlightId(origin, 1, number))
 
-    def test_grows_in_order(self) -> None:
-        """Orders that come before their payload, or before their predecessors, wait."""
+    def test_order_waits_for_its_payload_and_its_predecessors(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         journal = self.replica.journal
         self.receive(1, self.order(2, 2))
@@ -96,11 +95,10 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual(journal.tail, 2)
 
     def carried(self, seq: int, number: int, origin: int = 1) -> Order:
-        """The place of a flight of the master's own, which comes with it."""
+        """Return an ORDER that carries its flight."""
         return Order(FIRST, seq, 0, 0, proposal=self.flight(number, origin))
 
-    def test_grows_with_the_masters_own(self) -> None:
-        """An order that carries its flight needs no proposal; one that is ahead keeps the name of it only."""
+    def test_order_that_carries_its_flight_needs_no_proposal(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(2, 2))
         self.assertEqual(self.replica.following.ahead, {2: self.order(2, 2)})
@@ -109,45 +107,41 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual([entry.flight for entry in written.entries], [self.flight(1), self.flight(2)])
         self.assertEqual(self.replica.following.ahead, {})
 
-    def performed(self, *events: Input) -> list[int]:
-        """The entries that these lead to be performed."""
+    def applied(self, *events: Input) -> list[int]:
+        """Process ``events`` and return the seqs that they apply."""
         found = [effect for event in events for effect in self.replica.step(self.now_s, event)]
         return [effect.entry.seq for effect in found if isinstance(effect, Apply)]
 
     def second_order(self) -> Received:
-        """It says that the first entry is committed, which is stored."""
+        """Store the first entry, and return an ORDER for the second that reports the first as committed."""
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(1, 1))
         return Received(1, Order(FIRST, 2, 1, 0, proposal=self.flight(2)))
 
-    def test_stores_before_it_performs(self) -> None:
-        """The master waits for the one, and nobody for the other."""
+    def test_acknowledges_before_it_applies(self) -> None:
+        """The master is waiting for the acknowledgement, and nothing is waiting for the apply."""
         (write,) = self.replica.step(0.0, self.second_order())
         answered = self.replica.step(0.0, Persisted(write.token))
         self.assertEqual(answered, [Send(1, Stored(FIRST, 2, "disk-2")), SetTimer(TURN, 0.0)])
-        self.assertEqual(self.performed(TimerFired(TURN)), [1])
+        self.assertEqual(self.applied(TimerFired(TURN)), [1])
 
-    def test_performs_at_once_for_who_waits(self) -> None:
-        """Here a proposal, whose vote may rest on it."""
+    def test_applies_at_once_if_a_held_proposal_may_be_waiting(self) -> None:
         order = self.second_order()
         self.receive(3, Propose(self.flight(1, origin=3)))
-        self.assertEqual(self.performed(order), [1])
+        self.assertEqual(self.applied(order), [1])
 
-    def test_performs_while_its_disk_stands_still(self) -> None:
-        """When the master says it again."""
-        self.assertEqual(self.performed(self.second_order()), [])
-        self.assertEqual(self.performed(Received(1, Committed(FIRST, 1, 0))), [1])
+    def test_applies_on_committed_even_while_the_disk_is_stalled(self) -> None:
+        self.assertEqual(self.applied(self.second_order()), [])
+        self.assertEqual(self.applied(Received(1, Committed(FIRST, 1, 0))), [1])
 
-    def test_carries_what_is_not_its_own(self) -> None:
-        """Only its coordinator speaks for a flight: the order waits for that."""
+    def test_flight_of_another_origin_in_an_order_is_ignored_until_proposed(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(1, 1, origin=3))
         self.assertEqual((self.replica.journal.tail, self.replica.proposals.held), (0, {}))
         self.receive(3, Propose(self.flight(1, origin=3)))
         self.assertEqual(self.replica.journal.tail, 1)
 
-    def test_stopped(self) -> None:
-        """What lay in its sockets while it was stopped is read when it has taken note of that."""
+    def test_pause_drops_queued_datagrams_before_the_next_message_is_handled(self) -> None:
         self.assertFalse(any(isinstance(effect, DropDatagrams) for effect in self.receive(1, Start(FIRST, 0, (), 0))))
         self.now_s = 5.0
         stopped, *_ = self.receive(1, Propose(self.flight(1)))
@@ -155,8 +149,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertFalse(any(isinstance(effect, DropDatagrams) for effect in self.receive(1, self.order(1, 1))))
         self.assertEqual(self.replica.journal.tail, 1)
 
-    def test_fetches_what_no_order_brings(self) -> None:
-        """Orders from beyond the end of the log show at once that those before them will not come."""
+    def test_gap_before_an_order_is_fetched_at_once(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.assertEqual(self.sent(self.receive(1, self.order(3, 3)), Fetch), [Fetch(FIRST, FIRST, 1, 3)])
         self.receive(1, Propose(self.flight(4)))
@@ -165,8 +158,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual(self.sent(self.receive(1, Entries(FIRST, FIRST, entries)), Fetch), [])
         self.assertEqual((self.replica.journal.tail, self.replica.following.ahead), (4, {}))
 
-    def test_fetches_the_gap_behind_a_fetch(self) -> None:
-        """What was ordered between the last entry of a fetch and the first order is fetched without delay."""
+    def test_gap_after_a_completed_fetch_is_fetched_at_once(self) -> None:
         start = Start(FIRST, 0, (Run(1, FIRST),), 2)
         self.assertEqual(self.sent(self.receive(1, start), Fetch), [Fetch(FIRST, FIRST, 1, 2)])
         self.assertEqual(self.sent(self.receive(1, self.order(5, 5)), Fetch), [])
@@ -174,7 +166,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual(self.sent(self.receive(1, Entries(FIRST, FIRST, entries)), Fetch), [Fetch(FIRST, FIRST, 3, 5)])
 
     def held_back(self, count: int, item: bytes) -> list[Order]:
-        """Let the orders of flights of one such item come in, but the first, which is returned with one more."""
+        """Deliver ORDERs 2 to ``count``, each carrying ``item``, and return ORDERs 1 and ``count + 1``."""
         self.receive(1, Start(FIRST, 0, (), 0))
         flights = [msgspec.structs.replace(self.flight(number), items=(item,)) for number in range(1, count + 2)]
         first, *others, last = (Order(FIRST, flight.id.number, 0, 0, proposal=flight) for flight in flights)
@@ -183,12 +175,11 @@ class FollowerTests(unittest.SynchronousTestCase):
         return [first, last]
 
     def written(self, effects: list[Effect]) -> list[tuple[int, int]]:
-        """The first and last seq of each write among ``effects``."""
+        """Return the first and last seq of each write in ``effects``."""
         writes = [effect.entries for effect in effects if isinstance(effect, Persist) and effect.entries]
         return [(entries[0].seq, entries[-1].seq) for entries in writes]
 
-    def test_takes_much_by_windows(self) -> None:
-        """What has gathered goes to the disk in pieces, each when the one before is there, and the rest in its turn."""
+    def test_backlog_is_written_one_window_at_a_time(self) -> None:
         first, last = self.held_back(3 * WINDOW_ENTRIES, b"x")
         windows = [(1 + k * WINDOW_ENTRIES, (k + 1) * WINDOW_ENTRIES) for k in range(3)]
         out = self.replica.step(self.now_s, Received(1, first))
@@ -200,15 +191,13 @@ class FollowerTests(unittest.SynchronousTestCase):
         out = self.replica.step(self.now_s, Received(1, last))
         self.assertEqual(self.written(out), [(last.seq, last.seq)])
 
-    def test_takes_much_by_bytes(self) -> None:
-        """Few large ones are a window too, and one that is larger than a window goes alone."""
+    def test_window_is_limited_by_bytes_but_holds_at_least_one_entry(self) -> None:
         for item, window in ((bytes(WINDOW_BYTES // 2), 2), (bytes(2 * WINDOW_BYTES), 1)):
             self.setUp()
             first, _ = self.held_back(5, item)
             self.assertEqual(self.written(self.replica.step(self.now_s, Received(1, first))), [(1, window)])
 
-    def test_next_window_when_one_is_on_disk(self) -> None:
-        """To write one while the next one comes would take from the others, with whom it shares its machine."""
+    def test_next_window_is_requested_only_once_the_last_is_durable(self) -> None:
         self.assertEqual(self.sent(self.receive(1, Start(FIRST, 0, (Run(1, FIRST),), 0)), Fetch), [])
         self.assertEqual(self.sent(self.receive(1, self.order(3, 3)), Fetch), [Fetch(FIRST, FIRST, 1, 3)])
         window = Entries(FIRST, FIRST, (Entry(1, FIRST, flight=self.flight(1)),))
@@ -218,8 +207,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         out = self.replica.step(self.now_s, Persisted(token))
         self.assertEqual(self.sent(out, Fetch), [Fetch(FIRST, FIRST, 2, 3)])
 
-    def test_keeps_payloads_while_it_lags(self) -> None:
-        """What its coordinator has settled may still be ahead of this node: then it needs no second copy of it."""
+    def test_lagging_node_keeps_payloads_that_the_coordinator_has_completed(self) -> None:
         self.receive(1, Start(FIRST, 0, (Run(1, FIRST),), 2))
         for number in (3, 4, 5):
             later = msgspec.structs.replace(self.flight(number), oldest=number, seen=number - 1)
@@ -231,14 +219,12 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(1, Propose(msgspec.structs.replace(self.flight(6), oldest=6, seen=5)))
         self.assertEqual([fid.number for fid in self.replica.proposals.held], [6])
 
-    def test_missing_payload_is_waited_for(self) -> None:
-        """It comes from its coordinator, over another link, and may be on its way."""
+    def test_missing_payload_is_awaited_rather_than_fetched(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.assertEqual(self.sent(self.receive(1, self.order(1, 1, origin=3)), Fetch), [])
         self.assertEqual(self.sent(self.receive(1, self.order(2, 2, origin=3)), Fetch), [])
 
-    def test_nothing_below_the_promise(self) -> None:
-        """After a grant to another candidate nothing of the old epoch is appended, not even what waited."""
+    def test_nothing_of_an_old_epoch_is_appended_after_a_higher_grant(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.order(1, 1))  # its payload is not here yet
         grants = self.sent(self.receive(3, Claim(SECOND, ClaimWhy.HANDOVER, FIRST)), Grant)
@@ -248,11 +234,10 @@ class FollowerTests(unittest.SynchronousTestCase):
         refused = self.sent(self.receive(1, self.order(2, 2)), Refuse)
         self.assertEqual([message.promised for message in refused if isinstance(message, Refuse)], [SECOND])
 
-    def test_no_adoption_below_the_promise(self) -> None:
-        """Entries of a log that was to be adopted come too late once a higher epoch is promised.
+    def test_log_is_not_adopted_after_a_higher_promise(self) -> None:
+        """Found by simulation: a candidate finished an adoption that it had begun as a follower.
 
-        Found by random runs: a candidate went on adopting what it had fetched as a follower. The STORED that
-        followed could have counted in the lower epoch, behind the back of its own claim.
+        The resulting STORED could have counted in the lower epoch, despite its own claim.
         """
         self.receive(3, Start(SECOND, 0, (Run(1, FIRST),), 1))
         self.replica.journal.promise(epochs.pair(3, 2))  # its own claim
@@ -260,8 +245,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual((self.replica.journal.tail, self.replica.journal.log_epoch), (0, 0))
         self.assertEqual([each.log_epoch for each in late if isinstance(each, Persist)], [None])  # the promise
 
-    def test_adoption_drops_what_differs(self) -> None:
-        """A START with another log replaces the tail, after what is missing has been fetched."""
+    def test_adoption_replaces_conflicting_entries_after_the_fetch(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         for number in (1, 2):
             self.receive(1, Propose(self.flight(number)))
@@ -277,8 +261,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual((journal.tail, journal.log_epoch, journal.stored), (3, start.epoch, 3))
         self.assertEqual([journal.epoch_at(seq) for seq in (1, 2, 3)], [FIRST, SECOND - 1, SECOND - 1])
 
-    def test_adopts_what_the_epoch_started_with(self) -> None:
-        """What was ordered since is not a part of the one step: it comes in windows, when that is on disk."""
+    def test_entries_of_the_new_epoch_are_fetched_after_the_adoption_is_durable(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(1, 1))
         start = Start(SECOND, 0, (Run(1, FIRST), Run(3, SECOND)), 4)
@@ -295,15 +278,12 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual((self.replica.journal.tail, self.replica.journal.stored), (4, 4))
 
     def heartbeat(self, epoch: int, beat: int, ordered: int, standing: Standing) -> Heartbeat:
-        """A master's, in whose log this node has that standing."""
+        """Return a master's heartbeat that reports ``standing`` for this node."""
         table = self.replica.journal.committed_table.digest
         return Heartbeat(epoch, beat, ordered, 0, ordered, standing, 1, 0, table)
 
-    def test_asks_before_it_succeeds_an_absent_master(self) -> None:
-        """What it knows of the master's absence may be old: it promises nothing before a quorum agrees.
-
-        Found by random runs: a node whose log lagged took every new master for absent, and deposed each in turn.
-        """
+    def test_probes_before_it_claims_when_the_master_announces_an_absence(self) -> None:
+        """Found by simulation: a lagging node took each new master for absent and deposed it."""
         self.replica.step(0.0, PeerUp(3, Identity(1, "disk-3")))
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, self.carried(1, 1))
@@ -319,11 +299,8 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(3, ProbeReply(FIRST, nonce, lost=True))
         self.assertEqual(self.replica.mastership.core.role, "claiming")
 
-    def test_successor_has_not_lost_the_master(self) -> None:
-        """The master has handed over and ended, and the third node asks while the successor's disk takes its promise.
-
-        Found with real processes: that one claimed a higher epoch.  Only a successor that gives up has lost the master.
-        """
+    def test_successor_reports_the_master_lost_only_after_its_claim_ends(self) -> None:
+        """Found with real processes: a third node claimed a higher epoch while the successor stored its promise."""
         self.replica.step(0.0, PeerUp(3, Identity(1, "disk-3")))
         self.receive(1, Start(FIRST, 0, (), 0))
         epoch = epochs.pair(2, 2)
@@ -336,15 +313,12 @@ class FollowerTests(unittest.SynchronousTestCase):
         (reply,) = self.sent(self.replica.step(2.0, Received(3, Probe(FIRST, 8))), ProbeReply)
         self.assertTrue(reply.lost)
 
-    def test_normal_although_an_entry_was_dropped(self) -> None:
-        """A node that was told that it catches up, by a log that is dropped then, is normal as the next log says.
-
-        Found by random runs: it waited for an entry that no log had any more.
-        """
+    def test_node_becomes_normal_if_its_catching_up_entry_was_dropped(self) -> None:
+        """Found by simulation: the node waited for an entry that no log contained any more."""
         self.receive(1, Start(FIRST, 0, (), 0))
         for seq, standing in ((1, Standing.CATCHING_UP), (2, Standing.NORMAL)):
-            told = StandingEntry(2, standing, True, 1, 0)
-            self.receive(1, Order(FIRST, seq, seq, 0, standing=told))
+            change = StandingEntry(2, standing, True, 1, 0)
+            self.receive(1, Order(FIRST, seq, seq, 0, standing=change))
         self.assertEqual(self.replica.own.state, "normal")
         self.replica.own.machine.woke()
         self.receive(1, self.heartbeat(FIRST, 1, 2, Standing.CATCHING_UP))
@@ -355,11 +329,8 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(3, self.heartbeat(SECOND, 2, 2, Standing.NORMAL))
         self.assertEqual(self.replica.own.state, "normal")
 
-    def test_heartbeat_from_before_it_was_stopped(self) -> None:
-        """What lay in its socket meanwhile tells it nothing: a third party may have spoken for it since then.
-
-        Found with real nodes: it took itself for normal, and then the third party's word for news, and left.
-        """
+    def test_heartbeat_queued_during_a_pause_is_ignored(self) -> None:
+        """Found with real nodes: the node became normal, took an old proxy announcement for a new one, and left."""
         self.receive(1, Start(FIRST, 0, (), 0))
         for seq, standing in ((1, Standing.CATCHING_UP), (2, Standing.NORMAL)):
             self.receive(1, Order(FIRST, seq, seq, 0, standing=StandingEntry(2, standing, True, 1, 0)))
@@ -369,8 +340,7 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.receive(1, self.heartbeat(FIRST, 2, 2, Standing.NORMAL))
         self.assertEqual(self.replica.own.state, "normal")
 
-    def test_next_term_of_the_same_master(self) -> None:
-        """What it was sent in its last one is sent again: a master forgets it when its term is over."""
+    def test_proposal_is_resent_in_the_same_masters_next_term(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         for seq, standing in ((1, Standing.CATCHING_UP), (2, Standing.NORMAL)):
             self.receive(1, Order(FIRST, seq, seq, 0, standing=StandingEntry(2, standing, True, 1, 0)))
@@ -380,20 +350,18 @@ class FollowerTests(unittest.SynchronousTestCase):
         again = self.sent(self.receive(1, Start(epochs.pair(2, 1), 0, (Run(1, FIRST),), 2)), Propose)
         self.assertEqual(again, first[:1])
 
-    def test_stored_only_after_the_disk(self) -> None:
-        """Neither the adoption nor an entry is acknowledged before it is durable."""
+    def test_stored_is_sent_once_and_only_after_the_write_is_durable(self) -> None:
         effects = self.replica.step(0.0, Received(1, Start(FIRST, 0, (), 0)))
         token = next(effect.token for effect in effects if isinstance(effect, Persist))
         self.assertEqual(self.replica.journal.stored, -1)
         self.assertEqual(self.sent(effects, Stored), [])
-        self.replica.following.say_stored()
+        self.replica.following.send_stored()
         self.assertEqual(self.sent(self.replica.context.out, Stored), [])
         self.assertEqual(len(self.sent(self.replica.step(0.0, Persisted(token)), Stored)), 1)
-        self.replica.following.say_stored()
+        self.replica.following.send_stored()
         self.assertEqual(self.sent(self.replica.context.out, Stored), [])
 
-    def test_stored_once_for_all_that_the_disk_says(self) -> None:
-        """While the disk has more to answer, the end of the turn is waited for."""
+    def test_writes_that_complete_in_one_turn_share_one_stored(self) -> None:
         self.receive(1, Start(FIRST, 0, (), 0))
         writes = [
             effect
@@ -405,15 +373,13 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertEqual((first, self.sent(second, Stored)), ([SetTimer(TURN, 0.0)], [Stored(FIRST, 2, "disk-2")]))
         self.assertEqual(self.replica.step(0.0, TimerFired(TURN)), [])
 
-    def test_older_master_is_told(self) -> None:
-        """A deposed master learns of the higher promise."""
+    def test_deposed_master_is_told_the_higher_promise(self) -> None:
         self.receive(3, Start(SECOND, 0, (), 0))
         refused = self.sent(self.receive(1, Start(FIRST, 0, (), 0)), Refuse)
         self.assertEqual([message.promised for message in refused if isinstance(message, Refuse)], [SECOND])
 
-    def test_votes_after_what_the_coordinator_has_seen(self) -> None:
-        """A vote waits until this node has applied what the coordinator's clients may have heard of."""
-        self.replica.own.machine.told_normal()
+    def test_vote_waits_until_the_coordinators_applied_seq_is_applied(self) -> None:
+        self.replica.own.machine.marked_normal()
         self.receive(1, Start(FIRST, 0, (), 0))
         self.receive(1, Propose(self.flight(1)))
         self.receive(1, self.order(1, 1))
@@ -422,11 +388,8 @@ class FollowerTests(unittest.SynchronousTestCase):
         self.assertIn(Prepare(voted), self.receive(1, Committed(FIRST, 1, 0)))
 
 
-class ServerTests(unittest.SynchronousTestCase):
-    """Who has the entries."""
-
-    def test_window(self) -> None:
-        """One answer is bounded by entries too: while they are read, nothing is written."""
+class FetchServerTests(unittest.SynchronousTestCase):
+    def test_read_is_limited_to_one_window_of_entries(self) -> None:
         shared = context()
         log = journal(shared)
         log.append([entry(seq) for seq in range(1, 1001)])

@@ -1,4 +1,4 @@
-"""What clients hand to a node that is away but still runs: another member submits it."""
+"""Tests of forwarding transactions from an absent but running node to another member."""
 
 from __future__ import annotations
 
@@ -36,23 +36,22 @@ from txvbcast.wire.messages import (
 )
 
 NAME = FlightId(1, 1, 7)
-EARLIER_PROGRAM = Identity(1, "old", level=1)
+OLD_VERSION = Identity(1, "old", level=1)
 
 
-class SharesTests(unittest.SynchronousTestCase):
-    """Whose the transactions are that travel together."""
-
+class SliceTests(unittest.SynchronousTestCase):
     @examples()
     @given(
         st.lists(st.integers(1, 4), min_size=1, max_size=5),
         st.lists(st.tuples(st.integers(0, 20), st.integers(0, 20)).map(sorted), max_size=6),
     )
-    def test_take(self, counts: list[int], pieces: list[list[int]]) -> None:
-        """Each transaction is taken once, by whichever piece comes first, and stays its client's."""
+    def test_each_transaction_is_taken_once_and_keeps_its_submission(
+        self, counts: list[int], ranges: list[list[int]]
+    ) -> None:
         whole = [SubmissionSlice(ticket, 3, count) for ticket, count in enumerate(counts)]
-        owners = [(share.ticket, share.place + k) for share in whole for k in range(share.count)]
+        owners = [(tx_slice.ticket, tx_slice.place + k) for tx_slice in whole for k in range(tx_slice.count)]
         left, unanswered = set(range(len(owners))), slices.placed(whole)
-        for begin, end in pieces:
+        for begin, end in ranges:
             taken = self.places(slices.take(unanswered, begin, end))
             self.assertEqual(taken, {place: owners[place] for place in sorted(left) if begin <= place < end})
             left -= taken.keys()
@@ -60,12 +59,14 @@ class SharesTests(unittest.SynchronousTestCase):
             self.assertEqual(slices.count(unanswered), len(left))
 
     def places(self, row: slices.Unanswered) -> dict[int, tuple[int, int]]:
-        """By place: whose it is, in the order of the row."""
-        return {first + k: (share.ticket, share.place + k) for first, share in row for k in range(share.count)}
+        """Map each offset in the flight to its ticket and its offset in the submission."""
+        return {
+            first + k: (tx_slice.ticket, tx_slice.place + k) for first, tx_slice in row for k in range(tx_slice.count)
+        }
 
 
 class ForwardingTests(unittest.SynchronousTestCase):
-    """The side of the node that is away: node 1 of 4."""
+    """The forwarding side, on absent node 1 of 4."""
 
     def setUp(self) -> None:
         self.context = context(nodes=4)
@@ -73,7 +74,7 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.context.links = {peer: Identity(1, f"new-{peer}") for peer in (2, 3, 4)}
 
     def forward(self, *counts: int, labels: tuple[Label, ...] = ()) -> None:
-        """Node 2 gets a batch of so many transactions of each client."""
+        """Forward to node 2 a flight with ``counts`` transactions from successive clients."""
         whole = [SubmissionSlice(ticket, 0, count) for ticket, count in enumerate(counts, 1)]
         items = tuple(b"%d" % place for place in range(sum(counts)))
         labels = labels or (Label(len(items), "ledger"),)
@@ -81,18 +82,16 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.forwarding.forward(2, NAME, batch)
         self.assertEqual(effects(self.context), [Send(2, Forward(NAME, Mode.BROADCAST, 1950, items, labels))])
 
-    def test_choice(self) -> None:
-        """The master if it can, else the lowest normal member that is linked and knows what is asked of it."""
+    def test_master_is_preferred_then_the_lowest_capable_member(self) -> None:
         self.assertEqual(self.forwarding.choose((), 3), 3)
         self.assertEqual(self.forwarding.choose((), 0), 2)
         self.assertEqual(self.forwarding.choose((3,), 3), 2)
-        self.context.links[2] = EARLIER_PROGRAM
+        self.context.links[2] = OLD_VERSION
         self.assertEqual(self.forwarding.choose((3,), 3), 4)
         del self.context.links[4]
         self.assertEqual(self.forwarding.choose((3,), 3), 0)
 
-    def test_refused(self) -> None:
-        """Whoever is away itself is left alone for a heartbeat; the batch is there for somebody else."""
+    def test_member_that_declines_is_skipped_for_a_heartbeat_and_the_flight_returned(self) -> None:
         self.forward(2)
         batch = self.forwarding.on_refused(2, NAME)
         assert batch is not None
@@ -102,8 +101,7 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.assertEqual(self.forwarding.choose((), 2), 2)
         self.assertIsNone(self.forwarding.on_refused(2, NAME))
 
-    def test_answers(self) -> None:
-        """Every client hears of its own transactions, once, in as many pieces as come."""
+    def test_each_client_gets_its_own_results_once(self) -> None:
         self.forward(2, 3, 1)
         self.forwarding.on_committed(ForwardCommitted(NAME, 1, 40, 6, (b"b", b"c", b"d")))
         self.assertEqual(
@@ -118,16 +116,15 @@ class ForwardingTests(unittest.SynchronousTestCase):
         self.assertEqual(
             effects(self.context),
             [
-                ReplyAborted((share,), "full", (3,))
-                for share in (SubmissionSlice(1, 0, 1), SubmissionSlice(2, 2, 1), SubmissionSlice(3, 0, 1))
+                ReplyAborted((tx_slice,), "full", (3,))
+                for tx_slice in (SubmissionSlice(1, 0, 1), SubmissionSlice(2, 2, 1), SubmissionSlice(3, 0, 1))
             ],
         )
         self.assertEqual(self.forwarding.in_progress, {})
         self.forwarding.on_committed(ForwardCommitted(NAME, 0, 41, 0, (b"a",)))
         self.assertEqual(effects(self.context), [])
 
-    def test_kinds_of_failure(self) -> None:
-        """Each is told as what it is."""
+    def test_each_kind_of_failure_becomes_the_matching_reply(self) -> None:
         answers = {
             ForwardFailure.NO_QUORUM: ReplyAborted((SubmissionSlice(1, 0, 1),), "why", (2,), no_quorum=True),
             ForwardFailure.OVERLOADED: ReplyOverloaded((SubmissionSlice(1, 0, 1),), "why"),
@@ -138,69 +135,64 @@ class ForwardingTests(unittest.SynchronousTestCase):
             self.forwarding.on_failed(ForwardFailed(NAME, (0,), kind, "why", (2,)))
             self.assertEqual(effects(self.context), [answer])
 
-    def test_link_lost(self) -> None:
-        """What has a name may be submitted again; of the rest nobody knows what that member has done with it."""
+    def test_lost_link_retries_only_transactions_with_a_request_id(self) -> None:
         self.forward(1, 2, 1, labels=(Label(1, "ledger"), Label(2, "ledger", "s", 4), Label(1, "ledger")))
         self.forwarding.on_committed(ForwardCommitted(NAME, 1, 40, 6, (b"b",)))
         effects(self.context)
         self.assertEqual(self.forwarding.lose(3), [])
         (batch,) = self.forwarding.lose(2)
         self.assertEqual(batch.unanswered, [(2, SubmissionSlice(2, 1, 1, in_doubt=True))])
-        reason = "the link to the node that submits it for this one is lost"
+        reason = "lost the link to the member that the transaction was forwarded to"
         self.assertEqual(
             effects(self.context), [ReplyUnknown((SubmissionSlice(1, 0, 1), SubmissionSlice(3, 0, 1)), reason, (2,))]
         )
         self.assertEqual(self.forwarding.in_progress, {})
 
-    def test_no_answer(self) -> None:
-        """At the client's deadline."""
+    def test_outcome_is_unknown_at_the_clients_deadline(self) -> None:
         self.forward(1)
         self.context.now_s += 1.99
         self.forwarding.on_tick()
         self.assertEqual(effects(self.context), [])
         self.context.now_s += 0.01
         self.forwarding.on_tick()
-        reason = "no answer in time from the node that submits it for this one"
+        reason = "timed out waiting for the member that the transaction was forwarded to"
         self.assertEqual(effects(self.context), [ReplyUnknown((SubmissionSlice(1, 0, 1),), reason, (2,))])
 
 
 class SinkTests(unittest.SynchronousTestCase):
-    """How the member that submits for another one tells it the answers."""
+    """How the submitting member returns results to the forwarding node."""
 
     def setUp(self) -> None:
-        self.said: list[Message] = []
-        self.sink = _PeerSink(NAME, self.said.append)
+        self.sent: list[Message] = []
+        self.sink = _PeerSink(NAME, self.sent.append)
 
-    def test_failures(self) -> None:
-        """Each class has its name on the wire."""
+    def test_each_error_class_maps_to_its_wire_kind(self) -> None:
         for error in (Aborted, NoQuorum, Overloaded, OutcomeUnknown):
             self.sink.failed(range(2, 4), error("why", (3,)))
-        self.assertEqual(self.said, [ForwardFailed(NAME, (2, 3), kind, "why", (3,)) for kind in ForwardFailure])
+        self.assertEqual(self.sent, [ForwardFailed(NAME, (2, 3), kind, "why", (3,)) for kind in ForwardFailure])
 
-    def test_long_results(self) -> None:
-        """What is too much for one message is told in several, and what is too much by itself is named."""
+    def test_large_results_are_split_and_an_oversized_one_is_reported_as_unknown(self) -> None:
         half, long = b"x" * (RESULTS_BYTES_MAX // 2), b"x" * (RESULTS_BYTES_MAX + 1)
         self.sink.committed(4, 40, 1, (half, half, long, b"y"))
-        self.assertEqual(self.said[0], ForwardCommitted(NAME, 4, 40, 1, (half, half)))
-        self.assertEqual(self.said[2], ForwardCommitted(NAME, 7, 40, 4, (b"y",)))
-        failed = self.said[1]
+        self.assertEqual(self.sent[0], ForwardCommitted(NAME, 4, 40, 1, (half, half)))
+        self.assertEqual(self.sent[2], ForwardCommitted(NAME, 7, 40, 4, (b"y",)))
+        failed = self.sent[1]
         assert isinstance(failed, ForwardFailed)
         self.assertEqual((failed.places, failed.kind), ((6,), ForwardFailure.OUTCOME_UNKNOWN))
         self.assertIn("it is committed at seq 40, index 3", failed.reason)
 
 
-class StrangeForwards(DriverCase):
-    """What a peer with another configuration forwards, or one with a defect, stops nobody."""
+class InvalidForwardTests(DriverCase):
+    """Forwarded transactions from a peer with a different configuration or a bug."""
 
-    def test_answered(self) -> None:
-        """It hears why."""
+    def test_invalid_forward_is_aborted_with_a_reason_and_does_not_halt_the_node(self) -> None:
         ledger = (Label(1, "ledger"),)
-        strange = {
+        invalid = {
             "no resource manager": ((b"a",), (Label(1, "notes"),)),
             "labels of 1": ((b"a", b"b"), ledger),
             "above limits.payload": ((b"123456789",), ledger),
         }
-        for reason, (items, labels) in strange.items():
+        for reason, (items, labels) in invalid.items():
             self.around.done.clear()
             self.driver._execute([SubmitForwarded(2, Forward(NAME, Mode.BROADCAST, 100, items, labels))])
             ((_, to, failed),) = self.around.done
@@ -212,23 +204,22 @@ class StrangeForwards(DriverCase):
 
 
 class WorldTests(unittest.SynchronousTestCase):
-    """Whole clusters, in virtual time."""
+    """Forwarding in simulated clusters."""
 
     def begin(self, nodes: int = 3, **limits: int) -> World:
-        """A settled cluster."""
+        """Return a settled cluster."""
         world = World(nodes=nodes, config=ProtocolConfig(1, (), limits=LimitsConfig(**limits)))
         world.run_until(world.quiet, 10.0, "the cluster has begun")
         return world
 
     def announce(self, world: World, node_id: int) -> int:
-        """It will be away, some day."""
+        """Announce a long absence of ``node_id`` without pausing it, and return the change id."""
         begun = world.nodes[node_id].driver.absences.begin("migrate_out", 600.0, holdable=True, wait_s=1.0)
         world.run(0.5)
         self.assertEqual(world.nodes[node_id].driver.replica.own.state, "inactive")
         return self.successResultOf(begun).change_id
 
-    def test_repeats(self) -> None:
-        """A request takes effect once, whoever submits it."""
+    def test_duplicate_request_is_applied_once_whichever_member_submits_it(self) -> None:
         world = self.begin()
         first = world.submit(3, b"first", request_id="r")
         world.run(0.1)
@@ -244,8 +235,7 @@ class WorldTests(unittest.SynchronousTestCase):
         performed = [payload for _, payload in world.nodes[3].recorder.performed]
         self.assertEqual(performed, [b"first", b"third"])
 
-    def test_performed_here(self) -> None:
-        """Who has heard committed finds it performed on the node that was asked, as ever."""
+    def test_result_is_reported_only_after_the_forwarding_node_has_applied_it(self) -> None:
         world = self.begin()
         self.announce(world, 3)
         recorder, driver = world.nodes[3].recorder, world.nodes[3].driver
@@ -260,8 +250,7 @@ class WorldTests(unittest.SynchronousTestCase):
             world.run(0.02)
             self.assertTrue(self.successResultOf(performed))
 
-    def test_member_lost(self) -> None:
-        """The member that submits for another one dies: what has a name is submitted again, and takes effect once."""
+    def test_transactions_with_request_ids_are_retried_once_if_the_submitter_crashes(self) -> None:
         world = self.begin()
         self.announce(world, 3)
         world.nodes[2].recorder.holding = True
@@ -275,32 +264,29 @@ class WorldTests(unittest.SynchronousTestCase):
         self.assertEqual(nameless.kind, "OutcomeUnknown")
         self.assertEqual(sorted(payload for _, payload in world.nodes[3].recorder.performed), [b"1", b"2", b"3"])
 
-    def test_failure_in_doubt(self) -> None:
-        """After a lost answer a refusal by somebody else does not prove that nothing has happened."""
+    def test_rejection_after_a_lost_response_is_an_unknown_outcome(self) -> None:
         world = self.begin(nodes=4)
         self.announce(world, 4)
         outcome = world.submit(4, b"a", Mode.TWO_PHASE, 5.0, "r")
         forwarding = world.nodes[4].driver.replica.submissions.forwarding
-        world.run_until(lambda: bool(forwarding.in_progress), 1.0, "it is under way")
+        world.run_until(lambda: bool(forwarding.in_progress), 1.0, "the transaction is forwarded")
         world.refuse = lambda node_id, tx: "full"
         world.network.break_link(4, 1, "for the test")
         world.run(1.0)
         self.assertEqual(outcome.kind, "OutcomeUnknown")
         self.assertIn("and now it has failed: full", str(outcome.answer))
 
-    def test_many_at_once(self) -> None:
-        """They travel in batches, of which no more are under way than flights may be."""
+    def test_forwarded_flights_obey_the_limit_on_outstanding_flights(self) -> None:
         world = self.begin(flight_bytes=1000, flights=2)
         self.announce(world, 3)
         outcomes = [world.submit(3, b"%0100d" % number) for number in range(100)]
         forwarding = world.nodes[3].driver.replica.submissions.forwarding
-        world.run_until(lambda: bool(forwarding.in_progress), 1.0, "some are under way")
+        world.run_until(lambda: bool(forwarding.in_progress), 1.0, "some transactions are forwarded")
         self.assertEqual(len(forwarding.in_progress), 2)
         world.run(0.5)
         self.assertEqual({outcome.kind for outcome in outcomes}, {"committed"})
 
-    def test_catching_up(self) -> None:
-        """A node that lacks a long log serves its clients' writes meanwhile, and tells its readers why they wait."""
+    def test_node_that_is_catching_up_forwards_writes_and_explains_failed_reads(self) -> None:
         world = self.begin()
         world.crash(3)
         for number in range(2000):
@@ -313,11 +299,10 @@ class WorldTests(unittest.SynchronousTestCase):
         written, read = world.submit(3, b"new", timeout_s=1.0), world.read(3, b"k", timeout_s=0.5)
         world.run(0.5)
         self.assertEqual((written.kind, replica.own.state), ("committed", "catching_up"))
-        self.assertRegex(read.failed, "^this node lags behind: it has performed the log up to [0-9]+, not yet up to ")
+        self.assertRegex(read.failed, "^this node is lagging: it has applied seq [0-9]+, but the read needs seq ")
         self.assertLess(read.ended_s - read.began_s, 0.5)
 
-    def test_earlier_program(self) -> None:
-        """A member whose program does not know of this is asked nothing; the transaction waits for the return."""
+    def test_transaction_waits_for_the_return_if_no_member_supports_forwarding(self) -> None:
         world = self.begin()
         change_id = self.announce(world, 3)
         driver = world.nodes[3].driver

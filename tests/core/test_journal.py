@@ -1,4 +1,4 @@
-"""The log in memory: growing, adopting another one, what of it is durable, and what was applied."""
+"""Tests of the in-memory log: appending, adoption, durability and applying."""
 
 from __future__ import annotations
 
@@ -38,20 +38,19 @@ AWAY = standing(3, Standing.INACTIVE, change_id=1)
 BACK = standing(3, Standing.CATCHING_UP, change_id=1)
 
 
-class Growing(unittest.TestCase):
-    """Append, commit, apply."""
+class AppendTests(unittest.TestCase):
+    """Appending, committing and applying entries."""
 
     def setUp(self) -> None:
         self.context = context()
         self.journal = journal(self.context)
 
     def apply(self, upto: int) -> list[tuple[int, bool]]:
-        """Commit and apply; (seq, dead) of each."""
+        """Commit and apply up to ``upto``, and return each entry's seq and fenced flag."""
         self.journal.commit(upto)
         return [(each.seq, dead) for each, dead in self.journal.take_applicable()]
 
-    def test_append_is_persisted_as_one_step(self) -> None:
-        """With the committed mark riding along; nothing is dropped and no epoch changes."""
+    def test_append_is_one_write_that_carries_the_commit_watermark(self) -> None:
         self.journal.append((entry(1), entry(2)))
         self.journal.commit(1)
         self.journal.append((entry(3),))
@@ -60,8 +59,7 @@ class Growing(unittest.TestCase):
         self.assertEqual(first, Persist(1, entries=(entry(1), entry(2)), committed=0))
         self.assertEqual(second, Persist(2, entries=(entry(3),), committed=1))
 
-    def test_gap_is_a_defect(self) -> None:
-        """An entry follows its predecessor, or nothing of it is taken."""
+    def test_append_with_a_gap_or_overlap_raises(self) -> None:
         self.journal.append((entry(1),))
         for seq in (1, 3):
             with self.assertRaises(LocalProtocolError) as caught:
@@ -69,8 +67,7 @@ class Growing(unittest.TestCase):
             self.assertEqual(str(caught.exception), f"entry {seq} cannot follow entry 1")
         self.assertEqual(self.journal.tail, 1)
 
-    def test_commit_only_rises(self) -> None:
-        """And never beyond the end of the log."""
+    def test_commit_only_rises_and_stops_at_the_end_of_the_log(self) -> None:
         self.journal.append((entry(1), entry(2)))
         self.assertTrue(self.journal.commit(1))
         self.assertFalse(self.journal.commit(1))
@@ -78,16 +75,14 @@ class Growing(unittest.TestCase):
         self.assertTrue(self.journal.commit(9))
         self.assertEqual(self.journal.committed, 2)
 
-    def test_apply_in_order_once(self) -> None:
-        """Each committed entry, none before it is committed."""
+    def test_committed_entries_are_applied_once_in_order(self) -> None:
         self.journal.append((entry(1), entry(2), entry(3)))
         self.assertEqual(self.apply(2), [(1, False), (2, False)])
         self.assertEqual(self.apply(2), [])
         self.assertEqual(self.apply(3), [(3, False)])
         self.assertEqual(self.journal.applied, 3)
 
-    def test_half_way_through_applying(self) -> None:
-        """Whoever looks between two entries sees the log applied up to the first of them."""
+    def test_applied_seq_and_table_advance_with_each_yielded_entry(self) -> None:
         self.journal.append((entry(1), entry(2, AWAY)))
         self.journal.commit(2)
         for each, _ in self.journal.take_applicable():
@@ -95,8 +90,7 @@ class Growing(unittest.TestCase):
             expected = Standing.NORMAL if each.seq == 1 else Standing.INACTIVE
             self.assertIs(self.journal.applied_table[3].standing, expected)
 
-    def test_flights_by_place(self) -> None:
-        """A flight is found until it is applied, and is finished from then on."""
+    def test_flight_is_located_until_applied_and_finished_afterwards(self) -> None:
         self.journal.append((entry(1, flight(7, origin=2)),))
         name = FlightId(2, 1, 7)
         self.assertEqual((self.journal.where(name), self.journal.finished(name)), (1, False))
@@ -105,33 +99,28 @@ class Growing(unittest.TestCase):
         self.assertFalse(self.journal.finished(FlightId(2, 1, 8)))
         self.assertFalse(self.journal.finished(FlightId(3, 1, 7)))
 
-    def test_second_copy_of_a_flight_is_dead(self) -> None:
-        """The first one counts, also when both wait in the tail."""
+    def test_duplicate_flight_is_fenced(self) -> None:
         self.journal.append((entry(1, flight(7)), entry(2, flight(7)), entry(3, flight(8))))
         self.assertEqual(self.journal.where(FlightId(1, 1, 7)), 1)
         self.assertEqual(self.apply(3), [(1, False), (2, True), (3, False)])
 
-    def test_flight_from_before_an_absence_is_dead(self) -> None:
-        """The log shows that its origin was away since it proposed it."""
+    def test_flight_from_before_its_origins_absence_is_fenced(self) -> None:
         self.journal.append((entry(1, AWAY), entry(2, flight(1, origin=3, born=0)), entry(3, flight(2, 3, born=1))))
         self.assertEqual(self.apply(3), [(1, False), (2, True), (3, False)])
 
-    def test_flight_of_an_earlier_life_is_dead(self) -> None:
-        """Once the table knows of a later one."""
+    def test_flight_of_an_earlier_incarnation_is_fenced(self) -> None:
         later = standing(3, Standing.NORMAL, incarnation=2)
         self.journal.append((entry(1, later), entry(2, flight(1, origin=3, incarnation=1, born=5))))
         self.assertEqual(self.apply(2), [(1, False), (2, True)])
 
-    def test_flight_of_a_stranger_is_dead(self) -> None:
-        """If the log says who the members are; else it was one when that was written, whatever is configured now."""
-        self.assertFalse(self.journal.dead(flight(1, origin=9), self.journal.table))
+    def test_flight_of_a_non_member_is_fenced_only_once_the_log_lists_the_members(self) -> None:
+        self.assertFalse(self.journal.is_fenced(flight(1, origin=9), self.journal.table))
         rows = [Member(node_id, peer=f"192.0.2.{node_id}:1").row() for node_id in (1, 2, 3)]
         self.journal.append((Entry(1, E1_1, members=MembersEntry(tuple(rows))),))
-        self.assertTrue(self.journal.dead(flight(1, origin=9), self.journal.table))
-        self.assertFalse(self.journal.dead(flight(1, origin=3), self.journal.table))
+        self.assertTrue(self.journal.is_fenced(flight(1, origin=9), self.journal.table))
+        self.assertFalse(self.journal.is_fenced(flight(1, origin=3), self.journal.table))
 
-    def test_tables(self) -> None:
-        """With everything in the log, with what is committed, with what is applied."""
+    def test_tables_follow_the_applied_committed_and_last_entry(self) -> None:
         self.journal.append((entry(1, AWAY), entry(2), entry(3, BACK)))
         self.journal.commit(1)
 
@@ -146,15 +135,13 @@ class Growing(unittest.TestCase):
         self.assertEqual(self.journal.open_standings, ())
         self.assertEqual(self.journal.table[3].since, 3)
 
-    def test_bytes_above(self) -> None:
-        """Payload only: a standing costs nothing, and a member that holds everything lacks nothing."""
+    def test_bytes_above_counts_only_payloads(self) -> None:
         self.journal.append((entry(1, flight(1, items=(b"12345", b"678"))), entry(2, AWAY), entry(3, flight(3))))
         self.assertEqual([self.journal.bytes_above(seq) for seq in range(6)], [12, 4, 4, 0, 0, 0])
         self.apply(3)
         self.assertEqual(self.journal.bytes_above(1), 4)
 
-    def test_restore(self) -> None:
-        """What the store held is stored; committed is as far as it was known, and not further than the log."""
+    def test_restored_entries_are_stored_and_committed_as_recorded(self) -> None:
         self.context.stored = stored(4, promised_epoch=E3_3, log_epoch=E2_2, committed=3, last_seq=4)
         log = journal(self.context)
         log.restore((entry(1), entry(2)))
@@ -162,11 +149,11 @@ class Growing(unittest.TestCase):
         log.restore((entry(3), entry(4, epoch=E2_2)))
         self.assertEqual((log.tail, log.stored, log.committed, log.applied), (4, 4, 3, 0))
         self.assertEqual((log.promised, log.log_epoch, log.epoch_at(4)), (E3_3, E2_2, E2_2))
-        self.assertEqual(effects(self.context), [], "what is on disk is not written again")
+        self.assertEqual(effects(self.context), [], "restored entries must not be written again")
 
 
-class Adopting(unittest.TestCase):
-    """Becoming the log of another epoch."""
+class AdoptionTests(unittest.TestCase):
+    """Adopting the log of another epoch."""
 
     def setUp(self) -> None:
         self.context = context()
@@ -176,29 +163,25 @@ class Adopting(unittest.TestCase):
         self.journal.on_persisted(last_token(self.context))
         effects(self.context)
 
-    def test_one_durable_step(self) -> None:
-        """What differs goes, what is missing comes, and with it the epoch and the promise."""
+    def test_adoption_writes_truncation_entries_epoch_and_promise_atomically(self) -> None:
         new = (entry(3, flight(9), epoch=E2_2),)
         self.journal.adopt(2, new, E2_2)
         (write,) = effects(self.context)
         self.assertEqual(write, Persist(3, 3, new, promised_epoch=E2_2, log_epoch=E2_2, committed=0))
         self.assertEqual((self.journal.tail, self.journal.log_epoch, self.journal.promised), (3, E2_2, E2_2))
 
-    def test_nothing_to_drop(self) -> None:
-        """A log that is only behind keeps all it has."""
+    def test_log_that_only_lags_is_not_truncated(self) -> None:
         self.journal.adopt(5, (entry(6),), E2_2)
         (write,) = only(Persist, effects(self.context))
         self.assertIsNone(write.truncate_from)
         self.assertEqual(self.journal.tail, 6)
 
-    def test_higher_promise_stays(self) -> None:
-        """The log of a lower epoch than the promised one is never adopted."""
+    def test_epoch_below_the_promise_cannot_be_adopted(self) -> None:
         self.journal.promise(E3_3)
         self.assertRaises(LocalProtocolError, self.journal.adopt, 5, (), E2_2)
         self.assertEqual((self.journal.promised, self.journal.log_epoch), (E3_3, self.journal.epoch_at(5)))
 
-    def test_dropped_tail_is_rolled_back(self) -> None:
-        """Tables, flights, bytes and epochs are what they were before it."""
+    def test_truncation_rolls_back_tables_flights_sizes_and_epochs(self) -> None:
         self.assertIs(self.journal.table[3].standing, Standing.CATCHING_UP)
         self.journal.adopt(2, (), E2_2)
         self.assertIs(self.journal.table[3].standing, Standing.INACTIVE)
@@ -210,14 +193,12 @@ class Adopting(unittest.TestCase):
         self.assertEqual(self.journal.where(FlightId(1, 1, 5)), 3)
         self.assertEqual(self.journal.runs(), (0, (Run(1, E1_1), Run(3, E2_2))))
 
-    def test_first_copy_is_kept_when_the_second_is_dropped(self) -> None:
-        """The flight stays where it was found."""
+    def test_first_copy_of_a_flight_is_kept_when_the_second_is_dropped(self) -> None:
         self.journal.append((entry(6, flight(3)),))
         self.journal.adopt(5, (), E2_2)
         self.assertEqual(self.journal.where(FlightId(1, 1, 3)), 3)
 
-    def test_committed_entries_are_never_dropped(self) -> None:
-        """It would be a defect to ask for that."""
+    def test_dropping_committed_entries_raises(self) -> None:
         self.journal.commit(3)
         with self.assertRaises(LocalProtocolError) as caught:
             self.journal.adopt(2, (entry(3, epoch=E2_2),), E2_2)
@@ -226,8 +207,7 @@ class Adopting(unittest.TestCase):
         self.journal.adopt(3, (), E2_2)
         self.assertEqual(self.journal.tail, 3)
 
-    def test_stored_after_adoption(self) -> None:
-        """Nothing counts as stored under the new epoch until the disk has answered for the adoption itself."""
+    def test_nothing_counts_as_stored_until_the_adoption_is_durable(self) -> None:
         self.journal.append((entry(6),))
         before = last_token(self.context)
         self.journal.adopt(5, (), E2_2)
@@ -241,8 +221,7 @@ class Adopting(unittest.TestCase):
         self.assertTrue(self.journal.on_persisted(last_token(self.context)))
         self.assertEqual(self.journal.stored, 6)
 
-    def test_stored_after_two_adoptions(self) -> None:
-        """The answer to the first says nothing about the second."""
+    def test_first_adoption_becoming_durable_does_not_count_for_the_second(self) -> None:
         self.journal.adopt(5, (), E2_2)
         first = last_token(self.context)
         self.journal.adopt(4, (), E3_3)
@@ -251,8 +230,7 @@ class Adopting(unittest.TestCase):
         self.assertTrue(self.journal.on_persisted(last_token(self.context)))
         self.assertEqual(self.journal.stored, 4)
 
-    def test_adopting_the_empty_log(self) -> None:
-        """Nothing stored is another thing than nothing known to be stored."""
+    def test_empty_log_counts_as_stored_only_once_its_adoption_is_durable(self) -> None:
         log = journal(context())
         log.adopt(0, (), E1_1)
         self.assertEqual(log.stored, -1)
@@ -260,15 +238,14 @@ class Adopting(unittest.TestCase):
         self.assertEqual(log.stored, 0)
 
 
-class Promising(unittest.TestCase):
-    """Promises and what waits for the disk."""
+class DurabilityTests(unittest.TestCase):
+    """Promises, and effects that wait for the disk."""
 
     def setUp(self) -> None:
         self.context = context()
         self.journal = journal(self.context)
 
-    def test_promise(self) -> None:
-        """Counts at once, is written, and never falls."""
+    def test_promise_takes_effect_at_once_is_persisted_and_never_decreases(self) -> None:
         self.journal.promise(E2_2)
         self.assertEqual(self.journal.promised, E2_2)
         self.assertEqual(effects(self.context), [Persist(1, promised_epoch=E2_2, committed=0)])
@@ -276,13 +253,11 @@ class Promising(unittest.TestCase):
             self.journal.promise(E1_1)
         self.assertEqual((self.journal.promised, effects(self.context)), (E2_2, []))
 
-    def test_promise_stores_nothing(self) -> None:
-        """A durable promise does not make stored rise by itself."""
+    def test_durable_promise_does_not_raise_stored(self) -> None:
         self.journal.promise(E1_1)
         self.assertFalse(self.journal.on_persisted(1))
 
-    def test_when_durable(self) -> None:
-        """What rests on the disk leaves in order, and not before the write that it rests on is done."""
+    def test_deferred_effects_are_released_in_order_after_their_write(self) -> None:
         self.journal.promise(E1_1)
         self.journal.when_durable((Send(2, Read(1)),), (Advanced(),))
         self.journal.append((entry(1),))
@@ -297,13 +272,11 @@ class Promising(unittest.TestCase):
         self.assertEqual(to_self(self.context), [Read(2)], "to itself, not over a link")
         self.assertEqual(signals(self.context), [Advanced()])
 
-    def test_when_durable_with_nothing_to_wait_for(self) -> None:
-        """It happens at once."""
+    def test_effects_are_released_at_once_if_no_write_is_outstanding(self) -> None:
         self.journal.when_durable((Send(2, Read(1)),), (Advanced(),))
         self.assertEqual((effects(self.context), signals(self.context)), ([Send(2, Read(1))], [Advanced()]))
 
-    def test_one_answer_for_several_writes(self) -> None:
-        """A token stands for all before it; a late or repeated one changes nothing."""
+    def test_token_completes_all_earlier_writes_and_stale_tokens_are_ignored(self) -> None:
         self.journal.append((entry(1),))
         self.journal.append((entry(2),))
         self.journal.when_durable((Send(2, Read(1)),))
@@ -316,10 +289,9 @@ class Promising(unittest.TestCase):
 
 
 class SeenFlightsTests(unittest.TestCase):
-    """At most once: the memory of an origin's flights."""
+    """The record of an origin's flights that keeps any from being applied twice."""
 
-    def test_floor_and_set_above(self) -> None:
-        """What is below the oldest under way is settled, and need not be kept one by one."""
+    def test_flights_below_the_oldest_outstanding_one_collapse_into_the_floor(self) -> None:
         seen = SeenFlights()
         for each in (flight(1), flight(4, oldest=2), flight(3, oldest=2)):
             seen.add(each)
@@ -328,15 +300,13 @@ class SeenFlightsTests(unittest.TestCase):
         self.assertEqual([k for k in range(1, 8) if seen.holds(FlightId(1, 1, k))], [1, 2, 3, 4, 6])
         self.assertEqual(seen.above, {4, 6})
 
-    def test_floor_never_falls(self) -> None:
-        """A flight that was long under way names an older one than what is known."""
+    def test_floor_never_decreases(self) -> None:
         seen = SeenFlights()
         seen.add(flight(9, oldest=9))
         seen.add(flight(5, oldest=2))
         self.assertTrue(all(seen.holds(FlightId(1, 1, k)) for k in range(1, 10)))
 
-    def test_lives(self) -> None:
-        """A later life begins anew; nothing of an earlier one is ever ordered again."""
+    def test_new_incarnation_resets_the_set_and_blocks_earlier_ones(self) -> None:
         seen = SeenFlights()
         seen.add(flight(8, incarnation=3, oldest=8))
         self.assertFalse(seen.holds(FlightId(1, 4, 1)))
@@ -345,8 +315,7 @@ class SeenFlightsTests(unittest.TestCase):
         self.assertEqual([k for k in range(1, 10) if seen.holds(FlightId(1, 4, k))], [1])
         self.assertTrue(seen.holds(FlightId(1, 3, 9)))
 
-    def test_late_flight_of_an_earlier_life(self) -> None:
-        """Its number says nothing about the flights of the present life."""
+    def test_late_flight_of_an_earlier_incarnation_is_ignored(self) -> None:
         seen = SeenFlights()
         seen.add(flight(1, incarnation=2))
         seen.add(flight(50, incarnation=1, oldest=40))
@@ -357,18 +326,17 @@ rising_epochs = st.lists(st.sampled_from([E1_1, E2_2, E3_3, E3_3 + 65536]), max_
 
 
 def log_of(epochs_in_order: list[int], committed: int = 0) -> Journal:
-    """A log whose entries were ordered in these epochs."""
+    """Return a log whose entries were ordered in these epochs."""
     log = journal(context())
     log.append([entry(seq, epoch=epoch) for seq, epoch in enumerate(epochs_in_order, 1)])
     log.commit(committed)
     return log
 
 
-class Matching(unittest.TestCase):
-    """How far two logs are the same, told from the epochs of their entries."""
+class MatchingTests(unittest.TestCase):
+    """Finding the common prefix of two logs from the epochs of their entries."""
 
-    def test_runs(self) -> None:
-        """One for each epoch; the latest ones, and where they begin."""
+    def test_runs_list_the_latest_epochs_with_their_first_seqs(self) -> None:
         log = log_of([E1_1, E1_1, E2_2, E3_3, E3_3])
         self.assertEqual(log.runs(), (0, (Run(1, E1_1), Run(3, E2_2), Run(4, E3_3))))
         self.patch(journal_module, "RUNS_MAX", 2)
@@ -377,24 +345,22 @@ class Matching(unittest.TestCase):
 
     @examples()
     @given(rising_epochs)
-    def test_epoch_at(self, epochs_in_order: list[int]) -> None:
-        """Of every entry; none outside the log."""
+    def test_epoch_at_gives_each_entrys_epoch_and_zero_outside_the_log(self, epochs_in_order: list[int]) -> None:
         log = log_of(epochs_in_order)
         self.assertEqual([log.epoch_at(seq) for seq in range(len(epochs_in_order) + 2)], [0, *epochs_in_order, 0])
 
     @examples(200)
     @given(rising_epochs, rising_epochs, rising_epochs, st.data())
-    def test_against_brute_force(
+    def test_matching_agrees_with_an_entry_by_entry_comparison(
         self, common: list[int], mine: list[int], theirs: list[int], data: st.DataObject
     ) -> None:
-        """Entry by entry from the first on, wherever the runs that are told begin."""
         here, there = sorted(common + mine), sorted(common + theirs)
         same = 0
         while same < min(len(here), len(there)) and here[same] == there[same]:
             same += 1
         committed = data.draw(st.integers(0, same), "committed here")
-        last = data.draw(st.integers(committed, len(there)), "what of the other log counts")
-        kept = data.draw(st.integers(1, 4), "runs told")
+        last = data.draw(st.integers(committed, len(there)), "last seq of the other log")
+        kept = data.draw(st.integers(1, 4), "runs sent")
         base, runs = log_of(there).runs()
         if len(runs) > kept:
             runs = runs[-kept:]
@@ -402,21 +368,19 @@ class Matching(unittest.TestCase):
         expected = committed if committed < base else min(same, last)
         self.assertEqual(log_of(here, committed).matching(base, runs, last), expected)
 
-    def test_committed_is_common(self) -> None:
-        """Runs from further on than what is committed here cannot be compared; nor is anything below looked at."""
+    def test_match_is_the_commit_watermark_if_the_runs_start_later_or_differ_before_it(self) -> None:
         log = log_of([E1_1, E1_1, E2_2], committed=1)
         self.assertEqual(log.matching(2, (Run(3, E2_2),), 3), 1)
         self.assertEqual(log.matching(1, (Run(2, E1_1), Run(3, E2_2)), 3), 3)
         self.assertEqual(log_of([E1_1], committed=1).matching(0, (Run(1, E3_3),), 1), 1)
 
-    def test_gap_in_the_runs(self) -> None:
-        """What a peer leaves out is not taken for the same."""
+    def test_entries_that_the_runs_omit_do_not_match(self) -> None:
         self.assertEqual(log_of([E1_1, E1_1, E2_2]).matching(0, (Run(2, E1_1), Run(3, E2_2)), 3), 0)
 
 
 @attrs.define
 class Model:
-    """The obvious journal: a list, and a disk that carries out writes one by one."""
+    """A reference model of the journal: a list of entries, and a disk that completes one write at a time."""
 
     log: list[Entry] = attrs.field(factory=list)
     disk: list[Entry] = attrs.field(factory=list)
@@ -425,7 +389,7 @@ class Model:
     writes: list[Persist] = attrs.field(factory=list)
 
     def table(self, upto: int) -> MembershipTable:
-        """The members as of an entry."""
+        """Return the membership table as of entry ``upto``."""
         made = initial([1, 2, 3])
         for each in self.log[:upto]:
             if each.standing is not None:
@@ -433,7 +397,7 @@ class Model:
         return made
 
     def write(self) -> int:
-        """The disk does the next write; its token."""
+        """Complete the next write and return its token."""
         write = self.writes.pop(0)
         if write.truncate_from is not None:
             del self.disk[write.truncate_from - 1 :]
@@ -444,7 +408,7 @@ class Model:
 
 
 class JournalMachine(RuleBasedStateMachine):
-    """A journal against the obvious one, whatever happens to it."""
+    """A Hypothesis state machine that compares a journal with the reference model."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -456,7 +420,7 @@ class JournalMachine(RuleBasedStateMachine):
         self.adopt(0, 0)
 
     def entries(self, first: int, count: int, standings: bool) -> list[Entry]:
-        """New ones."""
+        """Return ``count`` new entries, starting at seq ``first``."""
         made = []
         for seq in range(first, first + count):
             self.number += 1
@@ -467,14 +431,13 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule(count=st.integers(0, 3), standings=st.booleans())
     def append(self, count: int, standings: bool) -> None:
-        """The log grows."""
         new = self.entries(len(self.model.log) + 1, count, standings)
         self.journal.append(new)
         self.model.log += new
 
     @rule(kept=st.integers(0, 4), count=st.integers(0, 3))
     def adopt(self, kept: int, count: int) -> None:
-        """Another epoch's log: some of the uncommitted entries stay, others come."""
+        """Adopt a new epoch's log that keeps ``kept`` uncommitted entries and adds ``count`` new ones."""
         match = min(self.journal.committed + kept, len(self.model.log))
         self.epoch_number += 1
         new = self.entries(match + 1, count, standings=kept % 2 == 0)
@@ -483,13 +446,13 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule()
     def promise(self) -> None:
-        """A higher epoch."""
+        """Promise a higher epoch."""
         self.journal.promise((self.epoch_number + 1) << 16)
 
     @precondition(lambda self: self.model.writes)
     @rule(count=st.integers(1, 3))
     def disk_answers(self, count: int) -> None:
-        """Some of the writes are done; one answer for all of them."""
+        """Complete up to ``count`` writes with a single notification."""
         before = self.journal.stored
         for _ in range(min(count, len(self.model.writes))):
             token = self.model.write()
@@ -497,20 +460,19 @@ class JournalMachine(RuleBasedStateMachine):
 
     @rule(upto=st.integers(0, 20))
     def commit_and_apply(self, upto: int) -> None:
-        """As far as the log goes."""
         self.journal.commit(upto)
         for each, _ in self.journal.take_applicable():
             assert each == self.model.log[each.seq - 1]
 
     @invariant()
     def agree(self) -> None:
-        """After every step."""
+        """Check the journal against the model after every step."""
         self.model.writes += only(Persist, effects(self.context))
         self.assert_same_log()
         self.assert_stored_is_on_disk()
 
     def assert_same_log(self) -> None:
-        """Ends, epochs, bytes, tables and flights are those of the list."""
+        """Assert that the tail, epochs, sizes, tables and flight positions match the model."""
         log, model = self.journal, self.model
         tail = len(model.log)
         assert log.tail == tail
@@ -525,7 +487,7 @@ class JournalMachine(RuleBasedStateMachine):
         assert list(map(log.where, names)) == list(map(waiting.get, names))
 
     def assert_stored_is_on_disk(self) -> None:
-        """Under the present epoch, entry by entry; and everything is, once all writes are done."""
+        """Assert that the entries up to ``stored`` are on disk, and all entries once no write is outstanding."""
         log, model = self.journal, self.model
         if log.stored >= 0:
             assert model.disk_epoch == log.log_epoch
@@ -536,9 +498,6 @@ class JournalMachine(RuleBasedStateMachine):
             assert (log.stored, model.disk_epoch, model.disk_promised) == (log.tail, log.log_epoch, log.promised)
 
 
-class JournalAgainstModel(unittest.TestCase):
-    """Run the machine."""
-
-    def test_machine(self) -> None:
-        """Many short lives."""
+class JournalModelTests(unittest.TestCase):
+    def test_journal_matches_the_model_under_random_operations(self) -> None:
         run_state_machine_as_test(JournalMachine, settings=examples(40, stateful_step_count=20))

@@ -1,4 +1,4 @@
-"""Who was heard when, and a node's own lateness."""
+"""Tests of peer silence timers and the detection of a node's own pauses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STOPPED_S = 2.0
 
 
 class LivenessTests(unittest.TestCase):
-    """A node that begins to listen to peers 2 and 3 at second 100."""
+    """A node that starts tracking peers 2 and 3 at second 100."""
 
     def setUp(self) -> None:
         self.now_s = 100.0
@@ -26,46 +26,39 @@ class LivenessTests(unittest.TestCase):
         self.liveness.on_tick(self.now_s)
 
     def tick(self, late_s: float = 0.0) -> float:
-        """The next tick comes so late; what that means."""
+        """Run the next tick ``late_s`` late, and return the detected pause."""
         self.now_s += TICK_S + late_s
         return self.liveness.on_tick(self.now_s)
 
-    def test_tick(self) -> None:
-        """Often enough to see every heartbeat's deadline."""
+    def test_tick_and_pause_threshold_follow_from_the_heartbeat_settings(self) -> None:
         self.assertEqual(self.liveness.tick_s, TICK_S)
         self.assertEqual(TICK_S * TICKS_PER_HEARTBEAT, HEARTBEAT.interval_s)
         self.assertEqual(STOPPED_S, STOPPED_AFTER_TIMEOUTS * HEARTBEAT.timeout_s)
 
-    def test_silence(self) -> None:
-        """Counted for each peer from when it was heard last, or from the beginning."""
+    def test_silence_is_counted_from_the_last_message_or_the_start(self) -> None:
         self.liveness.on_heard(2, 103.0)
         self.assertEqual(self.liveness.silence_s(2, 105.0), 2.0)
         self.assertEqual(self.liveness.silence_s(3, 105.0), 5.0)
-        self.assertEqual(self.liveness.silence_s(9, 105.0), 0.0, "nothing is expected of a stranger")
+        self.assertEqual(self.liveness.silence_s(9, 105.0), 0.0, "an unknown peer is never silent")
 
-    def test_begin_again(self) -> None:
-        """Nobody's silence so far counts."""
+    def test_begin_restarts_all_silence_timers(self) -> None:
         self.liveness.begin(105.0, (2, 3))
         self.assertEqual([self.liveness.silence_s(peer, 106.0) for peer in (2, 3)], [1.0, 1.0])
 
-    def test_punctual_ticks(self) -> None:
-        """Nothing is stretched."""
+    def test_punctual_ticks_do_not_extend_the_timeout(self) -> None:
         self.assertEqual([self.tick() for _ in range(5)], [0.0] * 5)
         self.assertEqual(self.liveness.timeout_s, HEARTBEAT.timeout_s)
 
-    def test_early_tick(self) -> None:
-        """Is not late."""
+    def test_early_tick_does_not_change_the_timeout(self) -> None:
         self.assertEqual(self.tick(-0.125), 0.0)
         self.assertEqual(self.liveness.timeout_s, HEARTBEAT.timeout_s)
 
     def test_first_tick_is_never_late(self) -> None:
-        """Before it, nothing was expected."""
         fresh = Liveness(HEARTBEAT)
         self.assertEqual(fresh.on_tick(1e6), 0.0)
         self.assertEqual(fresh.leeway_s, 0.0)
 
-    def test_poor_scheduling_makes_patient(self) -> None:
-        """By as much as the ticks came late; the worst one is forgotten slowly."""
+    def test_late_tick_extends_the_timeout_and_the_extension_decays(self) -> None:
         self.assertEqual(self.tick(0.5), 0.0)
         self.assertEqual(self.liveness.timeout_s, 4.5)
         self.tick()
@@ -76,29 +69,25 @@ class LivenessTests(unittest.TestCase):
             self.tick()
         self.assertAlmostEqual(self.liveness.timeout_s, 4.0, places=3)
 
-    def test_as_late_as_may_be(self) -> None:
-        """Half a timeout is still poor scheduling; the others' silence counts on."""
+    def test_tick_late_by_half_a_timeout_is_not_a_pause(self) -> None:
         self.assertEqual(self.tick(STOPPED_S), 0.0)
         self.assertEqual(self.liveness.timeout_s, 6.0)
         self.assertEqual(self.liveness.silence_s(2, self.now_s), self.now_s - 100.0)
 
-    def test_stopped(self) -> None:
-        """Later than that the node was stopped: it hears how long, and holds nobody's silence against them."""
+    def test_later_tick_is_a_pause_and_restarts_the_silence_timers(self) -> None:
         self.assertEqual(self.tick(3.0), 3.0)
         self.assertEqual([self.liveness.silence_s(peer, self.now_s) for peer in (2, 3)], [0.0, 0.0])
-        self.assertEqual(self.liveness.timeout_s, 4.0, "a stop says nothing about the scheduling afterwards")
+        self.assertEqual(self.liveness.timeout_s, 4.0, "a pause must not extend the timeout")
         self.assertEqual(self.tick(), 0.0)
 
-    def test_stopped_listens_to_the_same(self) -> None:
-        """Whom it listened to before, also those heard only since the beginning."""
+    def test_pause_keeps_the_set_of_tracked_peers(self) -> None:
         self.liveness.on_heard(4, self.now_s)
         self.tick(3.0)
         self.assertEqual(sorted(self.liveness.heard_s), [2, 3, 4])
 
     @examples()
     @given(st.lists(st.floats(0, 3), max_size=20))
-    def test_patience(self, lateness: list[float]) -> None:
-        """Never below the configured timeout, never above it by more than what poor scheduling is."""
+    def test_timeout_is_extended_by_at_most_the_pause_threshold(self, lateness: list[float]) -> None:
         self.setUp()
         for late_s in lateness:
             self.tick(late_s)

@@ -1,4 +1,4 @@
-"""A master's term: giving places in the log, and counting who has them on disk."""
+"""Tests of a master's term: ordering entries and counting acknowledgements."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from tests.core.samples import (
     standing,
 )
 from tests.properties import given
-from txvbcast.core.context import NEWS, TURN
+from txvbcast.core.context import COMMIT_NOTIFY, TURN
 from txvbcast.core.effects import Persist, Send, SetTimer
-from txvbcast.core.master_term import NEWS_BYTES_MAX, NEWS_S, MasterTerm, accepted_part, fits
+from txvbcast.core.master_term import NOTIFY_BYTES_MAX, NOTIFY_INTERVAL_S, MasterTerm, accepted_part, fits
 from txvbcast.core.signals import Advanced
 from txvbcast.wire.messages import Committed, FlightId, Mode, Order, Run, Standing, Start
 
 
 class TermCase(unittest.TestCase):
-    """Node 2 is master of a cluster; its log holds one entry of an earlier epoch for each of ``before``."""
+    """Node 2 is master, and its log starts with ``before`` entries of an earlier epoch."""
 
     nodes = 3
     before = 0
@@ -42,30 +42,29 @@ class TermCase(unittest.TestCase):
         effects(self.context)
 
     def order(self, *standings: tuple[int, Standing, bool]) -> None:
-        """Put these in the log, or a flight where there is none."""
+        """Order these standing changes, or one flight if none is given."""
         for node_id, to, voter in standings:
             self.term.order_standing(standing(node_id, to, voter))
         if not standings:
             self.term.order_flight(flight(self.journal.tail + 1), None)
 
     def stored(self, **upto: int) -> None:
-        """``n1=5``: node 1 has it up to 5."""
+        """Record acknowledgements; ``n1=5`` means that node 1 has stored up to seq 5."""
         for name, seq in upto.items():
             self.term.on_stored(int(name[1:]), seq)
 
     @property
     def marks(self) -> tuple[int, int]:
-        """committed and everywhere."""
+        """The ``committed`` and ``everywhere`` watermarks."""
         return (self.journal.committed, self.term.everywhere)
 
 
-class Ordering(TermCase):
-    """ORDER, and what goes with it."""
+class OrderingTests(TermCase):
+    """ORDER messages and commit notifications."""
 
     before = 2
 
-    def test_flight(self) -> None:
-        """It goes to the disk and, by name, to the others."""
+    def test_flight_is_persisted_and_ordered_by_its_id(self) -> None:
         self.term.order_flight(flight(7, origin=3, items=(b"a", b"b", b"c")), (0, 2))
         name = FlightId(3, 1, 7)
         write, *sent = effects(self.context)
@@ -78,8 +77,7 @@ class Ordering(TermCase):
         self.assertEqual(sent, [Send(1, order), Send(3, order)])
         self.assertEqual(self.journal.where(name), 3)
 
-    def test_own_flight(self) -> None:
-        """What nobody has seen yet travels whole; what was voted on, everybody has."""
+    def test_order_carries_the_masters_own_broadcast_but_not_a_voted_flight(self) -> None:
         own = flight(7, origin=2)
         self.term.order_flight(own, None)
         order = Order(E2_2, 3, 0, 0, proposal=own)
@@ -90,115 +88,103 @@ class Ordering(TermCase):
         order = Order(E2_2, 4, 0, 0, flight=voted.id)
         self.assertEqual(effects(self.context)[1:], [Send(1, order), Send(3, order)])
 
-    def test_standing(self) -> None:
-        """It travels whole, and counts in the master's own table at once."""
+    def test_standing_travels_in_the_order_and_updates_the_table_at_once(self) -> None:
         away = standing(3, Standing.INACTIVE, voter=False)
         self.term.order_standing(away)
         order = Order(E2_2, 3, 0, 0, standing=away)
         self.assertEqual(effects(self.context)[1:], [Send(1, order), Send(3, order)])
         self.assertEqual(self.journal.table.voters, (1, 2))
 
-    def test_start(self) -> None:
-        """The log from its first run on, with what was ordered in this epoch so far."""
+    def test_start_includes_entries_ordered_in_this_epoch(self) -> None:
         self.order()
         self.assertEqual(self.term.start_message(), Start(E2_2, 0, (Run(1, E1_1), Run(3, E2_2)), 3))
 
-    def test_watermarks_ride_on_orders(self) -> None:
-        """COMMITTED goes out only with news that no ORDER has carried."""
+    def test_committed_is_sent_only_if_no_order_has_carried_the_watermarks(self) -> None:
         self.order()
         self.stored(n1=3, n2=3, n3=3)
         effects(self.context)
-        self.term.tell_everybody()
-        news = Committed(E2_2, 3, 3)
-        self.assertEqual(effects(self.context), [Send(1, news), Send(3, news)])
-        self.term.tell_everybody()
+        self.term.notify_all()
+        committed = Committed(E2_2, 3, 3)
+        self.assertEqual(effects(self.context), [Send(1, committed), Send(3, committed)])
+        self.term.notify_all()
         self.assertEqual(effects(self.context), [])
         self.order()
         self.stored(n1=4, n2=4)
         self.term.order_flight(flight(9), None)
         order = Order(E2_2, 5, 4, 3, flight=FlightId(1, 1, 9))
         self.assertEqual(effects(self.context)[-2:], [Send(1, order), Send(3, order)])
-        self.term.tell_everybody()
+        self.term.notify_all()
         self.assertEqual(effects(self.context), [])
 
-    def told(self) -> list[int]:
-        """Who hears COMMITTED at the end of this turn."""
+    def notified(self) -> list[int]:
+        """End the turn, and return the members that are sent COMMITTED."""
         effects(self.context)
-        self.term.tell_whom_it_concerns()
+        self.term.notify_waiting()
         return [effect.to for effect in effects(self.context)]
 
     def commit(self, size_bytes: int = 1) -> None:
-        """A flight of the master's own, for which nobody else waits."""
+        """Commit a flight of the master's own, for which no other member waits."""
         seq = self.journal.tail + 1
         self.term.order_flight(flight(seq, origin=2, items=(b"x" * size_bytes,)), None)
         self.stored(n1=seq, n2=seq)
 
-    def news_due(self) -> tuple[bool, list[int]]:
-        """Whether the timer is set again when it has fired, and who is told."""
+    def fire_timer(self) -> tuple[bool, list[int]]:
+        """Fire the notification timer, and return whether it was rearmed and which members were notified."""
         effects(self.context)
-        self.term.on_news_due()
-        return SetTimer(NEWS, NEWS_S) in effects(self.context), self.told()
+        self.term.on_notify_timer()
+        return SetTimer(COMMIT_NOTIFY, NOTIFY_INTERVAL_S) in effects(self.context), self.notified()
 
-    def test_others_hear_at_once_but_not_often(self) -> None:
-        """Their watchers wait for no tick."""
+    def test_idle_members_are_notified_at_once_but_rate_limited(self) -> None:
         self.commit()
-        self.assertEqual(self.told(), [1, 3])
+        self.assertEqual(self.notified(), [1, 3])
         self.commit()
-        self.assertEqual(self.told(), [])
-        self.assertEqual((self.news_due(), self.news_due()), ((True, [1, 3]), (False, [])))
+        self.assertEqual(self.notified(), [])
+        self.assertEqual((self.fire_timer(), self.fire_timer()), ((True, [1, 3]), (False, [])))
         self.commit()
-        self.assertEqual(self.told(), [1, 3])
+        self.assertEqual(self.notified(), [1, 3])
 
-    def test_orders_tell_the_others(self) -> None:
-        """While they follow each other there is no COMMITTED; the last commit is told all the same."""
+    def test_consecutive_orders_replace_notifications_except_for_the_last_commit(self) -> None:
         for _ in range(3):
             self.commit()
-            self.told()
-        self.assertEqual((self.news_due(), self.news_due()), ((True, []), (True, [1, 3])))
+            self.notified()
+        self.assertEqual((self.fire_timer(), self.fire_timer()), ((True, []), (True, [1, 3])))
 
-    def test_much_is_told_later(self) -> None:
-        """Unless the next order does it."""
-        self.commit(NEWS_BYTES_MAX + 1)
-        self.assertEqual((self.told(), self.news_due()), ([], (True, [1, 3])))
+    def test_large_commit_is_notified_only_when_the_timer_fires(self) -> None:
+        self.commit(NOTIFY_BYTES_MAX + 1)
+        self.assertEqual((self.notified(), self.fire_timer()), ([], (True, [1, 3])))
 
-    def test_who_waits_hears_at_once(self) -> None:
-        """In broadcast the coordinator, also while the others have just been told."""
+    def test_waiting_coordinator_is_notified_despite_the_rate_limit(self) -> None:
         self.commit()
-        self.told()
+        self.notified()
         self.term.order_flight(flight(7, origin=3), None)
-        self.assertEqual(self.told(), [], "nothing is committed yet")
+        self.assertEqual(self.notified(), [], "nothing is committed yet")
         self.stored(n1=4, n2=4)
-        self.assertEqual((self.told(), self.told()), ([3], []))
+        self.assertEqual((self.notified(), self.notified()), ([3], []))
         self.commit()
-        self.assertEqual(self.told(), [], "the master waits for nobody's word")
+        self.assertEqual(self.notified(), [], "no member waits for the master's own flight")
         self.term.notify_now(1)
-        self.assertEqual((self.told(), self.told()), ([1], []))
+        self.assertEqual((self.notified(), self.notified()), ([1], []))
 
-    def test_everybody_hears_of_votes_and_standings_at_once(self) -> None:
-        """The next votes rest on what was voted on before; and who is waited for, on standings."""
+    def test_all_members_are_notified_at_once_of_voted_flights_and_standings(self) -> None:
         self.term.order_flight(flight(7, origin=3, mode=Mode.TWO_PHASE), None)
         self.stored(n1=3, n2=3)
-        self.assertEqual(self.told(), [1, 3])
+        self.assertEqual(self.notified(), [1, 3])
         self.term.order_standing(standing(3, Standing.INACTIVE))
         self.stored(n1=4, n2=4)
-        self.assertEqual(self.told(), [1, 3])
+        self.assertEqual(self.notified(), [1, 3])
 
-    def test_three_phases(self) -> None:
-        """The coordinator hears at once that every normal member holds it."""
+    def test_coordinator_of_a_3pc_flight_is_notified_of_full_replication(self) -> None:
         self.term.order_flight(flight(7, origin=3, mode=Mode.THREE_PHASE), None)
         self.stored(n1=3, n2=3)
-        self.assertEqual(self.told(), [1, 3])
+        self.assertEqual(self.notified(), [1, 3])
         signals(self.context)
         self.stored(n3=3)
         self.assertEqual(signals(self.context), [Advanced()])
-        self.assertEqual(self.told(), [3])
+        self.assertEqual(self.notified(), [3])
 
 
-class Counting(TermCase):
-    """``committed`` and ``everywhere``."""
-
-    def test_majority_commits_all_store_everywhere(self) -> None:
-        """The master counts once its own disk has answered."""
+class WatermarkTests(TermCase):
+    def test_majority_raises_committed_and_all_members_raise_everywhere(self) -> None:
         self.order()
         self.order()
         self.stored(n1=2)
@@ -210,26 +196,25 @@ class Counting(TermCase):
         self.stored(n3=2)
         self.assertEqual(self.marks, (2, 2))
 
-    def test_others_alone_can_commit(self) -> None:
-        """A slow disk of the master does not hold the log up, only ``everywhere``."""
+    def test_followers_can_commit_without_the_masters_disk(self) -> None:
         self.order()
         self.stored(n1=1, n3=1)
         self.assertEqual(self.marks, (1, 0))
 
-    def test_news_is_told(self) -> None:
-        """By a signal to the other parts, and to the others at the end of the turn."""
+    def test_commit_emits_a_signal_and_schedules_notifications(self) -> None:
         self.order()
         effects(self.context)
         self.stored(n1=1)
         self.assertEqual((signals(self.context), effects(self.context)), ([], []))
         self.stored(n2=1)
-        timers = [SetTimer(NEWS, NEWS_S), SetTimer(TURN, 0.0)]
+        timers = [SetTimer(COMMIT_NOTIFY, NOTIFY_INTERVAL_S), SetTimer(TURN, 0.0)]
         self.assertEqual((signals(self.context), effects(self.context)), ([Advanced()], timers))
         self.stored(n3=1)
-        self.assertEqual((signals(self.context), effects(self.context)), ([], []), "nobody waits for the third")
+        self.assertEqual(
+            (signals(self.context), effects(self.context)), ([], []), "nothing waits for the third acknowledgement"
+        )
 
-    def test_nonsense_is_not_counted(self) -> None:
-        """Neither more than there is, nor less than was said before."""
+    def test_acknowledgement_beyond_the_log_or_below_an_earlier_one_is_ignored(self) -> None:
         self.order()
         self.stored(n1=2, n3=2)
         self.assertEqual((self.marks, self.term.stored), ((0, 0), {}))
@@ -237,16 +222,14 @@ class Counting(TermCase):
         self.stored(n1=0)
         self.assertEqual((self.marks, self.term.stored), ((1, 0), {1: 1, 2: 1}))
 
-    def test_master_without_a_vote(self) -> None:
-        """Does not count itself: both voters are needed."""
+    def test_master_without_a_vote_does_not_count_itself(self) -> None:
         self.order((2, Standing.NORMAL, False))
         self.stored(n2=1, n1=1)
         self.assertEqual(self.marks, (0, 0))
         self.stored(n3=1)
         self.assertEqual(self.marks, (1, 1))
 
-    def test_vote_is_gone_with_the_entry(self) -> None:
-        """Before that entry commits: a member without the flag counts in no quorum any more."""
+    def test_vote_is_removed_as_soon_as_the_entry_is_in_the_log(self) -> None:
         self.order()
         self.order((3, Standing.INACTIVE, False))
         self.stored(n2=2, n3=2)
@@ -256,17 +239,15 @@ class Counting(TermCase):
         self.stored(n1=2)
         self.assertEqual(self.marks, (2, 2))
 
-    def test_leaving_everywhere(self) -> None:
-        """A member that goes away is waited for until its STANDING commits; in the log is not enough."""
+    def test_leaving_member_counts_for_everywhere_until_its_entry_commits(self) -> None:
         self.order()
         self.order((3, Standing.INACTIVE, True))
         self.stored(n2=2, n1=1)
         self.assertEqual(self.marks, (1, 0))
         self.stored(n1=2)
-        self.assertEqual(self.marks, (2, 2), "node 3 has stored nothing, and is counted no more")
+        self.assertEqual(self.marks, (2, 2), "node 3 has stored nothing, but no longer counts")
 
-    def test_entering_everywhere(self) -> None:
-        """A member that returns is waited for as soon as STANDING(normal) is in the log, committed or not."""
+    def test_returning_member_counts_for_everywhere_once_its_entry_is_in_the_log(self) -> None:
         self.order((3, Standing.INACTIVE, True))
         self.order((3, Standing.CATCHING_UP, True))
         self.stored(n1=2, n2=2)
@@ -278,12 +259,11 @@ class Counting(TermCase):
         self.stored(n1=4)
         self.assertEqual(self.marks, (4, 2))
         self.stored(n3=1)
-        self.assertEqual(self.marks, (4, 2), "what was said once does not fall")
+        self.assertEqual(self.marks, (4, 2), "a watermark must never decrease")
         self.stored(n3=4)
         self.assertEqual(self.marks, (4, 4))
 
-    def test_everywhere_is_committed(self) -> None:
-        """Who is normal may be too few for a quorum."""
+    def test_everywhere_never_exceeds_committed(self) -> None:
         self.order((1, Standing.INACTIVE, True), (3, Standing.INACTIVE, True))
         self.stored(n1=2, n2=2)
         self.assertEqual(self.marks, (2, 2))
@@ -291,14 +271,12 @@ class Counting(TermCase):
         self.stored(n2=3)
         self.assertEqual(self.marks, (2, 2))
 
-    def test_nobody_is_normal(self) -> None:
-        """Then nobody can be relied on to serve."""
+    def test_everywhere_stays_at_zero_without_normal_members(self) -> None:
         self.order(*((node_id, Standing.CATCHING_UP, True) for node_id in (1, 2, 3)))
         self.stored(n1=3, n2=3, n3=3)
         self.assertEqual(self.marks, (3, 0))
 
-    def test_member_without_a_vote_is_waited_for(self) -> None:
-        """Standing and voter flag are two things."""
+    def test_normal_member_without_a_vote_counts_for_everywhere(self) -> None:
         self.order((3, Standing.NORMAL, False))
         self.stored(n1=1, n2=1)
         self.assertEqual(self.marks, (1, 0))
@@ -306,14 +284,14 @@ class Counting(TermCase):
         self.assertEqual(self.marks, (1, 1))
 
 
-class Starting(TermCase):
-    """What the epoch started with."""
+class InitialLogTests(TermCase):
+    """Committing the log with which the epoch started."""
 
     nodes = 5
     before = 3
 
-    def test_nothing_counts_before_the_whole_log_is_held(self) -> None:
-        """A part of an older log that a majority holds may still be overtaken."""
+    def test_nothing_commits_until_a_majority_has_the_whole_initial_log(self) -> None:
+        """A later epoch could still overwrite a shorter prefix, even one that a majority holds."""
         self.stored(n2=3, n1=2, n3=2, n4=2, n5=2)
         self.assertEqual((self.marks, self.term.has_majority()), ((0, 0), False))
         self.order()
@@ -324,8 +302,7 @@ class Starting(TermCase):
         self.stored(n1=4, n5=4)
         self.assertEqual(self.marks, (4, 2))
 
-    def test_majority_of_voters(self) -> None:
-        """Others may hold the log too; that says nothing."""
+    def test_only_voters_count_towards_the_majority(self) -> None:
         self.order((4, Standing.FAILED, False), (5, Standing.FAILED, False))
         self.stored(n4=3, n5=3, n2=3)
         self.assertFalse(self.term.has_majority())
@@ -333,11 +310,8 @@ class Starting(TermCase):
         self.assertTrue(self.term.has_majority())
 
 
-class EmptyStart(TermCase):
-    """The first epoch of all."""
-
-    def test_empty_log(self) -> None:
-        """A majority must still have said that it adopted it."""
+class FirstEpochTests(TermCase):
+    def test_empty_log_must_still_be_acknowledged_by_a_majority(self) -> None:
         self.assertFalse(self.term.has_majority())
         self.stored(n2=0)
         self.assertFalse(self.term.has_majority())
@@ -346,18 +320,14 @@ class EmptyStart(TermCase):
         self.assertEqual(self.marks, (0, 0))
 
 
-class Parts(unittest.TestCase):
-    """What of a flight is accepted."""
-
-    def test_accepted_part(self) -> None:
-        """Everything, as it is; or some items, with their original places."""
+class AcceptedPartTests(unittest.TestCase):
+    def test_accepted_part_keeps_the_chosen_items_and_their_offsets(self) -> None:
         whole = flight(1, items=(b"a", b"b", b"c"))
         self.assertIs(accepted_part(whole, None), whole)
         part = accepted_part(whole, (1, 2))
         self.assertEqual((part.id, part.items, part.indices), (whole.id, (b"b", b"c"), (1, 2)))
 
-    def test_fits(self) -> None:
-        """Some places of the flight, rising."""
+    def test_only_ascending_offsets_within_the_flight_fit(self) -> None:
         whole = flight(1, items=(b"a", b"b", b"c"))
         for good in (None, (0,), (2,), (0, 1, 2), (0, 2)):
             self.assertTrue(fits(whole, good), good)
@@ -366,9 +336,8 @@ class Parts(unittest.TestCase):
 
     @examples()
     @given(st.sets(st.integers(0, 4), min_size=1))
-    def test_every_choice_fits(self, places: set[int]) -> None:
-        """And takes exactly these items."""
+    def test_any_sorted_choice_fits_and_selects_exactly_those_items(self, offsets: set[int]) -> None:
         whole = flight(1, items=(b"0", b"1", b"2", b"3", b"4"))
-        accepted = tuple(sorted(places))
+        accepted = tuple(sorted(offsets))
         self.assertTrue(fits(whole, accepted))
-        self.assertEqual([int(item) for item in accepted_part(whole, accepted).items], sorted(places))
+        self.assertEqual([int(item) for item in accepted_part(whole, accepted).items], sorted(offsets))

@@ -1,4 +1,4 @@
-"""What the parts of a replica do together, where no other node has a say."""
+"""Tests of a whole replica in a single-node cluster."""
 
 from __future__ import annotations
 
@@ -13,13 +13,11 @@ from txvbcast.core.inputs import Input, Persisted, Restored, Submitted, TimerFir
 from txvbcast.core.replica import Replica
 from txvbcast.wire.messages import Mode
 
-#: A node alone is its own majority after a few timeouts.
+#: Limit on the ticks to wait for a lone node to elect itself.
 TICKS_MAX = 1000
 
 
-class AloneTests(unittest.SynchronousTestCase):
-    """A cluster of one node: it is master, and its own disk decides."""
-
+class SingleNodeTests(unittest.SynchronousTestCase):
     def setUp(self) -> None:
         self.now_s = 0.0
         self.replica = Replica(config(nodes=1), stored())
@@ -32,7 +30,7 @@ class AloneTests(unittest.SynchronousTestCase):
         self.assertEqual((self.replica.master, self.replica.own.state), (1, "normal"))
 
     def run_through(self, events: Iterable[Input]) -> list[Effect]:
-        """Let something happen, with a disk that answers at once."""
+        """Process ``events``, complete all writes at once, and return the effects."""
         waiting, seen = list(events), list[Effect]()
         while waiting:
             effects = self.replica.step(self.now_s, waiting.pop(0))
@@ -40,16 +38,14 @@ class AloneTests(unittest.SynchronousTestCase):
             seen += effects
         return seen
 
-    def test_own_flight_without_votes(self) -> None:
-        """The master orders it at once: it is held by nobody but the log."""
+    def test_own_broadcast_is_ordered_without_being_held(self) -> None:
         self.run_through([Submitted(1, Mode.BROADCAST, (b"x",), 5.0)])
         ordered = self.replica.step(self.now_s, TimerFired(TURN))
         self.assertEqual((len(only(Persist, ordered)), self.replica.proposals.held), (1, {}))
         done = self.run_through(Persisted(write.token) for write in only(Persist, ordered))
         self.assertEqual((len(only(Apply, done)), len(only(ReplyCommitted, done))), (1, 1))
 
-    def test_own_flight_with_votes(self) -> None:
-        """One that is voted on is held until the votes are there."""
+    def test_own_voted_flight_is_held_until_the_vote(self) -> None:
         self.run_through([Submitted(1, Mode.TWO_PHASE, (b"x",), 5.0)])
         voting = self.replica.step(self.now_s, TimerFired(TURN))
         self.assertEqual((only(Persist, voting), len(self.replica.proposals.held)), ([], 1))

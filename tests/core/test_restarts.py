@@ -1,4 +1,4 @@
-"""What the next life of a node makes of the absences in which its last one ended."""
+"""Tests of completing the records of absences during which the process exited."""
 
 from __future__ import annotations
 
@@ -9,17 +9,13 @@ from txvbcast.core.restarts import BEGUN, concluded, unfinished
 
 
 class RestartTests(unittest.TestCase):
-    """Records, and the wall clock."""
-
-    def test_unfinished(self) -> None:
-        """Those that no other record has followed, in their order."""
+    def test_only_trailing_begun_records_are_unfinished(self) -> None:
         over, first, second = (absence(n, outcome=outcome) for n, outcome in enumerate(("done", BEGUN, BEGUN)))
         self.assertEqual(unfinished([first, over, first, second]), [first, second])
         self.assertEqual(unfinished([first, over]), [])
         self.assertEqual(unfinished([]), [])
 
-    def test_concluded(self) -> None:
-        """Also after a clock that was put back: then nobody knows how long it took."""
+    def test_outcome_follows_the_wall_clock_and_is_failed_if_it_went_backwards(self) -> None:
         begun = absence(1, began_unix_s=1000.0, expected_s=100.0, actual_s=0.0, outcome=BEGUN)
         for now_s, actual_s, outcome in (
             (1090.0, 90.0, "done"),

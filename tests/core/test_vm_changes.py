@@ -1,4 +1,4 @@
-"""The changes under way on a node, and the one absence they add up to."""
+"""Tests of tracking the VM changes that make up a node's absence."""
 
 from __future__ import annotations
 
@@ -34,34 +34,31 @@ class ChangesTests(unittest.TestCase):
         facts: Mapping[str, object] | None = None,
         ticket: int = 7,
     ) -> VmChange:
-        """A change begins now."""
+        """Begin a VM change now."""
         return self.changes.begin(ChangeBegan(ticket, kind, expected_s, facts or {}, holdable, "operator"))
 
-    def heard(self) -> list[Any]:
-        """What the askers heard since the last look."""
+    def replies(self) -> list[Any]:
+        """Return the effects since the last call."""
         return list(effects(self.context))
 
-    def test_begin(self) -> None:
-        """Changes are numbered from 1; whoever asked hears the number and how long it will take."""
+    def test_changes_are_numbered_from_one_and_reported_with_their_estimate(self) -> None:
         self.assertEqual((bool(self.changes), self.changes.last_id, self.changes.revision), (False, 0, 0))
         change = self.begin(ticket=3)
-        self.assertEqual(self.heard(), [ChangeOpened(3, 1, 1, "freeze", "operator", 10.0, "told")])
+        self.assertEqual(self.replies(), [ChangeOpened(3, 1, 1, "freeze", "operator", 10.0, "told")])
         self.assertEqual((change.kind, change.source, change.began_s, change.ends_s), ("freeze", "operator", 1e3, 1010))
         self.begin(ticket=4)
-        self.assertEqual(self.heard(), [ChangeOpened(4, 2, 1, "freeze", "operator", 10.0, "told")])
+        self.assertEqual(self.replies(), [ChangeOpened(4, 2, 1, "freeze", "operator", 10.0, "told")])
         self.assertEqual((bool(self.changes), self.changes.last_id, self.changes.revision), (True, 2, 2))
 
-    def test_estimate(self) -> None:
-        """Without an expected time it is worked out; nothing is expected to take longer than the longest."""
+    def test_missing_duration_is_estimated_and_every_duration_is_capped(self) -> None:
         self.assertEqual(self.begin(None, "reboot").ends_s, 1040.0)
         facts = {"remaining_bytes": 60, "bandwidth_bytes_per_s": 2}
         self.assertEqual(self.begin(None, "migrate_out", facts=facts).ends_s, 1030.0)
         self.assertEqual(self.begin(500.0).ends_s, 1100.0)
         self.assertEqual(self.begin(None, "redeploy").ends_s, 1100.0)
-        self.assertEqual([opened.expected_s for opened in self.heard()], [40.0, 30.0, 100.0, 100.0])
+        self.assertEqual([opened.expected_s for opened in self.replies()], [40.0, 30.0, 100.0, 100.0])
 
-    def test_remaining(self) -> None:
-        """Until the latest expected end; what is late is due at once."""
+    def test_remaining_time_runs_to_the_latest_end_and_stops_at_zero(self) -> None:
         self.assertEqual((self.changes.remaining_ms, self.changes.kind), (0, ""))
         self.begin(10.0, "freeze")
         self.begin(4.0, "vcpu")
@@ -70,8 +67,7 @@ class ChangesTests(unittest.TestCase):
         self.context.now_s = 1011.0
         self.assertEqual(self.changes.remaining_ms, 0)
 
-    def test_kind_is_that_of_the_last_to_end(self) -> None:
-        """It is what the others are told."""
+    def test_kind_is_that_of_the_change_that_ends_last(self) -> None:
         self.begin(4.0, "vcpu")
         self.begin(10.0, "freeze")
         self.assertEqual(self.changes.kind, "freeze")
@@ -80,8 +76,7 @@ class ChangesTests(unittest.TestCase):
         self.changes.end(1, "done")
         self.assertEqual(self.changes.kind, "freeze")
 
-    def test_holdable(self) -> None:
-        """Only if every one of them can be held back."""
+    def test_absence_is_deferrable_only_if_every_change_is(self) -> None:
         self.begin()
         self.assertTrue(self.changes.holdable)
         sudden = self.begin(holdable=False)
@@ -89,8 +84,7 @@ class ChangesTests(unittest.TestCase):
         self.changes.end(sudden.change_id, "done")
         self.assertTrue(self.changes.holdable)
 
-    def test_update(self) -> None:
-        """A new estimate counts from now on, is bounded like the first, and is announced anew."""
+    def test_new_estimate_counts_from_now_is_capped_and_raises_the_revision(self) -> None:
         self.begin(10.0)
         self.context.now_s = 1008.0
         self.assertTrue(self.changes.update(ChangeUpdated(1, 30.0, {})))
@@ -100,8 +94,7 @@ class ChangesTests(unittest.TestCase):
         self.changes.update(ChangeUpdated(1, 500.0, {}))
         self.assertEqual(self.changes.remaining_ms, 100_000)
 
-    def test_overdue(self) -> None:
-        """Past the margin, and not before; a new estimate puts it off."""
+    def test_change_is_overdue_after_the_margin_unless_reestimated(self) -> None:
         self.begin(10.0)
         self.begin(20.0)
         self.context.now_s = 1014.9
@@ -113,58 +106,52 @@ class ChangesTests(unittest.TestCase):
         self.context.now_s = 1030.0
         self.assertEqual(self.changes.overdue(), (1, 2))
 
-    def test_overdue_before_the_others_give_up(self) -> None:
-        """They hear that it is over while they still believe in it."""
+    def test_change_is_overdue_locally_before_the_other_members_deadline(self) -> None:
         change = self.begin(10.0)
-        believed_until_s = self.context.now_s + silence_timeout_s(self.context.config, 10.0)
-        self.assertEqual(believed_until_s, 1019.0)
-        self.assertLess(change.overdue_s, believed_until_s)
+        deadline_s = self.context.now_s + silence_timeout_s(self.context.config, 10.0)
+        self.assertEqual(deadline_s, 1019.0)
+        self.assertLess(change.overdue_s, deadline_s)
 
-    def test_end(self) -> None:
-        """Once; the absence is over with the last of them."""
+    def test_change_ends_once_and_the_absence_ends_with_the_last(self) -> None:
         self.begin()
         self.begin()
         self.changes.answer(2, "")
-        self.heard()
+        self.replies()
         self.assertTrue(self.changes.end(1, "done"))
-        self.assertEqual(self.heard(), [ChangeClosed(1, "done")])
+        self.assertEqual(self.replies(), [ChangeClosed(1, "done")])
         self.assertEqual((bool(self.changes), self.changes.revision), (True, 3))
         self.assertFalse(self.changes.end(1, "done"))
         self.assertTrue(self.changes.end(2, "failed"))
-        self.assertEqual(self.heard(), [ChangeClosed(2, "failed")])
+        self.assertEqual(self.replies(), [ChangeClosed(2, "failed")])
         self.assertFalse(self.changes)
 
-    def test_strangers(self) -> None:
-        """There is nothing to update or to end, and nothing is said."""
+    def test_unknown_change_cannot_be_updated_or_ended(self) -> None:
         self.assertFalse(self.changes.update(ChangeUpdated(1, 5.0, {})))
         self.assertFalse(self.changes.end(1, "done"))
-        self.assertEqual((self.heard(), self.changes.revision), ([], 0))
+        self.assertEqual((self.replies(), self.changes.revision), ([], 0))
 
-    def test_numbers_are_not_used_again(self) -> None:
-        """The others tell one absence from the next by them."""
+    def test_change_ids_are_not_reused(self) -> None:
         self.begin()
         self.changes.end(1, "done")
         self.assertEqual(self.begin().change_id, 2)
 
-    def test_answer(self) -> None:
-        """The master's word is about every change up to the one it names, and each asker hears it once."""
+    def test_verdict_reaches_each_change_up_to_its_number_once(self) -> None:
         for _ in range(3):
             self.begin()
-        self.heard()
+        self.replies()
         self.assertTrue(self.changes.unanswered)
         self.changes.answer(2, "")
-        self.assertEqual(self.heard(), [ChangeAnswered(1, True), ChangeAnswered(2, True)])
+        self.assertEqual(self.replies(), [ChangeAnswered(1, True), ChangeAnswered(2, True)])
         self.assertTrue(self.changes.unanswered)
         self.changes.answer(3, "too few")
-        self.assertEqual(self.heard(), [ChangeAnswered(3, False, "too few")])
+        self.assertEqual(self.replies(), [ChangeAnswered(3, False, "too few")])
         self.assertFalse(self.changes.unanswered)
         self.changes.answer(3, "")
-        self.assertEqual(self.heard(), [])
+        self.assertEqual(self.replies(), [])
 
-    def test_end_before_the_answer(self) -> None:
-        """Whoever waits for the answer hears that there is none, and not that the absence is unsafe."""
+    def test_change_that_ends_before_the_verdict_is_unconfirmed_but_not_unsafe(self) -> None:
         self.begin()
-        self.heard()
+        self.replies()
         self.changes.end(1, "cancelled")
-        self.assertEqual(self.heard(), [ChangeAnswered(1, False), ChangeClosed(1, "cancelled")])
+        self.assertEqual(self.replies(), [ChangeAnswered(1, False), ChangeClosed(1, "cancelled")])
         self.assertFalse(self.changes.unanswered)

@@ -33,8 +33,8 @@ class OlderSnapshotTests(unittest.SynchronousTestCase):
         self.replica.copies.on_tick()
 
     def offer(self, seq):
-        piece = SnapshotChunk(E1_1, E1_1, "snapshot", seq, E1_1, 1, 0, b"x")
-        return only(ReceiveSnapshotChunk, self.replica.step(0.0, Received(1, piece)))
+        chunk = SnapshotChunk(E1_1, E1_1, "snapshot", seq, E1_1, 1, 0, b"x")
+        return only(ReceiveSnapshotChunk, self.replica.step(0.0, Received(1, chunk)))
 
     def test_snapshot_older_than_its_own_is_ignored(self):
         self.assertEqual(self.offer(11), [])

@@ -364,7 +364,7 @@ def committed_believed_under_another_log() -> Iterator[None]:
 
     def on_committed(self: Replica, peer: int, message: Any) -> None:
         if self.watch.is_master(peer, message.epoch):
-            self.following.heard(0, message.committed, message.everywhere)
+            self.following.on_watermarks(0, message.committed, message.everywhere)
             self.following.drain()
             if self.journal.commit(message.committed):
                 self._apply()
@@ -440,7 +440,7 @@ def _changing_members(waits: Callable[[MasterTerm, Journal], object]) -> Abstrac
 @planted(14, ground="comings")
 def member_changed_before_start_has_majority() -> Iterator[None]:
     """The master changes the members before a majority holds the log that it starts with."""
-    with _changing_members(lambda term, journal: term.waits or journal.open_standings):
+    with _changing_members(lambda term, journal: term.blocked_reason or journal.open_standings):
         yield
 
 
@@ -505,7 +505,7 @@ def aborted_after_decide() -> Iterator[None]:
         for flight in self.in_progress.values():
             core = flight.core
             if core.phase == "decided" and core.unanswered and self.context.now_s >= core.deadline_s:
-                self.context.out.append(ReplyAborted(core.take_shares(), "too late"))
+                self.context.out.append(ReplyAborted(core.take_slices(), "too late"))
         on_tick(self)
 
     with replaced(Coordinator, "on_tick", impatient):
@@ -588,12 +588,12 @@ def heartbeat_replies_counted_whatever_their_log() -> Iterator[None]:
 @planted(6, ground="quiet")
 def ordered_is_committed() -> Iterator[None]:
     """A follower performs an entry as soon as the master has ordered it."""
-    heard = Follower.heard
+    heard = Follower.on_watermarks
 
     def believed(self: Follower, ordered: int, committed: int, everywhere: int) -> None:
         heard(self, ordered, max(ordered, committed), everywhere)
 
-    with replaced(Follower, "heard", believed):
+    with replaced(Follower, "on_watermarks", believed):
         yield
 
 
@@ -690,29 +690,29 @@ def log_epoch_raised_with_first_piece() -> Iterator[None]:
 @planted(scope="windows", broken=7)
 def log_gets_shorter_while_it_is_adopted() -> Iterator[None]:
     """The first entry that differs takes the place of all own ones after it."""
-    pass_over = Transfer._pass_over_known
+    pass_over = Transfer._skip_known
 
     def at_once(self: Transfer, journal: Journal) -> None:
         pass_over(self, journal)
-        if self.got and not self.complete:
-            journal.replace(self.match, self.got)
-            self.match, self.got = journal.tail, []
+        if self.received and not self.complete:
+            journal.replace(self.match, self.received)
+            self.match, self.received = journal.tail, []
 
-    with sent_entry_by_entry(), replaced(Transfer, "_pass_over_known", at_once):
+    with sent_entry_by_entry(), replaced(Transfer, "_skip_known", at_once):
         yield
 
 
 @planted(1, 3, ground="strife", scope="windows", broken=9)
 def committed_believed_of_own_entries() -> Iterator[None]:
     """What a master calls committed is believed of all that the log holds while it is adopted."""
-    go_on = Transfer.go_on
+    go_on = Transfer.advance
 
     def believing(self: Transfer, context: ReplicaContext, journal: Journal, committed: int) -> bool:
         if self.adopting and journal.commit(committed):
             context.signal(Advanced())
         return go_on(self, context, journal, committed)
 
-    with sent_entry_by_entry(), replaced(Transfer, "go_on", believing):
+    with sent_entry_by_entry(), replaced(Transfer, "advance", believing):
         yield
 
 
@@ -796,7 +796,7 @@ def payloads_forgotten_once_applied() -> Iterator[None]:
 @planted(5, 18, ground="absences and strife of four")
 def dead_flights_take_effect() -> Iterator[None]:
     """What a coordinator proposed before it was away is performed, and proposed anew too."""
-    with replaced(Journal, "dead", lambda self, flight, members: False):
+    with replaced(Journal, "is_fenced", lambda self, flight, members: False):
         yield
 
 
@@ -1149,7 +1149,7 @@ def copies_go_on_without_all() -> Iterator[None]:
 @planted(22, ground="disks")
 def another_disk_votes_at_once() -> Iterator[None]:
     """The entry that names another disk of a member gives it the member's vote, too."""
-    taken_in = DiskRegistry.taken_in
+    taken_in = DiskRegistry.admission_entry
 
     def with_vote(self: DiskRegistry, member: Member) -> MembersEntry | None:
         found = taken_in(self, member)
@@ -1157,7 +1157,7 @@ def another_disk_votes_at_once() -> Iterator[None]:
             return None
         return msgspec.structs.replace(found, rows=(msgspec.structs.replace(found.rows[0], voter=True),))
 
-    with replaced(DiskRegistry, "taken_in", with_vote):
+    with replaced(DiskRegistry, "admission_entry", with_vote):
         yield
 
 
@@ -1182,7 +1182,7 @@ def orders_follow_a_disk_at_once() -> Iterator[None]:
 @planted(3, 9, ground="disks of two")
 def founded_before_all_know() -> Iterator[None]:
     """A log that ends where some members have founded it anew has the voters that it names."""
-    with replaced(Journal, "is_founded", property(lambda self: self.tail > 0)):
+    with replaced(Journal, "is_bootstrapped", property(lambda self: self.tail > 0)):
         yield
 
 

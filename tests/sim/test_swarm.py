@@ -51,7 +51,7 @@ CONTESTS = attrs.evolve(
 RARE = {
     CoverageProbe.MASTER_GRANTS_CLAIM: (MOVES, 27),
     CoverageProbe.GRANTER_MOVED_ON: (CONTESTS, 32),
-    CoverageProbe.STATE_NOT_NEEDED: (GROUNDS["states one after the other"], 34),
+    CoverageProbe.SNAPSHOT_NOT_NEEDED: (GROUNDS["states one after the other"], 34),
 }
 #: One run of these in some dozens has it.
 RARE_MAX = 400

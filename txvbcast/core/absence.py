@@ -1,7 +1,7 @@
-"""This node's own absence, from the first message to the third.
+"""This node's side of an absence.
 
-Section 5 of the protocol, as the node that is away lives it: announce, drain, hand over,
-go; come back, be told, catch up, serve again.
+To leave, the node announces the absence (INACTIVE), drains its flights and hands over mastership. To return, it sends
+RESUMED, catches up, and sends NORMAL once it serves clients again. See ``docs/design/absences.md``.
 """
 
 from __future__ import annotations
@@ -38,15 +38,15 @@ from txvbcast.wire.messages import (
     Unsafe,
 )
 
-#: A leaving node waits at most this many heartbeat timeouts for its own flights, and again for its successor.
+#: A leaving node waits at most this many heartbeat timeouts for its own flights, and as long again for a handover.
 LEAVE_AFTER_TIMEOUTS = 1
 
 
 @attrs.define(eq=False)
 class AbsenceProtocol:
-    """What a node does about its own configuration changes.
+    """The steps by which this node leaves for a VM change and returns from it.
 
-    :ivar reconcile: lets a master order what the table lacks.
+    :ivar reconcile: makes this node, if it is the master, order any standing changes that the log still lacks.
     """
 
     context: ReplicaContext
@@ -74,12 +74,12 @@ class AbsenceProtocol:
 
     # --- changes ---------------------------------------------------------------------
 
-    def on_change_began(self, event: ChangeBegan, third_party_number: int | None = None) -> None:
-        """A configuration change begins on this node.
+    def on_change_began(self, event: ChangeBegan, proxy_number: int | None = None) -> None:
+        """Start leaving for a VM change on this node.
 
-        :param third_party_number: the number under which another node has spoken of it.
+        :param proxy_number: the absence number that another node has already announced for this change, if any.
         """
-        self.changes.begin(event, third_party_number)
+        self.changes.begin(event, proxy_number)
         away = self.own.state in ("leaving", "inactive")
         self._leave_by_s = self.context.now_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if away:
@@ -87,54 +87,55 @@ class AbsenceProtocol:
         self.own.machine.change_began()
         if not self.changes.holdable or (away and self.own.core.announced):
             self._announce()
-        self.go_on_leaving()
+        self.continue_leaving()
 
     def on_change_updated(self, event: ChangeUpdated) -> None:
-        """New facts, or a new estimate."""
+        """Update the estimate of a VM change, and announce it again if it has changed enough."""
         if self.changes.update(event) and self.own.core.announced:
-            self.context.reach(CoverageProbe.ESTIMATE_ANNOUNCED_ANEW)
+            self.context.reach(CoverageProbe.NEW_ESTIMATE_ANNOUNCED)
             self._announce()
 
-    # --- what a third party says of this node -----------------------------------------------
+    # --- proxy announcements about this node -------------------------------------------
 
-    def on_third_party(self, kind: str, expected_ms: int, source: str, key: tuple[int, int]) -> bool:
-        """Another node speaks of an absence of this one: it becomes a change of its own, if it is news.
+    def on_proxy_announcement(self, kind: str, expected_ms: int, source: str, key: tuple[int, int]) -> bool:
+        """Adopt a proxy announcement about this node as one of its own VM changes.
 
-        While this node returns from an absence it is none: the word is about what is past.
+        The announcement is ignored if it is already known, or if this node is returning from an absence, because it
+        then refers to the past.
 
-        :returns: whether it has become one.
+        :returns: whether the announcement was adopted.
         """
         incarnation, number = key
         if incarnation != self.context.incarnation or number <= self.changes.last_number:
-            self.context.reach(CoverageProbe.THIRD_PARTY_TOO_LATE)
+            self.context.reach(CoverageProbe.PROXY_TOO_LATE)
             return False
         if self.own.state in ("returning", "catching_up"):
-            self.context.reach(CoverageProbe.THIRD_PARTY_WHILE_RETURNING)
+            self.context.reach(CoverageProbe.PROXY_WHILE_RETURNING)
             self._skip_to(key)
             return False
-        self.context.reach(CoverageProbe.THIRD_PARTY_TAKEN_UP)
+        self.context.reach(CoverageProbe.PROXY_ADOPTED)
         began = ChangeBegan(0, kind, max(expected_ms, 1) / 1000, {}, holdable=False, source=source)
         self.on_change_began(began, number)
         return True
 
     def on_over(self, message: AbsenceOver) -> None:
-        """The third party says that it is over."""
+        """End the absence that another node announced on this node's behalf."""
         key = (message.incarnation, message.change_id)
-        change = self.changes.by_third_party(message.change_id)
+        change = self.changes.by_proxy(message.change_id)
         if message.incarnation == self.context.incarnation and change is not None:
             self.end_change(change.change_id, "done")
         else:
-            self.context.reach(CoverageProbe.THIRD_PARTY_OVER_BEFORE_HEARD)
+            self.context.reach(CoverageProbe.PROXY_ENDED_BEFORE_RECEIVED)
             self._skip_to(key)
 
     def _skip_to(self, key: tuple[int, int]) -> None:
-        """Others know of an absence by that number: this node's own word must not be below it."""
+        """Raise this node's absence number to one that other nodes already know, so that it is not reused."""
         if key[0] == self.context.incarnation:
             self.changes.skip_to(key[1])
             self.own.core.announced_number = max(self.own.core.announced_number, key[1])
 
     def end_change(self, change_id: int, outcome: str) -> None:
-        """A change is over; with the last of them the absence is."""
+        """End a VM change. The absence ends with the last change."""
         if not self.changes.end(change_id, outcome):
             return
         if self.changes:
@@ -147,20 +148,20 @@ class AbsenceProtocol:
             self.monitor.departing = None
             if self.election.plan is not None and self.election.plan.why is HandoverWhy.ABSENCE:
                 self.context.reach(CoverageProbe.HANDOVER_CALLED_OFF)
-                self.election.cancel_plan("the change is over")
+                self.election.cancel_plan("the VM change has ended")
         self.own.machine.changes_over()
 
     def on_tick(self) -> None:
-        """Look at the time limits."""
+        """End overdue VM changes, and leave if the time for draining has run out."""
         for change_id in self.changes.overdue():
             self.context.reach(CoverageProbe.CHANGE_OVERDUE)
             self.end_change(change_id, "overdue")
-        self.go_on_leaving()
+        self.continue_leaving()
 
     # --- leaving ----------------------------------------------------------------------
 
     def _announce(self) -> None:
-        """The first message: to everybody, over the links and at once as datagrams."""
+        """Send INACTIVE to all members, both over the links and as datagrams."""
         self._mark_announced()
         message = self._announcement()
         self.context.send_datagrams(message)
@@ -183,13 +184,13 @@ class AbsenceProtocol:
             source=self.changes.source,
         )
 
-    def ask_again(self, master: int) -> None:
-        """The master's answer is still missing: it, or the announcement, may be lost."""
+    def resend_announcement(self, master: int) -> None:
+        """Resend the announcement if the master has not answered it, since either message may have been lost."""
         if self.changes.unanswered and self.own.core.announced:
             self.context.send(master, self._announcement())
 
-    def go_on_leaving(self) -> None:
-        """Leave as soon as own flights are decided and mastership is in other hands."""
+    def continue_leaving(self) -> None:
+        """Become inactive once this node's flights are decided and mastership is handed over, or time is up."""
         if self.own.state != "leaving":
             return
         late = self.context.now_s >= self._leave_by_s
@@ -202,7 +203,7 @@ class AbsenceProtocol:
         self.own.machine.cleared()
 
     def _is_handing_over(self) -> bool:
-        """Whether a leaving master still has something to wait for."""
+        """Advance a leaving master's handover, and return whether the node must keep waiting for it."""
         successor = self.election.successor()
         give_up_s = self._leave_by_s + LEAVE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if not successor or self.context.now_s >= give_up_s:
@@ -219,20 +220,20 @@ class AbsenceProtocol:
         return True
 
     def on_answer(self, peer: int, message: Confirmed | Unsafe) -> None:
-        """The master's word on this absence."""
+        """Record the master's verdict on this node's absence: confirmed or unsafe."""
         if message.incarnation == self.context.incarnation:
             self.changes.answer(message.change_id, message.reason if isinstance(message, Unsafe) else "")
 
     # --- its own standing ---------------------------------------------------------------
 
     def on_own_standing(self, signal: OwnStandingChanged) -> None:
-        """This node's life has gone on: say so."""
+        """Send the messages that a change of this node's own state requires."""
         if signal.state == "leaving":
-            self.go_on_leaving()
+            self.continue_leaving()
         elif signal.state == "inactive":
             self._on_gone()
         elif signal.state == "returning":
-            # The second message, for the master; whoever gets it passes it on.
+            # RESUMED is meant for the master; any other member that receives it forwards it.
             self.context.send_others(self._resumed())
             self.reconcile()
         elif signal.state == "normal":
@@ -241,15 +242,17 @@ class AbsenceProtocol:
     def _on_gone(self) -> None:
         self._announce()
         if self._term is not None:
-            # Nobody can take mastership over: the cluster stands still while this node is away.
+            # No member can take over mastership, so the cluster stalls while this node is away.
             step = leave_step(self.journal.table, self.context.me, self.context.config.quorum.planned_floor)
-            self.changes.answer(self.own.core.announced_number, step.unsafe or "no normal voter can be master instead")
+            self.changes.answer(
+                self.own.core.announced_number, step.unsafe or "no normal voter can take over as master"
+            )
 
     def _on_back(self) -> None:
-        """The third message: to everybody; and the votes that were asked for meanwhile."""
+        """Send NORMAL to all members, and vote on the flights that were proposed during the absence."""
         self.context.send_others(Normal(self.context.me, *self._key))
         self.peers[self.context.me].machine.returned()
-        self.proposals.go_on_voting()
+        self.proposals.resume_voting()
         self.context.need_turn()
 
     def _resumed(self) -> Resumed:
@@ -262,59 +265,61 @@ class AbsenceProtocol:
             committed=self.journal.committed,
         )
 
-    # --- being told -----------------------------------------------------------------------
+    # --- learning this node's standing from the master ----------------------------------
 
-    def on_told(self, entry: StandingEntry) -> None:
-        """The log has spoken of this node; what it says of an earlier life or absence is past."""
+    def on_own_entry(self, entry: StandingEntry) -> None:
+        """Follow a log entry about this node, unless it concerns an earlier incarnation or absence."""
         standing, key = entry.standing, (entry.incarnation, entry.change_id)
-        if key < self._key or not self.disks.is_named:
+        if key < self._key or not self.disks.is_self_registered:
             return
         is_news = key > self._key and standing is Standing.INACTIVE
-        if is_news and self.on_third_party(entry.kind, entry.expected_ms, entry.source, key):
+        if is_news and self.on_proxy_announcement(entry.kind, entry.expected_ms, entry.source, key):
             return
         self._skip_to(key)
         if standing is Standing.NORMAL:
-            self.own.machine.told_normal()
+            self.own.machine.marked_normal()
         elif standing is Standing.CATCHING_UP:
-            self.own.machine.told_catching_up()
+            self.own.machine.marked_catching_up()
         else:
-            self.own.machine.told_absent()
+            self.own.machine.marked_absent()
 
     def on_heartbeat(self, heartbeat: Heartbeat) -> None:
-        """The master's table is where this node learns that it is taken for absent."""
-        if self.own.state in ("leaving", "inactive") or not self.disks.is_named:
+        """Follow the standing that the master's heartbeat reports for this node."""
+        if self.own.state in ("leaving", "inactive") or not self.disks.is_self_registered:
             return
         key = (heartbeat.incarnation, heartbeat.change_id)
         if key > self._key:
             if heartbeat.standing is Standing.INACTIVE and self.own.state == "normal":
-                return  # a third party's word, which is still on its way here
+                return  # a proxy announcement that has not reached this node yet
             self._skip_to(key)
         if key < self._key or heartbeat.standing in (Standing.FAILED, Standing.INACTIVE):
-            self.own.machine.told_absent()
+            self.own.machine.marked_absent()
             self._answer(heartbeat)
         elif heartbeat.standing is Standing.CATCHING_UP and self.own.state == "returning":
-            self.own.machine.told_catching_up()
+            self.own.machine.marked_catching_up()
         elif heartbeat.standing is Standing.NORMAL:
-            self.check_told_normal(heartbeat.ordered)
+            self.check_normal_without_entry(heartbeat.ordered)
 
     def _answer(self, heartbeat: Heartbeat) -> None:
-        """Once a beat: the master answers RESUMED with a heartbeat, and the two would go round without end."""
+        """Send RESUMED at most once per beat. The master replies with a heartbeat, so this would otherwise loop."""
         if (heartbeat.epoch, heartbeat.beat) != self._answered:
             self._answered = (heartbeat.epoch, heartbeat.beat)
             self.context.send(self.following.master, self._resumed())
 
-    def check_told_normal(self, ordered: int) -> None:
-        """Normal again without an entry: the log never said otherwise, or what did was dropped with its epoch.
+    def check_normal_without_entry(self, ordered: int) -> None:
+        """Return to normal without waiting for a log entry, if the log already lists this node as normal.
 
-        :param ordered: how far the master's log goes, by which this node is normal.
+        This happens when the log never recorded the absence, or when that entry was dropped with its epoch.
+
+        :param ordered: the last seq of the master's log, in which this node is normal.
         """
         journal = self.journal
         member = journal.applied_table[self.context.me]
-        if self.own.state not in ("returning", "catching_up") or not self.disks.is_named:
+        if self.own.state not in ("returning", "catching_up") or not self.disks.is_self_registered:
             return
         known = self.following.adopted and journal.tail >= ordered
         if not known or journal.table[self.context.me] != member:
-            return  # what is still to be fetched or applied may speak of this node
+            return  # entries still to be fetched or applied may change this node's standing
         if member.standing is Standing.NORMAL and member.absence >= self._key:
             self.context.reach(CoverageProbe.NORMAL_AGAIN_WITHOUT_ENTRY)
-            self.own.machine.told_normal()
+            self.own.machine.marked_normal()

@@ -1,4 +1,4 @@
-"""How well absences were foretold, and how many there were: for people, ``doctor`` and metrics."""
+"""Absence statistics for ``status``, ``doctor`` and metrics: counts, and the accuracy of the estimates."""
 
 from __future__ import annotations
 
@@ -11,26 +11,27 @@ import attrs
 from txvbcast.core.estimator import PAST_MAX, QUANTILE
 from txvbcast.core.inputs import PastAbsence
 
-#: So many pairs of kind and source are counted apart; absences of further sources are counted as by ``OTHERS``.
+#: Number of (kind, source) pairs counted separately. Further sources are counted under ``OTHERS``.
 PAIRS_MAX = 200
 OTHERS = "others"
 
-#: A cancelled or failed change says nothing of how long one takes; an overdue one took longer than its record says.
-_TELLING = ("done", "overdue")
+#: Outcomes that indicate how long a change takes. For an overdue change the recorded duration is a lower bound.
+_INFORMATIVE = ("done", "overdue")
 
 
 @attrs.frozen
 class Prediction:
-    """How well the latest absences of one kind and source were foretold.
+    """The accuracy of the estimates for the latest absences of one kind and source.
 
-    :ivar count: how many there were that took their course, at most PAST_MAX; overdue: how many of them
-        were taken for ended because nobody said so in time.
-    :ivar ratio: the median of actual over first announced length.
-    :ivar within_announced: the share that was over within the length that was announced first.
-    :ivar within_believed: the share that was over before the others would have taken the member for failed: within
-        its last estimate times ``inactivity.margin``.
-    :ivar needed_ms: a length, needed_margin: an ``inactivity.margin``, that nine of ten would have kept to.
-    :ivar basis: what the latest estimate rested on, see :mod:`txvbcast.core.estimator`.
+    :ivar count: the number of done or overdue absences considered, at most ``PAST_MAX``.
+    :ivar overdue: how many of them timed out because their end was not reported.
+    :ivar ratio: the median of the actual duration divided by the first estimate.
+    :ivar within_announced: the fraction that ended within the first estimate.
+    :ivar within_believed: the fraction that ended within the last estimate times ``inactivity.margin``, and so before
+        the member would have been marked failed.
+    :ivar needed_ms: the estimate that would have covered 90% of the absences.
+    :ivar needed_margin: the ``inactivity.margin`` that would have covered 90% of the absences.
+    :ivar basis: the basis of the latest estimate; see :mod:`txvbcast.core.estimator`.
     """
 
     kind: str
@@ -46,15 +47,15 @@ class Prediction:
 
 
 def predictions(records: Iterable[PastAbsence], margin: float) -> list[Prediction]:
-    """One for each kind and source that occurs, in the order of the alphabet.
+    """Return one :class:`Prediction` per kind and source in ``records``, in alphabetical order.
 
-    :param records: oldest first.
-    :param margin: ``inactivity.margin``.
+    :param records: past absences, oldest first.
+    :param margin: the value of ``inactivity.margin``.
     """
     pairs: dict[tuple[str, str], list[PastAbsence]] = {}
     for record in records:
-        # They come from a disk: one without a length would be divided by.
-        if record.outcome in _TELLING and record.announced_s > 0 and record.expected_s > 0:
+        # Records are read from disk, so guard against a division by zero.
+        if record.outcome in _INFORMATIVE and record.announced_s > 0 and record.expected_s > 0:
             pairs.setdefault((record.kind, record.source), []).append(record)
     return [_prediction(pair, of_pair[-PAST_MAX:], margin) for pair, of_pair in sorted(pairs.items())]
 
@@ -82,11 +83,14 @@ def _high(values: Iterable[float]) -> float:
 
 @attrs.define
 class Counter:
-    """Absences of one kind and source that ended in this life of the node; these numbers only rise.
+    """Monotonic counters for the absences of one kind and source that have ended since the node started.
 
-    :ivar ended: all of them; confirmed: those that the cluster took note of; unsafe: those that it could not afford;
-        overdue: those that nobody said the end of.
-    :ivar announced_s_total, actual_s_total: the sums of the lengths that were announced first, and of the real ones.
+    :ivar ended: all such absences.
+    :ivar confirmed: absences that the cluster confirmed.
+    :ivar unsafe: absences that the cluster reported as unsafe.
+    :ivar overdue: absences whose end was not reported in time.
+    :ivar announced_s_total: the sum of the first estimates.
+    :ivar actual_s_total: the sum of the actual durations.
     """
 
     kind: str
@@ -99,7 +103,7 @@ class Counter:
     actual_s_total: float = 0.0
 
     def count(self, record: PastAbsence) -> None:
-        """Another one has ended."""
+        """Count an absence that has ended."""
         self.ended += 1
         self.confirmed += record.confirmed
         self.unsafe += bool(record.unsafe)
@@ -110,17 +114,17 @@ class Counter:
 
 @attrs.define
 class Counters:
-    """The absences that ended in this life of the node, by kind and source."""
+    """Counters of the absences that have ended since the node started, by kind and source."""
 
     _pairs: dict[tuple[str, str], Counter] = attrs.field(factory=dict)
 
     def count(self, record: PastAbsence) -> None:
-        """Another one has ended."""
+        """Count an absence that has ended."""
         pair = (record.kind, record.source)
         if pair not in self._pairs and len(self._pairs) >= PAIRS_MAX:
             pair = (record.kind, OTHERS)
         self._pairs.setdefault(pair, Counter(*pair)).count(record)
 
     def documents(self) -> list[dict[str, object]]:
-        """Ready for JSON and for metrics, in the order of the alphabet."""
+        """Return the counters as JSON objects, sorted by kind and source."""
         return [attrs.asdict(counter) for _, counter in sorted(self._pairs.items())]

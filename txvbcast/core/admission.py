@@ -1,12 +1,11 @@
-"""Whether a coordinator takes more transactions: by how long those before them have waited.
+"""Admission control: reject new transactions when earlier ones have been queued for too long.
 
-A queue that only its length bounds makes every transaction of a flood wait for the whole of it.
-So what matters is time, as in CoDel (Nichols and Jacobson, 2012): a node that answers steadily
-and yet lets transactions wait too long has more to do than it can, and refuses what comes.
+If a queue is limited only by length, every transaction waits for the whole queue under overload. So the limit is on
+delay, as in CoDel (Nichols and Jacobson, 2012): a node that commits steadily but still lets transactions wait too long
+is overloaded, and rejects new ones.
 
-A cluster at a stop (a change of master, a stopped disk) is something else: nothing is answered,
-and it helps nobody to refuse what will be answered soon.  What has gathered during a stop may
-be worked off for as long as the stop took.
+A stalled cluster (a change of master, a stalled disk) is different: nothing completes, and it would not help to reject
+transactions that will complete soon. After a stall, the backlog may take as long to drain as the stall lasted.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ from typing import Final
 
 import attrs
 
-#: With less than this unanswered nothing is refused, however long it takes: a client that waits for its answers
-#: before it goes on is not a flood, nor is what gathers at a busy node while its disk hesitates for some milliseconds.
-UNHURRIED_PENDING: Final = 2048
-#: Nothing answered for this many times ``limits.wait``: the cluster is at a stop, not flooded.
-STOP_WAITS: Final = 2
+#: With fewer pending transactions than this, none is rejected for delay. Clients that wait for their results are not an
+#: overload, and neither is the backlog of a busy node whose disk stalls for a few milliseconds.
+OVERLOAD_PENDING_MIN: Final = 2048
+#: If nothing completes for this multiple of ``limits.wait``, the cluster is stalled rather than overloaded.
+STALL_WAITS: Final = 2
 
 
 @attrs.define(eq=False)
 class Admission:
-    """What a node has seen of its answers.
+    """Overload detection for one coordinator.
 
-    :param wait_s: ``limits.wait``.
-    :ivar moved_s: when transactions were last answered, or began to wait when none did.
-    :ivar lenient_until_s: what gathered during the last stop has time until then.
+    :ivar wait_s: the value of ``limits.wait``.
+    :ivar moved_s: when transactions last completed, or when the queue last stopped being empty.
+    :ivar lenient_until_s: the end of the grace period for the backlog of the last stall.
     """
 
     wait_s: float
@@ -36,25 +35,25 @@ class Admission:
     lenient_until_s: float = 0.0
 
     def on_first(self, now_s: float) -> None:
-        """Transactions wait, and none did before."""
+        """Record that a transaction has entered an empty queue."""
         self.moved_s = now_s
 
     def on_answered(self, now_s: float) -> None:
-        """Transactions are answered."""
+        """Record that transactions have completed."""
         stop_s = now_s - self.moved_s
-        if stop_s > STOP_WAITS * self.wait_s:
+        if stop_s > STALL_WAITS * self.wait_s:
             self.lenient_until_s = now_s + stop_s
         self.moved_s = now_s
 
     def is_flooded(self, now_s: float, pending: int, oldest_s: float) -> bool:
-        """Whether a transaction that comes now is to be refused.
+        """Return whether a new transaction must be rejected.
 
-        :param pending: how many are unanswered.
-        :param oldest_s: when the first of them was handed in.
+        :param pending: the number of transactions without a result.
+        :param oldest_s: when the oldest of them was submitted.
         """
         return (
-            pending >= UNHURRIED_PENDING
+            pending >= OVERLOAD_PENDING_MIN
             and now_s - oldest_s > self.wait_s
-            and now_s - self.moved_s <= STOP_WAITS * self.wait_s
+            and now_s - self.moved_s <= STALL_WAITS * self.wait_s
             and now_s >= self.lenient_until_s
         )

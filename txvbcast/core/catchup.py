@@ -1,14 +1,14 @@
-"""Serving and receiving a part of the log, in windows.
+"""Log catch-up: serve and fetch a range of the log, one window at a time.
 
-Used for three things: a candidate that adopts the best log among its grants, a node that
-adopts the log of a Start, and a member that has missed entries of the log it follows.
+Three kinds of node fetch entries: a candidate that adopts the best log among its grants, a follower that adopts the log
+described by a START, and a follower that has missed entries of the log that it already follows.
 
-Each window is written as soon as it is there.  A log that is being adopted keeps its log epoch until it is complete:
-up to then it counts for nothing in the new epoch, and it still holds whatever was committed ("Change of master" in
+Each window is written as soon as it arrives. During an adoption the log keeps its old log epoch until it is complete.
+Until then it does not count in the new epoch, and it still holds every committed entry that it had (see
 ``docs/design/replication.md``).
 
-Entries that are not kept any more are answered with the state that they have led to, piece by piece.  It takes the
-place of the receiver's log in one step, with the entries that follow it.
+A request for compacted entries is answered with a snapshot, in chunks, like Raft's InstallSnapshot. The snapshot and
+the entries after it replace the receiver's log atomically.
 """
 
 from __future__ import annotations
@@ -26,26 +26,28 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.signals import Advanced
 from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Entries, Entry, Fetch, FetchRefused, FetchSnapshot, SnapshotChunk
 
-#: Payload bytes and entries of one Entries message, and of what a node that has much to make up writes at a time: few,
-#: because all that is in it costs a moment, in which its server answers no client.
+#: Limits on the payload bytes and entries in one Entries message, and in one write of a lagging node. They are small
+#: because the serving node cannot respond to clients while it handles a window.
 WINDOW_BYTES = 1 << 17
 WINDOW_ENTRIES = 64
-#: Who has not asked for anything for so many heartbeat timeouts is not being served any more.
+#: A peer that has sent no request for this many heartbeat timeouts no longer counts as being served.
 SERVED_TIMEOUTS = 20
 
 
 @attrs.define(eq=False)
 class Transfer:
-    """Entries on their way to this node, asked for window by window.
+    """An in-progress fetch of log entries from another member.
 
-    :ivar source: who serves them.
-    :ivar epoch: what the source must have promised; log_epoch: whose log is asked for.
-    :ivar match: up to here this node's own log is the same.
-    :ivar adopting: the epoch to adopt when all is there, 0 when this node's log is of that epoch already.
-    :ivar asked_s: when the last window was asked for.
-    :ivar got: what follows ``match`` and is not in the log yet.
-    :ivar name, offset: of the state that comes in place of entries, and how much of that is here; empty: none does.
-    :ivar state: one that is complete, and stands for everything up to ``match``; it is not in the log yet.
+    :ivar source: the member that serves the entries.
+    :ivar epoch: the epoch that the source must have promised.
+    :ivar log_epoch: the epoch whose log is requested.
+    :ivar match: the seq up to which this node's log equals the source's.
+    :ivar adopting: the epoch to adopt on completion, or 0 if this node's log is already of that epoch.
+    :ivar asked_s: when the last window was requested.
+    :ivar received: entries after ``match`` that are not yet in the log.
+    :ivar name: the snapshot that is being received instead of entries, or an empty string.
+    :ivar offset: the number of bytes of that snapshot received so far.
+    :ivar snapshot: a fully received snapshot that covers the log up to ``match`` and is not yet installed.
     """
 
     source: int
@@ -55,122 +57,123 @@ class Transfer:
     last: int
     adopting: int
     asked_s: float = 0.0
-    got: list[Entry] = attrs.field(factory=list)
+    received: list[Entry] = attrs.field(factory=list)
     name: str = ""
     offset: int = 0
-    state: SnapshotInfo | None = None
+    snapshot: SnapshotInfo | None = None
 
     @property
     def next_seq(self) -> int:
         """The first seq that is still missing."""
-        return self.match + len(self.got) + 1
+        return self.match + len(self.received) + 1
 
     @property
     def complete(self) -> bool:
-        """Whether everything up to ``last`` is there."""
+        """Whether all entries up to ``last`` have been received."""
         return self.next_seq > self.last
 
     def fetch(self, now_s: float) -> Fetch | FetchSnapshot:
-        """The request for the next window, or the next piece."""
+        """Return the request for the next window or snapshot chunk, and record its time."""
         self.asked_s = now_s
         if self.name:
             return FetchSnapshot(self.epoch, self.log_epoch, self.name, self.offset)
         return Fetch(self.epoch, self.log_epoch, self.next_seq, self.last)
 
     def take(self, answer: Entries) -> bool:
-        """Take over what fits; False if the answer belongs to another request."""
+        """Buffer the next entries from a response. Return False if the response contains none."""
         if (answer.epoch, answer.log_epoch) != (self.epoch, self.log_epoch):
             return False
-        before = len(self.got)
+        before = len(self.received)
         for entry in answer.entries:
             if entry.seq == self.next_seq and not self.complete:
-                self.got.append(entry)
-        return len(self.got) > before
+                self.received.append(entry)
+        return len(self.received) > before
 
-    def on_piece(self, context: ReplicaContext, journal: Journal, piece: SnapshotChunk) -> bool:
-        """Handle a chunk of a snapshot.  Return True if the snapshot is not needed, and :meth:`go_on` is due."""
-        if not self.take_piece(piece):
-            context.reach(CoverageProbe.STATE_PIECE_IN_VAIN)
+    def on_chunk(self, context: ReplicaContext, journal: Journal, chunk: SnapshotChunk) -> bool:
+        """Handle a snapshot chunk. Return True if the snapshot is not needed; the caller then calls :meth:`advance`."""
+        if not self.accept_chunk(chunk):
+            context.reach(CoverageProbe.SNAPSHOT_CHUNK_IGNORED)
             return False
-        if journal.epoch_at(piece.seq) != piece.at_epoch:
-            context.out.append(ReceiveSnapshotChunk(piece))
+        if journal.epoch_at(chunk.seq) != chunk.at_epoch:
+            context.out.append(ReceiveSnapshotChunk(chunk))
             return False
-        context.reach(CoverageProbe.STATE_NOT_NEEDED)  # up to there the own log is the same
-        self.match, self.name, self.got = piece.seq, "", []
+        context.reach(CoverageProbe.SNAPSHOT_NOT_NEEDED)  # this node's log already matches up to the snapshot
+        self.match, self.name, self.received = chunk.seq, "", []
         return True
 
-    def on_taken(self, context: ReplicaContext, event: SnapshotChunkStored) -> bool:
-        """Request the chunk after a stored one.  Return True if the snapshot is complete, and :meth:`go_on` is due."""
+    def on_chunk_stored(self, context: ReplicaContext, event: SnapshotChunkStored) -> bool:
+        """Request the chunk after a stored one. Return True if none is left; the caller then calls :meth:`advance`."""
         if event.state is not None:
-            self.take_state(event.state)
+            self.accept_snapshot(event.state)
             return True
         self.offset = event.offset
         context.send(self.source, self.fetch(context.now_s))
         return False
 
-    def take_piece(self, piece: SnapshotChunk) -> bool:
-        """Take note of a piece of a state; False if it is not the next one, nor the first one of another state."""
-        if (piece.epoch, piece.log_epoch) != (self.epoch, self.log_epoch):
+    def accept_chunk(self, chunk: SnapshotChunk) -> bool:
+        """Record a snapshot chunk. Return False unless it is the next chunk, or the first of a different snapshot."""
+        if (chunk.epoch, chunk.log_epoch) != (self.epoch, self.log_epoch):
             return False
-        is_next = (piece.name, piece.offset) == (self.name, self.offset) and piece.offset < piece.size
-        if not is_next and (piece.offset or piece.name == self.name):
+        is_next = (chunk.name, chunk.offset) == (self.name, self.offset) and chunk.offset < chunk.size
+        if not is_next and (chunk.offset or chunk.name == self.name):
             return False
-        self.name, self.offset = piece.name, piece.offset + len(piece.data)
-        self.asked_s = math.inf if self.offset >= piece.size else self.asked_s  # there is nothing to ask for
+        self.name, self.offset = chunk.name, chunk.offset + len(chunk.data)
+        self.asked_s = math.inf if self.offset >= chunk.size else self.asked_s  # no chunk is left to request
         return True
 
-    def take_state(self, state: SnapshotInfo) -> None:
-        """What it stands for need not be fetched."""
-        self.state, self.match, self.got = state, state.prefix.seq, []
+    def accept_snapshot(self, snapshot: SnapshotInfo) -> None:
+        """Record a complete snapshot, so that the entries it covers are not fetched."""
+        self.snapshot, self.match, self.received = snapshot, snapshot.prefix.seq, []
         self.name, self.offset = "", 0
 
-    def go_on(self, context: ReplicaContext, journal: Journal, committed: int) -> bool:
-        """Write what has come and ask for the next window; True if there is none, and ``got`` has the rest to write.
+    def advance(self, context: ReplicaContext, journal: Journal, committed: int) -> bool:
+        """Write the received entries and request the next window.
 
-        :param committed: up to here the source's log is committed, and so is this node's as far as it is the same.
+        :param committed: the source's commit watermark, which also holds for the matching part of this node's log.
+        :returns: True if the transfer is complete. The caller must then write the entries left in ``received``.
         :raises LogDiverged: the entries do not continue this node's log.
         """
-        self._pass_over_known(journal)
-        if self.got and self.state is None:
-            journal.check_hash(self.source, self.got[0].seq - 1, self.got[0].parent)
-        if self.match < journal.tail and (self.got or self.complete):
+        self._skip_known(journal)
+        if self.received and self.snapshot is None:
+            journal.check_hash(self.source, self.received[0].seq - 1, self.received[0].parent)
+        if self.match < journal.tail and (self.received or self.complete):
             is_start = self.epoch == self.log_epoch
             context.reach(CoverageProbe.TAIL_DROPPED_FOR_START if is_start else CoverageProbe.TAIL_DROPPED_FOR_BEST_LOG)
-        if self.state is not None and self.next_seq > journal.tail:
+        if self.snapshot is not None and self.next_seq > journal.tail:
             self._write(journal)
         if self.complete:
             return True
-        # Own entries go only where they are known to differ, and not before there is as much in their place: a log
-        # that got shorter without a higher log epoch would look like one whose disk has forgotten something.
-        if self.got and self.next_seq > journal.tail:
+        # Drop local entries only where they are known to differ, and only once as many entries can replace them. A log
+        # that shrank without a higher log epoch would look like a disk that has lost data.
+        if self.received and self.next_seq > journal.tail:
             self._write(journal)
         if journal.commit(min(committed, self.match)):
             context.signal(Advanced())
-        # Not before it is written: to read one window while the last is being written would take more from the others.
+        # Wait for the write: reading one window while writing the last would add to the load on the other members.
         journal.when_durable((Send(self.source, self.fetch(context.now_s)),))
         return False
 
     def _write(self, journal: Journal) -> None:
-        journal.replace(self.match, self.got, self.state)
-        self.match, self.got, self.state = journal.tail, [], None
+        journal.replace(self.match, self.received, self.snapshot)
+        self.match, self.received, self.snapshot = journal.tail, [], None
 
-    def _pass_over_known(self, journal: Journal) -> None:
-        """An entry of the same seq and epoch is the same one."""
+    def _skip_known(self, journal: Journal) -> None:
+        """Skip received entries that are already in the log. Entries with the same seq and epoch are identical."""
         known = 0
-        while known < len(self.got) and journal.epoch_at(self.got[known].seq) == self.got[known].epoch:
+        while known < len(self.received) and journal.epoch_at(self.received[known].seq) == self.received[known].epoch:
             known += 1
         self.match += known
-        del self.got[:known]
-        if not self.adopting and self.state is None:  # orders may have come meanwhile
+        del self.received[:known]
+        if not self.adopting and self.snapshot is None:  # ORDERs may have extended the log meanwhile
             self.match = journal.tail
 
 
 @attrs.define(eq=False)
 class FetchServer:
-    """Answers Fetch from the log on disk; the latest request of each peer counts.
+    """The server side of catch-up. It serves the latest request of each peer from the log or snapshot on disk.
 
-    :ivar window: how many entries it sends at a time; fewer where small logs are to be sent in several pieces.
-    :ivar sent: by peer that was sent a state, up to where it has the log or will have it, and when it last asked.
+    :ivar window: the maximum number of entries per response; lowered to split even small logs into windows.
+    :ivar sent: for each peer that was sent a snapshot, the last seq sent to it and the time of its last request.
     """
 
     context: ReplicaContext
@@ -181,12 +184,12 @@ class FetchServer:
     _token: int = 0
 
     def has_sent(self, seq: int) -> bool:
-        """Whether a member goes on with what is behind ``seq``, or behind an entry before it."""
+        """Return whether a member that was sent a snapshot is still fetching and needs entries up to ``seq``."""
         since_s = self.context.now_s - self.context.config.heartbeat.timeout_s * SERVED_TIMEOUTS
-        return any(behind < seq and asked_s >= since_s for behind, asked_s in self.sent.values())
+        return any(sent_seq < seq and asked_s >= since_s for sent_seq, asked_s in self.sent.values())
 
     def on_fetch(self, peer: int, fetch: Fetch | FetchSnapshot) -> None:
-        """Start to read what was asked for, or say that this log is another one."""
+        """Start reading the requested entries or chunk, or reject the request if this log does not match it."""
         if self._refuse(peer, fetch):
             self.context.reach(CoverageProbe.FETCH_REFUSED)
             return
@@ -196,7 +199,7 @@ class FetchServer:
         if isinstance(fetch, FetchSnapshot):
             self.context.out.append(ReadSnapshot(self._token, fetch.name, fetch.offset))
         elif fetch.first <= self.journal.begin:
-            self.context.reach(CoverageProbe.STATE_SENT)
+            self.context.reach(CoverageProbe.SNAPSHOT_SENT)
             self.context.out.append(ReadSnapshot(self._token, "", 0))
         else:
             last = min(fetch.last, self.journal.tail, fetch.first + self.window - 1)
@@ -206,7 +209,7 @@ class FetchServer:
             self.context.out.append(ReadLog(self._token, fetch.first, last, WINDOW_BYTES, is_covered))
 
     def on_read(self, token: int, entries: tuple[Entry, ...]) -> None:
-        """The store has answered."""
+        """Send the entries that the store has read."""
         asked = self._take(token)
         if asked is None:
             return
@@ -216,16 +219,16 @@ class FetchServer:
                 self.sent[peer] = entries[-1].seq, self.context.now_s
             self.context.send(peer, Entries(fetch.epoch, fetch.log_epoch, entries))
         else:
-            self.on_fetch(peer, fetch)  # they are not kept any more since it was asked
+            self.on_fetch(peer, fetch)  # the entries were compacted after the request arrived
 
-    def on_state_read(self, event: SnapshotRead) -> None:
-        """A piece of a state is there."""
+    def on_snapshot_read(self, event: SnapshotRead) -> None:
+        """Send the snapshot chunk that was read from disk."""
         asked = self._take(event.token)
         if asked is not None:
             peer, fetch = asked
             self.sent[peer] = event.seq, self.context.now_s
-            place = (event.name, event.seq, event.epoch, event.size, event.offset)
-            self.context.send(peer, SnapshotChunk(fetch.epoch, fetch.log_epoch, *place, event.data))
+            header = (event.name, event.seq, event.epoch, event.size, event.offset)
+            self.context.send(peer, SnapshotChunk(fetch.epoch, fetch.log_epoch, *header, event.data))
 
     def on_snapshot_unreadable(self, token: int) -> None:
         """Reject the request, so that the peer asks another member."""
@@ -236,11 +239,11 @@ class FetchServer:
             self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason, corrupt=True))
 
     def _take(self, token: int) -> tuple[int, Fetch | FetchSnapshot] | None:
-        """Who wants what was read, and as the answer to what."""
+        """Return the peer and request for a completed read, or None if the request is superseded or now rejected."""
         asked = self._reads.pop(token, None)
         if asked is not None and not self._refuse(*asked):
             return asked
-        self.context.reach(CoverageProbe.LOG_READ_IN_VAIN)
+        self.context.reach(CoverageProbe.LOG_READ_DISCARDED)
         return None
 
     def _refuse(self, peer: int, fetch: Fetch | FetchSnapshot) -> bool:
@@ -248,6 +251,9 @@ class FetchServer:
         is_there = journal.begin > 0 if isinstance(fetch, FetchSnapshot) else fetch.first <= journal.tail
         if fetch.log_epoch == journal.log_epoch and fetch.epoch == journal.promised and is_there:
             return False
-        reason = f"this node has promised {journal.promised} and holds the log of {journal.log_epoch} to {journal.tail}"
+        reason = (
+            f"this node has promised epoch {journal.promised}, "
+            f"and its log is of epoch {journal.log_epoch} and ends at seq {journal.tail}"
+        )
         self.context.send(peer, FetchRefused(fetch.epoch, fetch.log_epoch, reason))
         return True

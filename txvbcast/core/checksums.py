@@ -1,8 +1,7 @@
 """Detect diverged replicas by comparing checksums, which travel with heartbeats and their replies.
 
-There are two kinds: of the rows that each snapshot adds (:class:`SnapshotChecksums`), and of all data at a
-corruption check
-(:class:`CheckResults`). A node whose checksum differs from the majority's stops.
+:class:`SnapshotChecksums` compares the rows that each snapshot adds, and :class:`CheckResults` compares all data at a
+corruption check. A node whose checksum differs from the majority's stops.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from txvbcast.core.journal import Journal
 from txvbcast.errors import StateDiffers
 from txvbcast.wire.messages import MEMBERS_LEVEL, ChecksumGroup, Role, SnapshotChecksum, Standing
 
-#: So many are remembered: the others may be a little behind, or ahead.
+#: Number of snapshot checksums retained, because other members may be slightly behind or ahead.
 REMEMBERED = 8
 #: A heartbeat carries at most this many different checksums, so that it fits in a datagram.
 GROUPS_MAX = 8
@@ -34,8 +33,8 @@ def majority(sums: Collection[SnapshotChecksum], members: int) -> SnapshotChecks
 def _stop_if_outvoted(own: SnapshotChecksum | None, agreed: SnapshotChecksum | UnsetType) -> None:
     if own and agreed and own.place == agreed.place and own != agreed:
         raise StateDiffers(
-            f"the state of this node as of seq {agreed.seq} is not that of the others: a resource manager does not "
-            "do the same on every node, or the memory or the disk of this machine is damaged"
+            f"snapshot checksum at seq {agreed.seq} differs from the majority's: a resource manager is not "
+            "deterministic, or this machine's memory or disk is corrupt"
         )
 
 
@@ -130,77 +129,78 @@ class CheckResults:
 
 @attrs.define(eq=False)
 class SnapshotChecksums:
-    """What this node knows of the members' states, by the entries between which they have changed.
+    """The members' snapshot checksums, keyed by the range of the log that each one covers.
 
-    :ivar own: those of this node, in their order; heard: those of others, as they have said to this master.
-    :ivar doubted: up to which entry it was told that nobody knows whose state is right.
+    :ivar own: this node's checksums.
+    :ivar reported: the checksums that other members have sent to this master.
+    :ivar undecided_seq: the latest seq for which a mismatch without a majority was reported.
     :ivar checks: the checksums from corruption checks.
     """
 
     context: ReplicaContext
     journal: Journal
     own: dict[tuple[int, int, int], SnapshotChecksum] = attrs.field(factory=dict)
-    heard: dict[tuple[int, int, int], dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
-    doubted: int = 0
+    reported: dict[tuple[int, int, int], dict[int, SnapshotChecksum]] = attrs.field(factory=dict)
+    undecided_seq: int = 0
     checks: CheckResults = attrs.field(init=False)
 
     @checks.default
     def _make_checks(self) -> CheckResults:
         return CheckResults(self.context, self.journal)
 
-    def on_kept(self, state_sum: SnapshotChecksum | None) -> None:
-        """There is another state on this node's disk."""
+    def on_retained(self, state_sum: SnapshotChecksum | None) -> None:
+        """Record the checksum of a snapshot that this node has written."""
         if state_sum is not None:
             self.own[state_sum.place] = state_sum
             if len(self.own) > REMEMBERED:
                 del self.own[min(self.own)]
 
     def on_reply(self, peer: int, state_sum: SnapshotChecksum | UnsetType) -> None:
-        """A member has told this master of its latest one."""
+        """Record the latest snapshot checksum that a member sent to this master."""
         if state_sum:
-            self.heard.setdefault(state_sum.place, {})[peer] = state_sum
-            if len(self.heard) > REMEMBERED:
-                del self.heard[min(self.heard)]
+            self.reported.setdefault(state_sum.place, {})[peer] = state_sum
+            if len(self.reported) > REMEMBERED:
+                del self.reported[min(self.reported)]
 
     @property
-    def told(self) -> SnapshotChecksum | UnsetType:
-        """What this node says of its own; programs of earlier levels are told nothing new."""
-        return self.own[max(self.own)] if self.own and self._may_be_told else UNSET
+    def to_send(self) -> SnapshotChecksum | UnsetType:
+        """The checksum for this node's heartbeat replies; unset while the feature level is too low to carry it."""
+        return self.own[max(self.own)] if self.own and self._may_send else UNSET
 
     @property
-    def _may_be_told(self) -> bool:
+    def _may_send(self) -> bool:
         return self.journal.table.level >= MEMBERS_LEVEL
 
     def agreed(self) -> SnapshotChecksum | UnsetType:
-        """What most members have, of those that are there and perform transactions.
+        """Return the checksum of the majority of the normal members that hold data, for the master's heartbeat.
 
-        The latest, or the latest that somebody has to hear of since he has something else.
+        This is the latest majority checksum that some member disagrees with, or otherwise simply the latest one.
         """
-        if not self._may_be_told:
+        if not self._may_send:
             return UNSET
         rows = self.journal.committed_table.members
         present = sum(row.standing is Standing.NORMAL and row.role is not Role.WITNESS for row in rows)
         latest: SnapshotChecksum | UnsetType = UNSET
         for place in sorted(self.own, reverse=True):
-            said = [self.own[place], *self.heard.get(place, {}).values()]
-            if most := majority(said, present):
+            checksums = [self.own[place], *self.reported.get(place, {}).values()]
+            if most := majority(checksums, present):
                 latest = latest or most
-                if said.count(most) < len(said):
+                if checksums.count(most) < len(checksums):
                     return most
-            elif len(said) >= present > 1:
-                self._doubt(said[0].seq)
+            elif len(checksums) >= present > 1:
+                self._report_undecided(checksums[0].seq)
         return latest
 
-    def _doubt(self, seq: int) -> None:
-        if self.doubted < seq:
-            self.doubted = seq
-            reason = f"the members' states as of seq {seq} differ, and there are too few to know whose is right"
+    def _report_undecided(self, seq: int) -> None:
+        if self.undecided_seq < seq:
+            self.undecided_seq = seq
+            reason = f"the members' snapshot checksums at seq {seq} differ, and no majority shows which is correct"
             self.context.notify("state_differs", 0, reason, {"seq": seq})
 
     def compare(self, agreed: SnapshotChecksum | UnsetType) -> None:
-        """What most members have.
+        """Compare this node's snapshot checksum with the majority's.
 
-        :raises StateDiffers: this node has something else.
+        :raises StateDiffers: the checksums differ.
         """
         if agreed:
             _stop_if_outvoted(self.own.get(agreed.place), agreed)

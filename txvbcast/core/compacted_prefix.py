@@ -1,4 +1,4 @@
-"""The beginning of a log, as a replica has to know it that goes on from there without reading it."""
+"""Snapshot metadata: everything a replica needs in order to continue a log without reading its compacted entries."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from txvbcast.wire.messages import Run
 
 
 class OriginFlights(msgspec.Struct, frozen=True):
-    """The flights of one origin's latest life that the log holds: all below ``floor``, and those in ``above``."""
+    """The numbers of the completed flights of one origin's latest incarnation: all below ``floor``, plus ``above``."""
 
     origin: int
     incarnation: int
@@ -22,10 +22,10 @@ class OriginFlights(msgspec.Struct, frozen=True):
 
 @attrs.frozen
 class CompactionPoint:
-    """A place of the log up to which it may be dropped.
+    """A position up to which the log may later be compacted.
 
-    :ivar payload_bytes: of all entries up to ``seq``.
-    :ivar at_s: when it was the end of what this node had applied; in a prefix, from when that was made.
+    :ivar payload_bytes: the total payload size of the entries up to ``seq``.
+    :ivar at_s: when this node applied ``seq``. In a :class:`CompactedPrefix` it is relative to the snapshot's time.
     """
 
     seq: int
@@ -34,14 +34,14 @@ class CompactionPoint:
 
 
 class CompactedPrefix(msgspec.Struct, frozen=True):
-    """The log up to ``seq``, all of it committed.
+    """A summary of the committed log up to ``seq``.
 
-    :ivar payload_bytes: of all its entries.
-    :ivar runs: the epochs of its entries, the latest ones.
-    :ivar members, removed, records, given_up: the table.
-    :ivar chain: absent if the hash chain has not started by ``seq``.
-    :ivar seen: by rising origin.
-    :ivar marks: where the log may be dropped that this node keeps.
+    :ivar payload_bytes: the total payload size of the entries.
+    :ivar runs: the latest epochs in the log, each with its first seq.
+    :ivar members: the rows of the membership table. ``removed``, ``records`` and ``given_up`` are its other fields.
+    :ivar chain: the hash chain; absent if the chain has not started by ``seq``.
+    :ivar seen: the completed flights, sorted by origin.
+    :ivar marks: the compaction points in the log that this node retains.
     """
 
     seq: int
@@ -57,15 +57,15 @@ class CompactedPrefix(msgspec.Struct, frozen=True):
 
     @property
     def epoch(self) -> int:
-        """In which its last entry was ordered."""
+        """The epoch in which the last covered entry was ordered."""
         return self.runs[-1].epoch
 
 
 class SnapshotInfo(msgspec.Struct, frozen=True):
-    """What a log has led to, on this node's disk.
+    """A snapshot on this node's disk.
 
-    :ivar prefix: the part of the log that it stands for.
-    :ivar files: the names of the files that hold it, in order, separated by blanks.
+    :ivar prefix: the part of the log that the snapshot covers.
+    :ivar files: the names of the snapshot's files, in order, separated by spaces.
     """
 
     prefix: CompactedPrefix

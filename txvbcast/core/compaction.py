@@ -1,6 +1,6 @@
-"""How long the log gets: when the state that it has led to goes to disk, and what need not be kept then.
+"""Log compaction: decide when to take a snapshot and which entries to drop afterwards.
 
-Where a state is made follows from the log alone, so all nodes make it at the same places.
+Snapshot positions depend only on the log, so all nodes take their snapshots at the same seqs.
 """
 
 from __future__ import annotations
@@ -18,19 +18,19 @@ from txvbcast.core.mastership import Mastership
 from txvbcast.core.witness_snapshot import WitnessSnapshots
 from txvbcast.wire.messages import SNAPSHOTS_LEVEL, Standing
 
-#: What an entry counts besides its payload until the next state: about as much as it costs to perform it again.
+#: Bytes that each entry counts towards the next snapshot, besides its payload. It approximates the replay cost.
 ENTRY_BYTES = 2048
-#: For a member that is being sent what it lacks so many times as much is kept.
+#: Multiple of ``queue.max_bytes`` that is retained for a member that is fetching the entries after a snapshot.
 SERVED_TIMES = 4
-#: What it takes on disk besides its payload, about.
+#: Approximate size of an entry on disk, excluding its payload.
 ROW_BYTES = 256
 
 
 @attrs.define(eq=False)
 class Compaction:
-    """Looks after the length of one node's log.
+    """The snapshot and compaction policy of one node.
 
-    :ivar passed: how many times ``state_bytes`` had been ordered when the last state was made.
+    :ivar passed: how many multiples of ``state_bytes`` had been applied when the last snapshot was taken.
     """
 
     context: ReplicaContext
@@ -42,17 +42,17 @@ class Compaction:
     passed: int = 0
 
     def on_loaded(self) -> None:
-        """The log goes on from a state that is on disk."""
+        """Record that the log now continues from a snapshot on disk."""
         self.journal.snapshot_seq = self.journal.applied
         self.passed = self._times
 
     def on_started(self) -> None:
-        """The stored log is performed: what was due meanwhile is due now."""
-        if self.journal.is_founded:
+        """Take a snapshot if one became due while the stored log was replayed."""
+        if self.journal.is_bootstrapped:
             self.on_applied()
 
     def on_applied(self) -> None:
-        """An entry is performed: have a state made if enough has come since the last one."""
+        """Request a snapshot if enough has been applied since the last one."""
         if self.context.started and self._times > self.passed:
             self.passed = self._times
             self.journal.mark()
@@ -60,7 +60,7 @@ class Compaction:
 
     def on_snapshot_corrupt(self) -> None:
         """Replace the snapshot now; a witness copies one from another member."""
-        if self.journal.is_founded:
+        if self.journal.is_bootstrapped:
             self._take_snapshot()
 
     def _take_snapshot(self) -> None:
@@ -80,27 +80,29 @@ class Compaction:
         size = self.journal.payload_bytes + ENTRY_BYTES * self.journal.applied
         return size // self.context.config.state_bytes
 
-    def on_kept(self, seq: int) -> None:
-        """A state is on disk."""
+    def on_retained(self, seq: int) -> None:
+        """Record that the snapshot at ``seq`` is durable."""
         self.journal.snapshot_seq = max(self.journal.snapshot_seq, seq)
         marks = self.journal.marks
-        if marks and marks[-1].seq > self.journal.snapshot_seq:  # one was left out while this one was made
+        # Another snapshot became due while this one was written.
+        if marks and marks[-1].seq > self.journal.snapshot_seq:
             self.context.out.append(TakeSnapshot(self.journal.prefix()))
 
     def on_tick(self) -> None:
-        """Drop what is neither needed here nor owed to a member, once every member can be sent a state.
+        """Drop entries that no member needs, provided that the feature level allows snapshots to be sent.
 
-        What came before the latest mark stays, so that a short crash costs no member a state.
+        The entries just before the latest compaction point are retained, so that a member can recover from a brief
+        outage without a snapshot.
         """
         if self.journal.committed_table.level < SNAPSHOTS_LEVEL:
             return
-        behind = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.journal.snapshot_seq]
-        upto = max([mark.seq for mark in behind if self._may_go(mark)], default=0)
+        covered = [mark for mark in tuple(self.journal.marks)[:-1] if mark.seq <= self.journal.snapshot_seq]
+        upto = max([mark.seq for mark in covered if self._may_drop(mark)], default=0)
         if upto > self.journal.begin:
             self.journal.drop(upto)
 
-    def _may_go(self, mark: CompactionPoint) -> bool:
-        """Whether every member has the log up to there, or it is more than is kept for one."""
+    def _may_drop(self, mark: CompactionPoint) -> bool:
+        """Return whether all members have the log up to ``mark``, or the retention limits are exceeded."""
         table = self.journal.committed_table
         owed = [member for member in table.members if member.standing is not Standing.NORMAL and member.has_joined]
         if not owed and mark.seq <= self._everywhere:
@@ -110,7 +112,7 @@ class Compaction:
         if size <= queue.max_bytes and self.context.now_s - mark.at_s <= queue.max_age_s:
             return False
         if size <= SERVED_TIMES * queue.max_bytes and self.server.has_sent(mark.seq):
-            return False  # else a member would get one state after the other, and never what follows
+            return False  # otherwise the member would receive snapshot after snapshot and never catch up
         self.context.reach(CoverageProbe.QUEUE_DROPPED)
         return True
 

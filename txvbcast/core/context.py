@@ -1,7 +1,7 @@
-"""What the parts of a replica share: who it is, its configuration, and where effects are put.
+"""State shared by the components of a replica: identity, configuration and output queues.
 
-The parts never call each other's machines.  They append effects for the driver and
-signals for the replica, which routes them (:mod:`txvbcast.core.replica`).
+Components never call each other's state machines. They queue effects for the driver, and signals that
+:mod:`txvbcast.core.replica` routes to other components.
 """
 
 from __future__ import annotations
@@ -29,30 +29,35 @@ from txvbcast.wire.messages import (
 
 TICK = "tick"
 TURN = "turn"
-NEWS = "news"
-#: Lengths of past absences of one kind and source that are remembered.
+COMMIT_NOTIFY = "news"
+#: Number of past absence durations retained per kind and source.
 PAST_KEPT = 100
-#: Kinds and sources whose past is remembered.
+#: Number of (kind, source) pairs for which past durations are retained.
 PAIRS_KEPT = 200
-#: What majorities are counted from.  Programs of level 1 count it by node, so a new disk says none of it to them.
-VOICE = (Claim, Grant, Stored, QuorumCheckReply)
+#: Messages that count towards a quorum. Peers at feature level 1 count them by node rather than by disk, so a node with
+#: a new disk does not send them to such peers.
+QUORUM_MESSAGES = (Claim, Grant, Stored, QuorumCheckReply)
 
 
 @attrs.define(eq=False)
 class ReplicaContext:
-    """Shared by all parts of one replica.
+    """The state shared by all components of one replica.
 
-    :ivar now_s: the time of the step under way, on the caller's monotonic clock.
-    :ivar started: the stored log is there, and this node acts; started_s: since when.
+    :ivar now_s: the time of the current step, on the caller's monotonic clock.
+    :ivar started: whether the stored log has been restored and the node takes part in the protocol.
+    :ivar started_s: when ``started`` became true.
     :ivar loopback: messages to this node itself, delivered before the step ends.
-    :ivar me: this node's id; others: those of the other members, rising.
-    :ivar members: this node and the others, as the log has them, or as they are configured while it does not say.
-    :ivar disk_id, was, incarnation: of this node's disk, as in :class:`~txvbcast.core.inputs.StoredState`, and now.
-    :ivar incarnations: all that this process has had.
-    :ivar links: who is at the other end of each open link.
-    :ivar mute_to: peers whose program would take this node's disk for the one that it has replaced.
-    :ivar past_s: how long this node's changes took, by kind and source, oldest first.
-    :ivar reached: the rare branches that this replica has been in; for tests to read, and for nobody else.
+    :ivar me: this node's id.
+    :ivar others: the ids of the other members, in ascending order.
+    :ivar members: all members according to the log, or to the configuration until the log lists them.
+    :ivar disk_id: the current id of this node's disk.
+    :ivar was: the disk's former ids, as in :class:`~txvbcast.core.inputs.StoredState`.
+    :ivar incarnation: this node's current incarnation.
+    :ivar incarnations: every incarnation that this process has had.
+    :ivar links: the identity of the peer on each open link.
+    :ivar mute_to: peers whose older version would mistake this node's disk for the one that it replaced.
+    :ivar past_s: the durations of this node's past VM changes by kind and source, oldest first.
+    :ivar reached: the coverage probes that this replica has hit. Only tests may read it.
     """
 
     config: ProtocolConfig
@@ -101,85 +106,85 @@ class ReplicaContext:
         return 0 if self._unix_offset_us is None else max(0, round(1e6 * self.now_s) + self._unix_offset_us)
 
     def is_member(self, node_id: int) -> bool:
-        """Whether that node belongs to the cluster."""
+        """Return whether ``node_id`` is a member of the cluster."""
         return any(member.id == node_id for member in self.members)
 
-    def know(self, members: tuple[MemberLine, ...]) -> None:
-        """The log says who the members are."""
+    def set_members(self, members: tuple[MemberLine, ...]) -> None:
+        """Replace the member list with the log's, and signal if it has changed."""
         if members != self.members:
             self.members = members
             self.others = tuple(member.id for member in members if member.id != self.me)
             self.signal(MembersChanged())
 
     def learn(self, kind: str, source: str, actual_s: float, outcome: str) -> None:
-        """Remember how long a change took, or at least took; one that did not happen teaches nothing."""
+        """Record the duration of a done or overdue VM change for future estimates. Other outcomes are ignored."""
         if outcome not in ("done", "overdue"):
             return
         lengths_s = self.past_s.pop((kind, source), deque(maxlen=PAST_KEPT))
         lengths_s.append(actual_s)
         self.past_s[kind, source] = lengths_s
         if len(self.past_s) > PAIRS_KEPT:
-            del self.past_s[next(iter(self.past_s))]  # the one that has not been heard of for longest
+            del self.past_s[next(iter(self.past_s))]  # evict the least recently used pair
 
     def answer_within_s(self, timeout_s: float) -> float:
-        """How soon whoever is asked has to answer, for the answer to be here before ``timeout_s`` is over."""
+        """Return the time that a peer may take to respond if the response must arrive within ``timeout_s``."""
         return max(timeout_s - self.config.heartbeat.interval_s, timeout_s / 2)
 
     def is_own(self, flight: FlightId) -> bool:
-        """Whether this process has proposed it."""
+        """Return whether this process proposed ``flight``."""
         return flight.origin == self.me and flight.incarnation in self.incarnations
 
-    def listen_to(self, peer: int, identity: Identity) -> None:
-        """A link was opened."""
+    def add_link(self, peer: int, identity: Identity) -> None:
+        """Record a newly opened link."""
         self.links[peer] = identity
-        self.heed_levels()
+        self.update_muted()
 
-    def heed_levels(self) -> None:
-        """Find out anew to whom this node's disk may not speak."""
+    def update_muted(self) -> None:
+        """Recompute ``mute_to`` after a change of the links or of this node's disk id."""
         is_new = self.disk_id.startswith(NEW_DISK)
         self.mute_to = {peer for peer, identity in self.links.items() if is_new and identity.level < 2}
 
     def send(self, to: int, message: Message) -> None:
-        """To a peer over its link, or to this node itself."""
+        """Send a message to a peer over its link, or to this node itself."""
         if to == self.me:
             self.loopback.append(message)
-        elif not self.mute_to or to not in self.mute_to or not isinstance(message, VOICE):
+        elif not self.mute_to or to not in self.mute_to or not isinstance(message, QUORUM_MESSAGES):
             self.out.append(Send(to, message))
 
     def send_others(self, message: Message) -> None:
-        """To every other member."""
+        """Send a message to every other member."""
         for to in self.others:
             self.send(to, message)
 
     def send_all(self, message: Message) -> None:
-        """To every member, this one too."""
+        """Send a message to every member, including this node."""
         self.send_others(message)
         self.loopback.append(message)
 
     def send_datagrams(self, message: Message) -> None:
-        """To every other member, at once and without a link."""
+        """Send a message to every other member as a datagram, which needs no link."""
         for to in self.others:
             self.out.append(SendDatagram(to, message))
 
     def take_effects(self) -> list[Effect]:
-        """All of this step."""
+        """Return and clear the effects queued during this step."""
         effects, self.out = self.out, []
         return effects
 
     def signal(self, signal: Signal) -> None:
-        """Tell the other parts, when this part is done."""
+        """Queue a signal for the other components. It is delivered after the current handler returns."""
         self.signals.append(signal)
 
-    def reach(self, mark: CoverageProbe) -> None:
-        """Say that a rare branch was taken; it changes nothing."""
-        self.reached.add(mark)
+    def reach(self, probe: CoverageProbe) -> None:
+        """Record that a coverage probe was hit. This never affects behaviour."""
+        self.reached.add(probe)
 
     def notify(self, kind: str, node_id: int, reason: str, facts: Mapping[str, object] | None = None) -> None:
-        """Tell operators and applications."""
+        """Emit an event for operators and applications."""
         self.out.append(Notify(kind, node_id, reason, facts or {}))
 
     def need_turn(self) -> None:
-        """Ask for a TURN timer: what is gathered now is sent when the present turn is over."""
+        """Arm the TURN timer, so that batched work is sent at the end of the current reactor turn."""
         if not self.turn_armed:
             self.turn_armed = True
             self.out.append(SetTimer(TURN, 0.0))

@@ -65,7 +65,7 @@ class Divergence:
     @property
     def _given_up(self) -> tuple[str, ...]:
         # A bootstrap entry at the end of the log may still be dropped.  Once another entry follows, it is committed.
-        return (self.journal.table if self.journal.is_founded else self.journal.committed_table).given_up
+        return (self.journal.table if self.journal.is_bootstrapped else self.journal.committed_table).given_up
 
     # --- finding conflicts ---
 
@@ -101,7 +101,7 @@ class Divergence:
             return None
         if theirs.restored:
             # The Hello of a bootstrap member may be older than the bootstrap, which has registered its disk.
-            is_foreign = journal.is_founded and not self.disks.counts(peer, identity.disk_id)
+            is_foreign = journal.is_bootstrapped and not self.disks.counts(peer, identity.disk_id)
             return f"node {peer} was restored from a backup, but its cluster already runs" if is_foreign else None
         if identity.log_epoch > journal.promised and identity.stored < journal.committed:
             epoch = epochs.text(identity.log_epoch)

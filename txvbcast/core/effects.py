@@ -1,4 +1,4 @@
-"""What a replica wants done: :meth:`Replica.step` returns these, in the order to do them."""
+"""Effects: the actions that :meth:`Replica.step` returns for the driver to carry out, in order."""
 
 from __future__ import annotations
 
@@ -22,15 +22,16 @@ from txvbcast.wire.messages import (
 
 
 class Persist(msgspec.Struct, frozen=True):
-    """Write to disk as one step; answered by Persisted(token) once it is durable.
+    """Write to the log store atomically. The driver responds with ``Persisted(token)`` once the write is durable.
 
-    :ivar truncate_from: drop every stored entry with this seq or a higher one first.
-    :ivar entries: append these.
-    :ivar promised_epoch, log_epoch, incarnation, disk_id, was: None leaves the stored value.
-    :ivar committed: kept lazily; may ride along.
-    :ivar begin: entries up to this one are kept no longer, and need not be there: a state stands for them.
-    :ivar state: the names of the files that hold the state on disk, in order, separated by blanks.
-    :ivar level: what a program has to understand that reads the log with this in it.
+    ``promised_epoch``, ``log_epoch``, ``incarnation``, ``disk_id`` and ``was`` replace the stored value unless None.
+
+    :ivar truncate_from: first delete all stored entries from this seq on.
+    :ivar entries: the entries to append.
+    :ivar committed: the commit watermark, which may be stored lazily.
+    :ivar begin: entries up to this seq are covered by a snapshot and may be deleted or missing.
+    :ivar state: the names of the snapshot's files, in order, separated by spaces.
+    :ivar level: the feature level needed to read the log after this write.
     """
 
     token: int
@@ -48,14 +49,14 @@ class Persist(msgspec.Struct, frozen=True):
 
 
 class Send(msgspec.Struct, frozen=True):
-    """Send over the link to ``to``; dropped when there is no link."""
+    """Send a message over the link to node ``to``. The message is dropped if there is no link."""
 
     to: int
     message: Message
 
 
 class SendDatagram(msgspec.Struct, frozen=True):
-    """Send as a datagram to ``to``; may be lost."""
+    """Send a message to node ``to`` as a datagram, which may be lost."""
 
     to: int
     message: Message
@@ -69,17 +70,17 @@ class SetTimer(msgspec.Struct, frozen=True):
 
 
 class DropDatagrams(msgspec.Struct, frozen=True):
-    """Throw away the datagrams that wait in the socket: they are from before a pause."""
+    """Discard the datagrams queued in the socket, because they predate a pause."""
 
 
 class ResetLinks(msgspec.Struct, frozen=True):
-    """Close every link and open it anew: after a long pause the peers' retransmissions come slowly."""
+    """Close and reopen all links, for example after a long pause, when TCP retransmissions have backed off."""
 
     reason: str
 
 
 class MembersKnown(msgspec.Struct, frozen=True):
-    """These belong to the cluster from here on, and nobody else."""
+    """Replace the list of members that the network layer connects to."""
 
     members: tuple[MemberLine, ...]
 
@@ -98,18 +99,18 @@ class ReadLog(msgspec.Struct, frozen=True):
 
 
 class TakeSnapshot(msgspec.Struct, frozen=True):
-    """Put the state as it is now on disk, while the node goes on; answered by StateKept if that is done.
+    """Write a snapshot of the current state in the background. The driver responds with ``SnapshotRetained``.
 
-    It is not while another one is being made.
+    The effect is ignored while another snapshot is being written.
     """
 
     prefix: CompactedPrefix
 
 
 class ReadSnapshot(msgspec.Struct, frozen=True):
-    """Read a piece of a state for a member that lacks the beginning of the log; answered by StateRead.
+    """Read a snapshot chunk for a member that needs compacted entries. The driver responds with ``SnapshotRead``.
 
-    :ivar name: which one, empty for the latest; a piece of the latest comes where it is there no longer.
+    :ivar name: the snapshot to read. The latest one is read if the name is empty or that snapshot is gone.
     """
 
     token: int
@@ -118,17 +119,17 @@ class ReadSnapshot(msgspec.Struct, frozen=True):
 
 
 class ReceiveSnapshotChunk(msgspec.Struct, frozen=True):
-    """Keep a piece of a state that this node is sent; answered by StateTaken once it is on disk."""
+    """Store a received snapshot chunk. The driver responds with ``SnapshotChunkStored`` once it is on disk."""
 
     piece: SnapshotChunk
 
 
 class RetainSnapshot(msgspec.Struct, frozen=True):
-    """Have the state that was taken last on disk, for this node's start and for others; answered by StateKept."""
+    """Make the last received snapshot this node's own. The driver responds with ``SnapshotRetained``."""
 
 
 class Install(msgspec.Struct, frozen=True):
-    """Go on with the state as of ``seq``, which was taken and is loaded, instead of what there is."""
+    """Replace the resource managers' state with the received snapshot at ``seq``, which is already loaded."""
 
     seq: int
 
@@ -147,9 +148,9 @@ class Release(msgspec.Struct, frozen=True):
 
 
 class Apply(msgspec.Struct, frozen=True):
-    """Perform a committed entry; ``dead`` entries change nothing but take their place.
+    """Apply a committed entry. A fenced or duplicate flight (``dead``) occupies its seq but has no effect.
 
-    An own flight's results are kept by the driver until ReplyCommitted or ForgetResults.
+    For this node's own flights, the driver retains the results until ``ReplyCommitted`` or ``ForgetResults``.
     """
 
     entry: Entry
@@ -157,24 +158,25 @@ class Apply(msgspec.Struct, frozen=True):
 
 
 class LevelReached(msgspec.Struct, frozen=True):
-    """From entry ``seq`` on the log may hold what programs of that level understand: the resource managers are told."""
+    """Notify the resource managers that feature level ``level`` is in effect from entry ``seq`` on."""
 
     level: int
     seq: int
 
 
 class LeaseMessageReceived(msgspec.Struct, frozen=True):
-    """A message about the time of leases, which is no matter of the log: the clock of leases is given it."""
+    """Pass a lease keep-alive message to the lessor. These messages bypass the log."""
 
     peer: int
     message: KeepLeases | LeasesKept
 
 
 class SubmissionSlice(msgspec.Struct, frozen=True):
-    """Transactions of one submission, side by side in it: ``count`` of them from ``place`` on.
+    """A run of ``count`` consecutive transactions of one submission, starting at offset ``place``.
 
-    :ivar ticket: the driver's name for the submission.
-    :ivar in_doubt: a member that was to submit them may have done so, and will not say: a failure proves nothing.
+    :ivar ticket: the driver's id for the submission.
+    :ivar in_doubt: the transactions were forwarded and the response was lost, so a later failure does not prove that
+        they were not applied.
     """
 
     ticket: int
@@ -183,14 +185,14 @@ class SubmissionSlice(msgspec.Struct, frozen=True):
     in_doubt: bool = False
 
     def part(self, begin: int, end: int) -> SubmissionSlice:
-        """Those of them from ``begin`` up to ``end``, counted from their first."""
+        """Return the sub-slice from ``begin`` up to ``end``, both relative to the start of this slice."""
         return SubmissionSlice(self.ticket, self.place + begin, end - begin, self.in_doubt)
 
 
 class ReplyCommitted(msgspec.Struct, frozen=True):
-    """The clients of an own flight hear committed.
+    """Report to the clients of one of this node's flights that their transactions are committed.
 
-    :ivar indices: where in the entry each of the shares begins.
+    :ivar indices: the offset in the entry at which each slice starts.
     """
 
     shares: tuple[SubmissionSlice, ...]
@@ -200,9 +202,10 @@ class ReplyCommitted(msgspec.Struct, frozen=True):
 
 
 class ReplyForwarded(msgspec.Struct, frozen=True):
-    """The clients of ``share`` hear committed: another member has submitted their transactions.
+    """Report to a client that another member has committed its forwarded transactions.
 
-    :ivar index: where in the entry ``seq`` the share begins; results: of its transactions.
+    :ivar index: the offset in entry ``seq`` at which the slice starts.
+    :ivar results: the result of each transaction in the slice.
     """
 
     share: SubmissionSlice
@@ -212,7 +215,7 @@ class ReplyForwarded(msgspec.Struct, frozen=True):
 
 
 class ReplyAborted(msgspec.Struct, frozen=True):
-    """These clients hear Aborted, or NoQuorum when ``no_quorum``."""
+    """Fail these transactions with ``Aborted``, or with ``NoQuorum`` if ``no_quorum`` is set."""
 
     shares: tuple[SubmissionSlice, ...]
     reason: str
@@ -221,7 +224,7 @@ class ReplyAborted(msgspec.Struct, frozen=True):
 
 
 class ReplyUnknown(msgspec.Struct, frozen=True):
-    """These clients hear OutcomeUnknown."""
+    """Fail these transactions with ``OutcomeUnknown``."""
 
     shares: tuple[SubmissionSlice, ...]
     reason: str
@@ -229,21 +232,21 @@ class ReplyUnknown(msgspec.Struct, frozen=True):
 
 
 class ReplyOverloaded(msgspec.Struct, frozen=True):
-    """These clients hear Overloaded: a bound was reached before anything happened."""
+    """Fail these transactions with ``Overloaded``: a limit was reached before they were sent."""
 
     shares: tuple[SubmissionSlice, ...]
     reason: str
 
 
 class SubmitForwarded(msgspec.Struct, frozen=True):
-    """Submit what ``peer`` has forwarded, as if its clients were this node's, and send it the answers."""
+    """Submit the transactions that ``peer`` has forwarded as this node's own, and send the results to ``peer``."""
 
     peer: int
     forward: Forward
 
 
 class ForgetResults(msgspec.Struct, frozen=True):
-    """Nobody waits any more for the results of this own flight."""
+    """Discard the results of one of this node's flights, because no client is waiting for them."""
 
     flight: FlightId
 
@@ -256,17 +259,17 @@ class ReadReady(msgspec.Struct, frozen=True):
 
 
 class ReadFailed(msgspec.Struct, frozen=True):
-    """A linearizable read cannot be served; the client hears NoQuorum."""
+    """Fail a linearizable read with ``NoQuorum``."""
 
     ticket: int
     reason: str
 
 
 class ChangeOpened(msgspec.Struct, frozen=True):
-    """The answer to ChangeBegan and MemberAbsent: the name of the change, and how long it is expected to take.
+    """The response to ``ChangeBegan`` or ``MemberAbsent``: the VM change's id and estimated duration.
 
-    :ivar ticket: 0 when nobody on this node asked: a third party elsewhere spoke of this node.
-    :ivar basis: what the estimate rests on.
+    :ivar ticket: the requester's ticket, or 0 if the change came from another node's proxy announcement.
+    :ivar basis: how the estimate was obtained.
     """
 
     ticket: int
@@ -279,7 +282,7 @@ class ChangeOpened(msgspec.Struct, frozen=True):
 
 
 class ChangeEstimated(msgspec.Struct, frozen=True):
-    """A change is expected to take ``expected_s`` from now on."""
+    """Report a new estimate: the VM change is expected to take another ``expected_s`` seconds."""
 
     change_id: int
     expected_s: float
@@ -287,7 +290,7 @@ class ChangeEstimated(msgspec.Struct, frozen=True):
 
 
 class ChangeAnswered(msgspec.Struct, frozen=True):
-    """The cluster's word on an announced change: confirmed, or why it is unsafe."""
+    """Report the cluster's verdict on an announced VM change: confirmed, or the reason why it is unsafe."""
 
     change_id: int
     confirmed: bool
@@ -295,16 +298,17 @@ class ChangeAnswered(msgspec.Struct, frozen=True):
 
 
 class ChangeClosed(msgspec.Struct, frozen=True):
-    """A change is over, by its source's word or by its time limit (``outcome`` ``overdue``)."""
+    """Report that a VM change has ended. ``outcome`` is ``overdue`` if it timed out."""
 
     change_id: int
     outcome: str
 
 
 class MoveAnswered(msgspec.Struct, frozen=True):
-    """The answer to MasterMoveRequested, MemberChangeRequested and ReplaceRequested.
+    """The response to ``MasterMoveRequested``, ``MemberChangeRequested`` or ``ReplaceRequested``.
 
-    :ivar refused: why it is not done, empty when it is; no_quorum: because there is no master.
+    :ivar refused: the reason for the failure, or an empty string on success.
+    :ivar no_quorum: whether to report the failure as ``NoQuorum``.
     """
 
     ticket: int
@@ -313,15 +317,15 @@ class MoveAnswered(msgspec.Struct, frozen=True):
 
 
 class StopAllowed(msgspec.Struct, frozen=True):
-    """The answer to StopRequested: nothing keeps the node any more."""
+    """The response to ``StopRequested``: the node may now shut down."""
 
 
 class Notify(msgspec.Struct, frozen=True):
-    """Something that operators and applications are told, with its reason; also logged.
+    """Log an event and publish it to operators and applications.
 
-    :ivar kind: node_inactive, node_catching_up, node_normal, node_failed, master_changed,
-        quorum_lost, quorum_regained, own_standing, mastership.
-    :ivar node_id: whom it is about, 0 where it is about the cluster.
+    :ivar kind: the event kind, such as ``node_inactive``, ``master_changed``, ``quorum_lost`` or ``mastership``.
+    :ivar node_id: the node that the event concerns, or 0 for the whole cluster.
+    :ivar facts: the event's details.
     """
 
     kind: str

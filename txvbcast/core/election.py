@@ -1,4 +1,8 @@
-"""When to claim, whom to grant, and planned handovers: what drives :mod:`~txvbcast.core.mastership`."""
+"""Election policy: when to claim mastership, which claims to grant, and when to hand over.
+
+This module drives the state machine in :mod:`~txvbcast.core.mastership`. In Raft's terms, PROBE is the pre-vote, CLAIM
+the vote request, GRANT the vote, and a handover is a leadership transfer.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,9 @@ from txvbcast.wire.messages import (
     Standing,
 )
 
-#: So long a node waits before it begins a cluster of its own: members dial each other once a second at least.
+#: How long an empty, lone node waits before it bootstraps a cluster. Existing members dial at least once a second.
 ALONE_S = 1.5
-#: Mastership is offered to a member that does not take it ever more rarely, at last with such pauses.
+#: Upper limit of the backoff between handbacks to a member that fails to take over.
 HANDBACK_PAUSE_S_MAX = 600.0
 
 
@@ -50,13 +54,13 @@ class HandoverPlan:
 
 @attrs.define(eq=False)
 class Election:
-    """Claims, grants and handovers of one node.
+    """One node's claims, grants and handovers.
 
-    :ivar master_heard_s: when the master followed last spoke as one.
-    :ivar refused_s: when it was last known that nobody listens at the master's address.
-    :ivar told: by peer, why there can be no master, by its log.
-    :ivar pauses_s: by peer to which mastership was handed back and which was not heard as master since, how much longer
-        than usual the next attempt waits: each one costs the cluster up to a heartbeat timeout.
+    :ivar master_heard_s: when the followed master last sent a message that only a master sends.
+    :ivar refused_s: when the master's address last refused a connection.
+    :ivar blocked_reasons: by peer, the reason that it has reported why no master can be elected.
+    :ivar pauses_s: by peer, the extra delay before the next handback if the last one did not make it master. Each
+        failed attempt stalls the cluster for up to a heartbeat timeout.
     """
 
     context: ReplicaContext
@@ -71,66 +75,66 @@ class Election:
     refused_s: float = -inf
     plan: HandoverPlan | None = None
     all_back_since_s: float | None = None
-    told: dict[int, str] = attrs.field(factory=dict)
+    blocked_reasons: dict[int, str] = attrs.field(factory=dict)
     pauses_s: dict[int, float] = attrs.field(factory=dict)
     _asked: dict[int, int] = attrs.field(factory=dict)
 
     # --- is there a master? --------------------------------------------------------
 
     def hears_master(self) -> bool:
-        """Whether this node has reason to believe in a living master that stays."""
+        """Return whether this node is the master, or has recently heard from a master that is not leaving."""
         if self.mastership.term is not None:
             return True
         epoch, master = self.following.epoch, self.following.master
         if epoch == 0 or epoch < self.journal.promised or master == self.context.me or self._is_leaving(master):
-            return False  # of nobody, of a deposed one, of this node's own lost term, of a departed one
+            return False  # no master, a deposed one, this node's own ended term, or a master that is leaving
         return self.context.now_s - self.master_heard_s <= self.liveness.timeout_of(master)
 
     def on_master_heard(self) -> None:
-        """A word that only a master says; others' frames prove life, but not mastership."""
+        """Record a message that only a master sends. Other messages prove liveness, but not mastership."""
         self.master_heard_s = self.context.now_s
         self.pauses_s.pop(self.following.master, None)
 
     def on_master_gone(self, node_id: int) -> None:
-        """A node shows that it is not master: whoever follows it need not wait for its silence."""
+        """Stop waiting for ``node_id`` to time out as master, because it has shown that it is no longer one."""
         if node_id == self.following.master:
-            self.context.reach(CoverageProbe.MASTER_SHOWS_IT_IS_NONE)
+            self.context.reach(CoverageProbe.MASTER_KNOWN_GONE)
             self.master_heard_s = -inf
             asked, self._asked = self._asked, {}
-            for peer, nonce in asked.items():  # who has asked heard that there is a master
+            for peer, nonce in asked.items():  # these peers were told that a master exists
                 self._answer_probe(peer, nonce)
 
     def on_refused(self, peer: int) -> None:
-        """Nobody listens at the address of a member: if it was the master, the others are asked who has lost it, too.
+        """Handle a refused connection to ``peer``. If it is the master, probe without waiting for the timeout.
 
-        The first in turn asks at once, and need not contend with those behind it.
-        A firewall may have said so: then the others hear it, and nothing comes of that.
+        The first node in claim order probes at once, so it does not compete with the others. If the refusal came from a
+        firewall, the other members still hear from the master and the probe has no effect.
         """
         if peer == self.following.master and self.mastership.core.role == "follower":
             self.context.reach(CoverageProbe.MASTER_REFUSES_CONNECTIONS)
             self.on_master_gone(peer)
             self.refused_s = self.context.now_s
             if self.journal.promised <= self.following.epoch:
-                self.mastership.core.quiet_since_s = -inf  # no other claim is to be waited for
+                self.mastership.core.quiet_since_s = -inf  # there is no other claim to wait for
             self._maybe_suspect()
 
     @property
-    def hindrance(self) -> str:
-        """Why there can be no master now, as far as is known here; empty if there may be one."""
+    def blocked_reason(self) -> str:
+        """The reason why no master can be elected now, or an empty string if this node knows of none."""
         if self.hears_master():
             term = self.mastership.term
-            return term.waits if term is not None and not term.opened else ""
-        own = self.disks.hindrance(self.context.links)
-        if self.journal.tail or not self.told:
+            return term.blocked_reason if term is not None and not term.opened else ""
+        own = self.disks.blocked_reason(self.context.links)
+        if self.journal.tail or not self.blocked_reasons:
             return own
-        return next(iter(self.told.values()))  # a node without a log knows nothing of disks
+        return next(iter(self.blocked_reasons.values()))  # a node with an empty log does not know the registered disks
 
     def _is_leaving(self, node_id: int) -> bool:
         peer = self.peers[node_id].core
         return peer.standing is Standing.INACTIVE
 
     def on_tick(self) -> None:
-        """Look at timeouts, claims and plans."""
+        """Check the timeouts of the master, the current probe or claim, and any planned handover."""
         core = self.mastership.core
         if core.role == "follower":
             self._maybe_suspect()
@@ -141,7 +145,7 @@ class Election:
                 self.context.send_others(Probe(self.journal.promised, core.probing.nonce))
         elif core.candidacy is not None and self.context.now_s >= core.candidacy.until_s:
             self.context.reach(CoverageProbe.CLAIM_NOT_GRANTED_IN_TIME)
-            self.mastership.give_up("no quorum has granted the claim in time")
+            self.mastership.give_up("the claim timed out without a quorum of grants")
         elif self.mastership.term is not None:
             self._on_term_tick()
 
@@ -149,53 +153,54 @@ class Election:
         me, table, now_s = self.context.me, self.journal.table, self.context.now_s
         if self.own.state in ("leaving", "inactive") or self.hears_master() or not self.disks.may_lead:
             return
-        if self._may_have_been_one_of_several:
+        if self._may_belong_to_larger_cluster:
             return
         master = self.following.master if self.following.master != me else 0
         core = self.mastership.core
         stagger_s = self.context.config.heartbeat.interval_s * claim_rank(table, me, without=master)
         is_behind = (self.journal.log_epoch, self.journal.stored) < core.lost_by
-        is_stranger = self.journal.tail > 0 and not self.disks.speaks(me) and not self.disks.lost
+        is_stranger = self.journal.tail > 0 and not self.disks.is_registered(me) and not self.disks.lost
         if is_behind or is_stranger:
-            # By a newer log it could not be master, or not by its own: each of its claims would put the others' off.
+            # This node is unlikely to win, and each of its claims would delay those of the other members.
             stagger_s += 2 * self.liveness.timeout_s
         if master and self._is_leaving(master) and self.following.epoch >= self.journal.promised:
-            # Its HANDOFF may still be on its way: wait for another heartbeat.
+            # The master's HANDOFF may still arrive, so wait one more heartbeat interval.
             quiet_s = now_s - max(self.peers[master].core.since_s, core.quiet_since_s)
             if quiet_s > stagger_s + self.context.config.heartbeat.interval_s:
                 self.context.reach(CoverageProbe.PROBED_FOR_MASTERS_INACTIVE)
-                self._suspect(f"node {master}, the master, has announced its absence")
+                self._suspect(f"the master, node {master}, announced an absence")
             return
         is_silent = now_s - max(self.master_heard_s, core.quiet_since_s) > self.liveness.timeout_of(master) + stagger_s
         if is_silent and now_s - self.refused_s >= stagger_s:
             self._suspect(self._why_suspect())
 
     @property
-    def _may_have_been_one_of_several(self) -> bool:
-        """Whether this node, alone by its configuration and with an empty disk, might hear at once that it is not.
+    def _may_belong_to_larger_cluster(self) -> bool:
+        """Whether this lone, empty node must wait before it bootstraps, in case it belongs to a larger cluster.
 
-        The cluster may have grown since that was written, and the disk may be lost: then the others dial this node.
+        The cluster may have grown since the configuration was written, and this node may have lost its disk. The other
+        members will then dial it.
         """
         is_alone = not self.journal.tail and not self.context.others
         return is_alone and self.context.now_s - self.context.started_s < ALONE_S
 
     def _suspect(self, reason: str) -> None:
-        """Ask the others first: what this node believes may be old, and a claim deposes whoever is master."""
+        """Probe before claiming: this node's view may be stale, and a claim deposes the current master."""
         self.mastership.machine.suspect(reason)
         self._check_probe()
 
     def _why_suspect(self) -> str:
         if self.following.epoch == 0:
-            return "no master was ever heard"
+            return "no master heard from since startup"
         if self.following.master == self.context.me:
             self.context.reach(CoverageProbe.NO_MASTER_AFTER_OWN_TERM)
-            return "this node is no longer master and hears of no other one"
-        return f"node {self.following.master} is silent"
+            return "this node is no longer master and has not heard from a new one"
+        return f"no heartbeat from the master, node {self.following.master}"
 
     # --- others' claims ------------------------------------------------------------
 
     def on_probe(self, peer: int, probe: Probe) -> None:
-        """A node asks whether this one has lost the master too."""
+        """Answer a PROBE, which asks whether this node has also lost the master."""
         self.saw(probe.epoch)
         self.on_master_gone(peer)  # a master does not probe
         self._answer_probe(peer, probe.nonce)
@@ -204,21 +209,21 @@ class Election:
         lost = not self.hears_master() and not self._takes_over
         if not lost:
             self._asked[peer] = nonce
-        hindrance = self.disks.hindrance(self.context.links) if lost and self.journal.tail else ""
-        self.context.send(peer, ProbeReply(self.journal.promised, nonce, lost, hindrance or UNSET))
+        blocked_reason = self.disks.blocked_reason(self.context.links) if lost and self.journal.tail else ""
+        self.context.send(peer, ProbeReply(self.journal.promised, nonce, lost, blocked_reason or UNSET))
 
     @property
     def _takes_over(self) -> bool:
-        """Whether the master has named this node its successor, of which the others may not have heard yet."""
+        """Whether this node is claiming as the master's chosen successor, which other members may not know yet."""
         candidacy = self.mastership.core.candidacy
         return candidacy is not None and candidacy.why is ClaimWhy.HANDOVER
 
     def on_probe_reply(self, peer: int, reply: ProbeReply) -> None:
-        """A node has, or has not, lost the master."""
+        """Record whether a peer has lost the master, and claim if enough peers have."""
         self.saw(reply.epoch)
-        self.told.pop(peer, None)
+        self.blocked_reasons.pop(peer, None)
         if reply.hindrance:
-            self.told[peer] = f"node {peer} says: {reply.hindrance}"
+            self.blocked_reasons[peer] = f"node {peer} reports: {reply.hindrance}"
         probing = self.mastership.core.probing
         if probing is not None and probing.nonce == reply.nonce and reply.lost:
             probing.lost.add(peer)
@@ -226,35 +231,39 @@ class Election:
 
     def _check_probe(self) -> None:
         probing = self.mastership.core.probing
-        if probing is not None and (not self.disks.hindrance(probing.lost) or self._knows_better(probing.lost)):
+        if probing is not None and (
+            not self.disks.blocked_reason(probing.lost) or self._newer_log_allows_election(probing.lost)
+        ):
             self.mastership.machine.claim(ClaimWhy.SILENCE, self.following.epoch, None)
 
-    def _knows_better(self, lost: set[int]) -> bool:
-        """Whether all who are there have lost the master, and by the newer log of one of them there can be another."""
-        if not lost.issuperset(self.context.links) or not self.disks.speaks(self.context.me):
-            return False  # a disk that no log names could not win, and would put off whoever can
-        return any(peer not in self.told and self.disks.is_ahead(peer) for peer in lost)
+    def _newer_log_allows_election(self, lost: set[int]) -> bool:
+        """Return whether all linked peers have lost the master and one has a newer log that allows an election."""
+        if not lost.issuperset(self.context.links) or not self.disks.is_registered(self.context.me):
+            return False  # an unregistered disk cannot win, and its claim would delay a node that can
+        return any(peer not in self.blocked_reasons and self.disks.is_ahead(peer) for peer in lost)
 
     def on_claim(self, peer: int, claim: Claim) -> None:
-        """A candidate asks for a promise."""
+        """Grant or reject a candidate's claim. A grant is sent only once the promise is durable."""
         journal = self.journal
         self.saw(claim.epoch)
         if peer != epochs.master_of(claim.epoch):
             return
         if claim.epoch < journal.promised or journal.log_epoch >= claim.epoch:
             self.context.reach(CoverageProbe.CLAIM_BELOW_PROMISE)
-            self.context.send(peer, Refuse(claim.epoch, journal.promised, "a higher epoch is promised"))
+            self.context.send(peer, Refuse(claim.epoch, journal.promised, "a higher epoch was already promised"))
             return
         claimant = (claim.epoch, self.disks.start_of(peer))
         if claim.epoch == journal.promised and self.mastership.core.granted not in (None, claimant):
             self.context.reach(CoverageProbe.CLAIMED_AGAIN_FROM_ANOTHER_START)
-            self.context.send(peer, Refuse(claim.epoch, journal.promised, "it is promised to an earlier life of yours"))
+            self.context.send(
+                peer, Refuse(claim.epoch, journal.promised, "it was promised to an earlier process of the candidate")
+            )
             return
         handover = claim.why is ClaimWhy.HANDOVER and claim.of_epoch >= self.following.epoch
         if claim.epoch > journal.promised:
             if self.hears_master() and not handover:
                 self.context.reach(CoverageProbe.CLAIM_REFUSED_FOR_LIVE_MASTER)
-                reason = f"the master, node {self.following.master or self.context.me}, is heard"
+                reason = f"the master, node {self.following.master or self.context.me}, is still alive"
                 self.context.send(peer, Refuse(claim.epoch, journal.promised, reason))
                 return
             if handover:
@@ -266,7 +275,7 @@ class Election:
             if self.mastership.core.role == "claiming":
                 self.context.reach(CoverageProbe.CLAIM_LOST_TO_HIGHER)
             journal.promise(claim.epoch)
-            self.mastership.machine.stand_down(f"node {peer} claims epoch {epochs.text(claim.epoch)}")
+            self.mastership.machine.stand_down(f"node {peer} claimed epoch {epochs.text(claim.epoch)}")
             self.mastership.core.quiet_since_s = self.context.now_s
         else:
             self.context.reach(CoverageProbe.GRANT_REPEATED)
@@ -274,16 +283,16 @@ class Election:
         journal.when_durable((Send(peer, self.mastership.core.own_grant(claim.epoch)),))
 
     def on_refuse(self, refuse: Refuse) -> None:
-        """Somebody has promised more than this node's term or claim is worth."""
+        """Step down if a peer has promised a higher epoch than this node's term or claim."""
         self.saw(refuse.promised)
         core = self.mastership.core
         epoch = core.term.epoch if core.term else core.candidacy.epoch if core.candidacy else 0
         if refuse.epoch == epoch and refuse.promised > epoch:
             self.context.reach(CoverageProbe.TERM_BELOW_PROMISE if core.term else CoverageProbe.OWN_CLAIM_BELOW_PROMISE)
-            self.mastership.machine.stand_down(f"epoch {epochs.text(refuse.promised)} is promised: {refuse.reason}")
+            self.mastership.machine.stand_down(f"a peer promised epoch {epochs.text(refuse.promised)}: {refuse.reason}")
 
     def on_fetch_refused(self, refused: FetchRefused) -> None:
-        """A granter has moved on while this candidate fetched its log: claim anew."""
+        """Claim again if the holder of the best log rejects this candidate's fetch; give up if it is corrupt."""
         candidacy = self.mastership.core.candidacy
         if candidacy is None or candidacy.transfer is None:
             return
@@ -296,7 +305,7 @@ class Election:
             self.mastership.machine.claim(candidacy.why, candidacy.of_epoch, None)
 
     def on_handoff(self, peer: int, handoff: Handoff) -> None:
-        """The leaving master names this node its successor."""
+        """Claim the epoch for which the outgoing master has chosen this node as its successor."""
         self.saw(handoff.epoch)
         if epochs.master_of(handoff.epoch) != self.context.me or epochs.master_of(handoff.grant.log_epoch) != peer:
             return
@@ -305,24 +314,24 @@ class Election:
             self.mastership.on_grant(peer, handoff.grant)  # this node claims the same epoch already
         elif handoff.epoch > self.journal.promised:
             if self.mastership.term is not None:
-                self.mastership.machine.stand_down(f"node {peer}, master since, hands over")
+                self.mastership.machine.stand_down(f"node {peer}, a later master, is handing over")
             self.mastership.machine.claim(ClaimWhy.HANDOVER, handoff.grant.log_epoch, handoff)
         else:
             self.context.reach(CoverageProbe.HANDOFF_BELOW_PROMISE)
 
     def saw(self, epoch: int) -> None:
-        """An epoch was heard of: an own claim must be higher."""
+        """Record an observed epoch, so that this node's next claim is higher."""
         core = self.mastership.core
         core.highest_seen = max(core.highest_seen, epoch)
 
     # --- planned handovers ---------------------------------------------------------
 
     def successor(self) -> int:
-        """Who takes over when this node leaves: the normal voter with the lowest id; 0 for nobody."""
+        """Return the normal voter with the lowest id that can take over mastership, or 0 if there is none."""
         return min(filter(self.can_take_over, self.context.others), default=0)
 
     def can_take_over(self, node_id: int) -> bool:
-        """Whether mastership may be given to that node now."""
+        """Return whether mastership can be handed over to ``node_id`` now."""
         member = self.journal.table.get(node_id)
         return (
             member is not None
@@ -330,7 +339,7 @@ class Election:
             and member.role is not Role.WITNESS
             and member.standing is Standing.NORMAL
             and node_id in self.context.links
-            and self.disks.speaks(node_id)
+            and self.disks.is_registered(node_id)
             and self.peers[node_id].core.standing is Standing.NORMAL
         )
 
@@ -340,21 +349,23 @@ class Election:
         assert term is not None
         self.plan = HandoverPlan(to, why, self.context.now_s + self.context.config.heartbeat.timeout_s)
         term.paused = f"handing over to node {to}"
-        self.go_on()
+        self.advance()
 
     def cancel_plan(self, reason: str) -> None:
-        """Go on as master."""
+        """Cancel the planned handover and resume ordering, unless the successor's epoch is already promised."""
         term = self.mastership.term
         if self.plan is not None and term is not None and self.mastership.core.role != "handing_over":
-            self.context.notify("mastership", self.context.me, f"no handover to node {self.plan.to}: {reason}", {})
+            self.context.notify(
+                "mastership", self.context.me, f"cancelled the handover to node {self.plan.to}: {reason}", {}
+            )
             term.paused = ""
             self.context.signal(TermContinues())
         elif self.mastership.core.role == "handing_over":
             self.context.reach(CoverageProbe.HANDOVER_CANCELLED_TOO_LATE)
         self.plan = None
 
-    def go_on(self) -> None:
-        """Hand over as soon as the successor (and the own disk) has the whole log."""
+    def advance(self) -> None:
+        """Hand over once the successor and this node have stored the whole log, or handle the plan's timeout."""
         term, plan = self.mastership.term, self.plan
         if term is None or plan is None or self.mastership.core.role not in ("starting", "master"):
             return
@@ -366,10 +377,10 @@ class Election:
             return
         if plan.why is HandoverWhy.ABSENCE and plan.to in self.context.links:
             self.context.reach(CoverageProbe.HANDED_OVER_WITHOUT_WHOLE_LOG)
-            self.mastership.machine.hand_over(plan.to, plan.why)  # it will fetch the rest, if it can
+            self.mastership.machine.hand_over(plan.to, plan.why)  # the successor will try to fetch the rest
         else:
             self.context.reach(CoverageProbe.SUCCESSOR_LACKS_LOG_IN_TIME)
-            self.cancel_plan("it does not hold the whole log in time")
+            self.cancel_plan("the successor did not catch up in time")
 
     def _on_term_tick(self) -> None:
         term = self.mastership.term
@@ -379,19 +390,17 @@ class Election:
         heard = {self.context.me} | {
             peer
             for peer in self.context.others
-            if not self.liveness.is_silent(peer, self.context.now_s) and self.disks.speaks(peer)
+            if not self.liveness.is_silent(peer, self.context.now_s) and self.disks.is_registered(peer)
         }
         if not is_quorum(self.journal.table.voters, heard):
             self.context.reach(CoverageProbe.MASTER_HEARS_NO_QUORUM)
-            self.mastership.machine.stand_down("it has not heard a quorum for a heartbeat timeout")
+            self.mastership.machine.stand_down("no contact with a quorum within the heartbeat timeout")
             return
-        for peer in term.missing_founders & self.context.links.keys():
-            if not self.disks.speaks(peer):
-                self.mastership.machine.stand_down(
-                    f"node {peer} has another disk than the one that was to store the log"
-                )
+        for peer in term.missing_bootstrap_members & self.context.links.keys():
+            if not self.disks.is_registered(peer):
+                self.mastership.machine.stand_down(f"the disk of node {peer} changed during the bootstrap")
                 return
-        self.go_on()
+        self.advance()
         self._maybe_hand_back()
 
     def _maybe_hand_back(self) -> None:
@@ -411,14 +420,14 @@ class Election:
             self.plan_handover(lower, HandoverWhy.HANDBACK)
 
     def _returned_lower(self) -> int:
-        """The lowest normal voter, if mastership is to be handed back to it now; 0 if not."""
+        """Return the voter with a lower id that mastership should be handed back to now, or 0."""
         term, table = self.mastership.term, self.journal.table
         if term is None or term.sticky or not self.context.config.master.handback:
             return 0
         if self.own.state != "normal" or table.ids_of(Standing.INACTIVE, Standing.CATCHING_UP):
             if 0 < self.successor() < self.context.me:
                 self.context.reach(CoverageProbe.HANDBACK_WAITS_FOR_ABSENT)
-            return 0  # while anybody is away or catching up mastership does not change hands for comfort
+            return 0  # a handback is optional, so it waits while any member is inactive or catching up
         if any(peer.core.standing in (Standing.INACTIVE, Standing.CATCHING_UP) for peer in self.peers.values()):
             self.context.reach(CoverageProbe.HANDBACK_WAITS_FOR_ANNOUNCED)
             return 0

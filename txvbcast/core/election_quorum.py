@@ -1,8 +1,8 @@
-"""Who must have granted before a candidate is master: pure functions over frozen values.
+"""Election quorum rules, as pure functions over immutable values.
 
-A majority of the voters is enough, each by the disk that the log names for it.  Where there is none, because too many
-disks are new or in doubt, or because nothing was ever ordered, every member has to be there: then nothing is lost that
-any of them holds.
+A candidate needs grants from a majority of the voters, each from the disk that the log registers for it. If the log is
+empty, or too many disks are new or untrusted, the cluster must bootstrap instead. That requires every member to be
+present, so that no entry held by any of them is lost.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from txvbcast.wire.messages import NEW_DISK, DiskRow, Grant
 
 @attrs.frozen
 class Grantor:
-    """A disk that has a say, as its node's Hello tells it.
+    """A disk that takes part in an election, as described by its node's Hello.
 
-    :ivar was: the disks whose log it goes on with and for whose promises it cannot vouch, separated by blanks.
+    :ivar was: the disk's former ids, separated by spaces. It has their log, but may have lost their promises.
     """
 
     disk_id: str
@@ -30,10 +30,11 @@ class Grantor:
 
 @attrs.frozen
 class ElectionQuorum:
-    """Who elects by one log.
+    """The election rules that follow from one log.
 
-    :ivar voters: none while the log is not founded; disks: those that it names, by member.
-    :ivar is_empty: any disks may begin with this log: it is empty, or was restored from a backup.
+    :ivar voters: the ids of the voters; empty until the log is bootstrapped.
+    :ivar disks: the registered disk of each member.
+    :ivar is_empty: whether any disks may bootstrap this log, because it is empty or was restored from a backup.
     """
 
     voters: tuple[int, ...]
@@ -42,13 +43,13 @@ class ElectionQuorum:
 
     @classmethod
     def of_grant(cls, grant: Grant) -> ElectionQuorum:
-        """By the granter's log."""
+        """Return the rules for the log that ``grant`` describes."""
         return cls._of(grant.stored, grant.voters, grant.disks or ())
 
     @classmethod
     def of_log(cls, journal: Journal) -> ElectionQuorum:
-        """By a node's own log."""
-        return cls._of(journal.tail, journal.table.voters if journal.is_founded else (), journal.disks)
+        """Return the rules for this node's own log."""
+        return cls._of(journal.tail, journal.table.voters if journal.is_bootstrapped else (), journal.disks)
 
     @classmethod
     def _of(cls, tail: int, voters: tuple[int, ...], rows: Iterable[DiskRow]) -> ElectionQuorum:
@@ -58,71 +59,75 @@ class ElectionQuorum:
 
     @property
     def is_restored(self) -> bool:
-        """Whether the log is from a backup, and has no members of its own yet."""
+        """Whether the log was restored from a backup and has not been bootstrapped since."""
         return RESTORED in self.disks.values()
 
     @property
     def owners(self) -> frozenset[int]:
-        """Members with a disk that may hold something that no other one does."""
+        """The members whose disk may hold entries that no other disk has."""
         return frozenset(
             node_id for node_id, disk_id in self.disks.items() if disk_id != NO_DISK or node_id in self.voters
         )
 
-    def speaks(self, node_id: int, voice: Grantor) -> bool:
-        """Whether the disk's word is the member's."""
-        return is_same_disk(self.disks.get(node_id, ""), voice.disk_id)
+    def is_registered(self, node_id: int, grantor: Grantor) -> bool:
+        """Return whether ``grantor`` is the registered disk of ``node_id``."""
+        return is_same_disk(self.disks.get(node_id, ""), grantor.disk_id)
 
-    def has_quorum(self, voices: Mapping[int, Grantor]) -> bool:
-        """Whether these are enough by themselves."""
-        return is_quorum(self.voters, [node_id for node_id, voice in voices.items() if self.speaks(node_id, voice)])
+    def has_quorum(self, grantors: Mapping[int, Grantor]) -> bool:
+        """Return whether ``grantors`` include the registered disks of a majority of the voters."""
+        return is_quorum(
+            self.voters, [node_id for node_id, grantor in grantors.items() if self.is_registered(node_id, grantor)]
+        )
 
-    def may_bootstrap(self, node_id: int, voice: Grantor) -> bool:
-        """Whether the disk holds what the member's disk held, as far as anybody can know."""
+    def may_bootstrap(self, node_id: int, grantor: Grantor) -> bool:
+        """Return whether ``grantor`` is or derives from the member's registered disk, or the log accepts any disk."""
         named = self.disks.get(node_id, "")
-        return self.is_empty or any(is_same_disk(named, each) for each in (voice.disk_id, *voice.was.split()))
+        return self.is_empty or any(is_same_disk(named, each) for each in (grantor.disk_id, *grantor.was.split()))
 
-    def bootstrap_members(self, voices: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
-        """Those who can go on together without a quorum: all ``members``, or nobody."""
-        if not members or not members <= voices.keys():
+    def bootstrap_members(self, grantors: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
+        """Return ``members`` if all of them are present and may bootstrap together, otherwise an empty set."""
+        if not members or not members <= grantors.keys():
             return frozenset()
-        if not all(self.may_bootstrap(node_id, voices[node_id]) for node_id in members):
+        if not all(self.may_bootstrap(node_id, grantors[node_id]) for node_id in members):
             return frozenset()
-        founding = [voices[node_id] for node_id in members]
-        is_old = self.is_empty and not any(voice.disk_id.startswith(NEW_DISK) for voice in founding)
-        return members if is_old or min(voice.level for voice in founding) > 1 else frozenset()
+        chosen = [grantors[node_id] for node_id in members]
+        is_old = self.is_empty and not any(grantor.disk_id.startswith(NEW_DISK) for grantor in chosen)
+        return members if is_old or min(grantor.level for grantor in chosen) > 1 else frozenset()
 
-    # --- for people ------------------------------------------------------------------------
+    # --- messages for operators------------------------------------------------------------
 
-    def hindrance(self, voices: Mapping[int, Grantor], members: frozenset[int]) -> str:
-        """Why those who are there cannot have a master; empty if they can."""
-        if self.has_quorum(voices) or self.bootstrap_members(voices, members):
+    def blocked_reason(self, grantors: Mapping[int, Grantor], members: frozenset[int]) -> str:
+        """Return why the present ``grantors`` cannot elect a master, or an empty string if they can."""
+        if self.has_quorum(grantors) or self.bootstrap_members(grantors, members):
             return ""
-        missing = sorted(members - voices.keys())
-        old = [node_id for node_id in sorted(members & voices.keys()) if voices[node_id].level < 2]
+        missing = sorted(members - grantors.keys())
+        old = [node_id for node_id in sorted(members & grantors.keys()) if grantors[node_id].level < 2]
         if self.is_empty:
             if missing:
-                return f"a cluster begins when every member is there once: {_nodes(missing)} not there yet"
-            return f"{_nodes(old)} running an older version of the program: start the same one everywhere"
-        return self._why_no_quorum(voices, self._who_matters(voices, members), old)
+                return f"all members must be online to bootstrap the cluster: {_nodes(missing)} not connected yet"
+            return f"{_nodes(old)} running an older version: run the same version on all nodes"
+        return self._why_no_quorum(grantors, self._relevant_members(grantors, members), old)
 
-    def _who_matters(self, voices: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
-        """Voters alone, if all that they need is to be there; whoever goes on without a quorum needs every member."""
-        unheard = {node_id for node_id, voice in voices.items() if not self.speaks(node_id, voice)}
-        return members if not self.voters or unheard.intersection(self.voters) else members.intersection(self.voters)
-
-    def _why_no_quorum(self, voices: Mapping[int, Grantor], members: frozenset[int], old: list[int]) -> str:
-        there, missing = sorted(members & voices.keys()), sorted(members - voices.keys())
-        new = [each for each in there if not self.may_bootstrap(each, voices[each])]
-        copied = [each for each in there if each not in new and not self.speaks(each, voices[each])]
-        facts = [f"{_nodes(missing)} not there"] if missing else []
-        facts += [f"{_nodes(new, 'has', 'have')} another disk"] if new else []
-        facts += [f"{_nodes(copied, 'has', 'have')} a disk that is a copy or was set back"] if copied else []
-        facts += (
-            [f"{_nodes(old)} running an older version of the program"] if old and (new or copied or not missing) else []
+    def _relevant_members(self, grantors: Mapping[int, Grantor], members: frozenset[int]) -> frozenset[int]:
+        """Return the members to report on: the voters if their presence would suffice, otherwise all members."""
+        unregistered = {node_id for node_id, grantor in grantors.items() if not self.is_registered(node_id, grantor)}
+        return (
+            members if not self.voters or unregistered.intersection(self.voters) else members.intersection(self.voters)
         )
+
+    def _why_no_quorum(self, grantors: Mapping[int, Grantor], members: frozenset[int], old: list[int]) -> str:
+        present, missing = sorted(members & grantors.keys()), sorted(members - grantors.keys())
+        new = [each for each in present if not self.may_bootstrap(each, grantors[each])]
+        copied = [each for each in present if each not in new and not self.is_registered(each, grantors[each])]
+        details = [f"{_nodes(missing)} not connected"] if missing else []
+        details += [f"{_nodes(new, 'has', 'have')} a new disk"] if new else []
+        details += [f"{_nodes(copied, 'has', 'have')} a copied or rolled-back disk"] if copied else []
+        details += [f"{_nodes(old)} running an older version"] if old and (new or copied or not missing) else []
         count = f"{needed(self.voters)} of {len(self.voters)}" if self.voters else "all"
         verb = "is" if len(self.voters) == 1 else "are"
-        return f"too few of the disks that the log names are there ({count} {verb} needed): {'; '.join(facts)}"
+        return (
+            f"too few members are connected with their registered disks ({count} {verb} needed): {'; '.join(details)}"
+        )
 
 
 def _nodes(node_ids: list[int], one: str = "is", several: str = "are") -> str:

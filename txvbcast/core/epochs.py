@@ -1,4 +1,4 @@
-"""Epoch numbers: a rising number paired with the id of the one node that may be its master.
+"""Epoch numbers. An epoch is what Raft calls a term: a counter paired with the id of its only possible master.
 
 Two candidates' epochs never compare equal, because the node id is part of the number.
 """
@@ -9,20 +9,20 @@ _NODE_BITS = 16
 
 
 def pair(number: int, node_id: int) -> int:
-    """The epoch that ``node_id`` may claim as its ``number``-th."""
+    """Return the epoch with counter ``number`` that belongs to ``node_id``."""
     return (number << _NODE_BITS) | node_id
 
 
 def number_of(epoch: int) -> int:
-    """The rising part of ``epoch``; 0 before the first."""
+    """Return the counter of ``epoch``; 0 before the first epoch."""
     return epoch >> _NODE_BITS
 
 
 def master_of(epoch: int) -> int:
-    """The node id of the master of ``epoch``; 0 before the first."""
+    """Return the node id of the master of ``epoch``; 0 before the first epoch."""
     return epoch & ((1 << _NODE_BITS) - 1)
 
 
 def text(epoch: int) -> str:
-    """``number.node``, for people."""
+    """Format ``epoch`` for display as ``number.node``."""
     return f"{number_of(epoch)}.{master_of(epoch)}"

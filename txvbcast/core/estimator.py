@@ -1,8 +1,7 @@
-"""How long a configuration change will take.
+"""Estimate how long a VM change will take.
 
-Element 7 of the mission (the patent's timeout calculation module): what the platform itself
-says, what follows from the facts of the change, what earlier changes took, or a fixed time per kind.
-``docs/adapters/estimates.md`` is written for people.
+This is the patent's timeout calculation module. An estimate comes from the platform, from a formula over the facts of
+the change, from the durations of earlier changes, or from a fixed time per kind. See ``docs/adapters/estimates.md``.
 """
 
 from __future__ import annotations
@@ -12,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 import attrs
 
-#: Seconds; a configuration's ``estimates`` override them kind by kind.
+#: Default duration in seconds for each kind of change. The ``estimates`` setting overrides individual kinds.
 FIXED_S: Mapping[str, float] = {
     "migrate_out": 5.0,
     "migrate_in": 5.0,
@@ -30,39 +29,39 @@ FIXED_S: Mapping[str, float] = {
     "custom": 10.0,
 }
 
-#: A figure that was worked out is never below this: between two polls of an adapter nothing can be told apart.
+#: Lower limit of a reported, computed or learned estimate. Adapters cannot resolve less than their poll interval.
 LEAST_S = 1.0
 
-#: So many earlier changes are enough to learn from, and no more than the latest so many are looked at.
+#: Minimum number of earlier changes needed to learn from, and maximum number of recent ones considered.
 PAST_MIN = 5
 PAST_MAX = 100
-#: The share of earlier changes that what was learned from them would have been long enough for.
+#: The fraction of earlier changes that a learned estimate would have covered.
 QUANTILE = 0.9
 
-#: A copy that its guest keeps changing is taken to send its bytes so many times at most: then the
-#: hypervisor slows the guest down, moves it first and copies afterwards, or gives up.
+#: Assumed maximum number of passes over memory that the guest keeps dirtying. After that, the hypervisor throttles the
+#: guest, switches to post-copy, or gives up.
 PASSES_MAX = 10.0
 
 #: Kinds that copy the guest's whole memory.
 _COPYING = frozenset(("migrate_out", "migrate_in", "snapshot", "suspend"))
 
-#: The fact that says how much is added or taken, and the seconds that a unit of it takes besides the fixed time.
+#: By kind: the fact that gives the amount added or removed, and the seconds per unit on top of the fixed time.
 _GROWING: Mapping[str, tuple[str, float]] = {
     "memory": ("memory_delta_bytes", 1.0 / 2**30),
     "vcpu": ("vcpu_delta", 0.2),
 }
 
-#: A number that is larger (or smaller than its negative) is not believed; an exabyte, and as much per second.
+#: Numbers of a larger magnitude (an exabyte, or an exabyte per second) are ignored as implausible.
 _NUMBER_MAX = 10**18
 
 
 @attrs.frozen
 class Estimate:
-    """How long a change is expected to take from now on.
+    """The expected remaining duration of a VM change.
 
-    :ivar basis: ``platform`` (the platform's own figure), ``formula`` (worked out from facts), ``learned``
-        (earlier changes), ``configured`` or ``fixed`` (the kind's own time).  One that somebody gave,
-        which is not for this module, is ``told``.
+    :ivar basis: ``platform`` (reported by the platform), ``formula`` (computed from facts), ``learned`` (from earlier
+        changes), ``configured`` or ``fixed`` (the duration for the kind), or ``told`` (given explicitly by the caller,
+        bypassing this module).
     """
 
     expected_s: float
@@ -76,27 +75,27 @@ def estimate(
     configured_s: Mapping[str, float],
     max_s: float,
 ) -> Estimate:
-    """How long a change of ``kind`` will take from now on, at most ``max_s``.
+    """Estimate the remaining duration of a change of ``kind``, up to ``max_s``.
 
-    In this order: the platform's own figure; one worked out from ``facts``; what was learned; the
-    configured time; the fixed time.  A figure of the first two is passed over if at least half of the earlier
-    changes took longer: an announced time that is too short costs a membership, one that is too
-    long only a later notice of a crash.  Whatever it rests on, it is not below the downtime that is known.
+    The order of preference is: the platform's estimate, a formula over ``facts``, the learned duration, the configured
+    duration, the fixed duration. The first two are skipped if at least half of the earlier changes took longer. Too
+    short an estimate gets the member marked failed, while too long an estimate only delays the detection of a crash.
+    The result is raised to the known downtime if that is longer.
 
-    :param facts: see :data:`txvbcast.interfaces.FACTS`; nonsense among them is not believed, nothing raises.
-    :param past_s: what earlier changes of the kind and source took that ended ``done``, oldest first; for a change
-        that is under way, what those that took longer than it has already still took from there on.
+    :param facts: see :data:`txvbcast.interfaces.FACTS`. Invalid values are ignored and never raise.
+    :param past_s: the durations of earlier changes of this kind and source, oldest first. For a change in progress, the
+        remaining durations of those that lasted longer than it has so far.
     """
     past = sorted(length_s for length_s in map(_number, tuple(past_s)[-PAST_MAX:]) if length_s)
     learned_s = _quantile(past, QUANTILE) if len(past) >= PAST_MIN else None
     least_s = _quantile(past, 0.5) if learned_s is not None else 0.0
     fixed = Estimate(configured_s[kind], "configured") if kind in configured_s else Estimate(FIXED_S[kind], "fixed")
-    told_s = _number(facts.get("expected_s"))
-    worked_out_s = _formula_s(kind, facts, learned_s, fixed.expected_s)
-    if told_s and told_s >= least_s:
-        best = Estimate(max(told_s, LEAST_S), "platform")
-    elif worked_out_s is not None and worked_out_s >= least_s:
-        best = Estimate(max(worked_out_s, LEAST_S), "formula")
+    platform_s = _number(facts.get("expected_s"))
+    computed_s = _formula_s(kind, facts, learned_s, fixed.expected_s)
+    if platform_s and platform_s >= least_s:
+        best = Estimate(max(platform_s, LEAST_S), "platform")
+    elif computed_s is not None and computed_s >= least_s:
+        best = Estimate(max(computed_s, LEAST_S), "formula")
     elif learned_s is not None:
         best = Estimate(max(learned_s, LEAST_S), "learned")
     else:
@@ -117,10 +116,11 @@ def _formula_s(kind: str, facts: Mapping[str, object], learned_s: float | None, 
 
 
 def _transfer_s(kind: str, facts: Mapping[str, object], learned_s: float | None) -> float | None:
-    """What is to be copied over the bandwidth, and again what the guest changes meanwhile.
+    """Return the time to copy the remaining bytes, including the memory that the guest dirties meanwhile.
 
-    The passes are a geometric series of ratio dirty rate over bandwidth.  One that does not converge has no
-    end of its own.  When the platform makes one is learned, and None here, but not before the end of a pass.
+    The passes form a geometric series whose ratio is the dirty rate over the bandwidth. If the series does not
+    converge, the platform decides when to stop. In that case, return None so that the learned duration is used, unless
+    a single pass takes longer.
     """
     remaining = _number(facts.get("remaining_bytes"))
     if remaining is None and kind in _COPYING:
@@ -138,11 +138,11 @@ def _transfer_s(kind: str, facts: Mapping[str, object], learned_s: float | None)
     return pass_s if pass_s > learned_s else None
 
 
-def _quantile(ordered: Sequence[float], share: float) -> float:
-    return ordered[math.ceil(share * len(ordered)) - 1]
+def _quantile(ordered: Sequence[float], fraction: float) -> float:
+    return ordered[math.ceil(fraction * len(ordered)) - 1]
 
 
 def _number(value: object, least: float = 0.0) -> float | None:
     if isinstance(value, bool) or not isinstance(value, (int, float)) or not least <= value <= _NUMBER_MAX:
-        return None  # what an adapter or operator says may be nonsense, and NaN is in no range
+        return None  # input from adapters and operators may be invalid; NaN fails the range check
     return float(value)

@@ -1,6 +1,6 @@
-"""Flights: as their coordinator sees them, and as a participant does.
+"""State machines for a flight at its coordinator and at a participant.
 
-Sections 3 and 7 of the protocol.  One machine per flight, never one per transaction.
+There is one machine per flight, not one per transaction. See ``docs/design/replication.md``.
 """
 
 from __future__ import annotations
@@ -31,53 +31,53 @@ from txvbcast.wire.messages import Decide, Flight, FlightId, Propose, Refusal, V
 
 
 class CoordinatorInputs(Protocol):
-    """What can happen to a flight that this node proposed."""
+    """The inputs of the state machine for a flight that this node proposed."""
 
     def voted(self, peer: int, refused: tuple[Refusal, ...]) -> None:
-        """A member has voted."""
+        """Count a member's vote."""
 
     def excused(self, peer: int) -> None:
-        """A member is not waited for any more: it is inactive or failed."""
+        """Stop waiting for the vote of a member that is inactive or failed."""
 
     def expired(self, reason: str) -> None:
-        """The clients want to hear something now."""
+        """Fail the waiting clients, because their deadline has passed."""
 
     def sent_again(self, to: int) -> None:
-        """``to`` may have missed what was sent: a new link, or a new master."""
+        """Resend the flight to node ``to``, which has a new link or is the new master."""
 
     def applied(self, seq: int) -> None:
-        """This node has applied it, and its clients wait for nothing more."""
+        """Report success to the clients, because this node has applied the flight."""
 
     def applied_here(self, seq: int) -> None:
-        """This node has applied it; its clients hear when every normal member holds it."""
+        """Record that this node has applied a 3PC flight. Its clients wait until every normal member has stored it."""
 
     def everywhere(self) -> None:
-        """Every normal member holds it."""
+        """Report success for a 3PC flight, because every normal member has stored it."""
 
-    def died(self) -> None:
-        """The log shows that it will never take effect."""
+    def fenced(self) -> None:
+        """Abandon the flight, because the log shows that it can never take effect."""
 
     def passed_over(self, reason: str) -> None:
-        """It is in a state that this node goes on from, and was not performed here."""
+        """Report an unknown outcome, because an installed snapshot covers the flight."""
 
     def _settled(self) -> None:
-        """Every vote that is waited for is there, and something was accepted."""
+        """Decide the flight: all required votes have arrived, and at least one transaction was accepted."""
 
     def _refused(self) -> None:
-        """Nothing is left of it."""
+        """Withdraw the flight, because all of its transactions were rejected."""
 
 
 @attrs.define(eq=False)
 class CoordinatorCore:
-    """A flight that this node coordinates.
+    """The data of a flight that this node coordinates.
 
-    :ivar unanswered: the shares of the clients that still wait, each with its first place in the flight, rising.
-    :ivar timeout_s: what these clients asked for; deadline_s: when the first of them wants to hear something.
-    :ivar proposed_s: when it was sent.
-    :ivar told_all: it was sent to every member, and not only to this node to be ordered.
-    :ivar waiting: members whose vote is needed and not there.
-    :ivar master: where DECIDE goes; set by whoever sends the inputs.
-    :ivar done: nothing more will happen.
+    :ivar unanswered: the slices whose clients are still waiting, each with its offset in the flight, in order.
+    :ivar timeout_s: the timeout that the clients requested.
+    :ivar deadline_s: the earliest deadline among the clients.
+    :ivar proposed_s: when the flight was proposed.
+    :ivar sent_to_all: whether the proposal went to every member, rather than only to this node as master.
+    :ivar waiting: the members whose votes are still required.
+    :ivar master: the node to send DECIDE to; set by the caller of the machine.
     """
 
     context: ReplicaContext
@@ -91,13 +91,13 @@ class CoordinatorCore:
     refusals: dict[int, tuple[int, str]] = attrs.field(factory=dict)
     phase: str = "decided"
     seq: int = 0
-    told_all: bool = False
+    sent_to_all: bool = False
     reported: bool = False
     returned: bool = False
 
     @property
     def accepted(self) -> tuple[int, ...] | None:
-        """The places that every member accepts; None when that is all of them."""
+        """The offsets of the transactions that no member has rejected, or None if all are accepted."""
         if not self.refusals:
             return None
         return tuple(index for index in range(len(self.flight.items)) if index not in self.refusals)
@@ -108,43 +108,43 @@ class CoordinatorCore:
         return self.phase == "done"
 
     def propose(self) -> None:
-        """Send it to every member; what nobody votes on, and this node orders itself, travels in the order."""
+        """Send the proposal to every member. A master's own broadcast flight travels in the ORDER instead."""
         if self.flight.mode.voted or self.master != self.context.me:
-            self.told_all = True
+            self.sent_to_all = True
             self.context.send_all(Propose(self.flight))
         else:
             self.context.send(self.master, Propose(self.flight))
 
     def send_decision(self) -> None:
-        """Ask the master to order it; in mode broadcast the proposal says so itself."""
+        """Send DECIDE to the master. A broadcast flight needs none, because its proposal requests the ordering."""
         if self.flight.mode.voted and self.master:
             self.context.send(self.master, Decide(self.flight.id, self.accepted))
 
     @property
     def waiting_clients(self) -> int:
-        """How many transactions are not answered yet."""
+        """The number of transactions that have no result yet."""
         return slices.count(self.unanswered)
 
-    def take_shares(self) -> tuple[SubmissionSlice, ...]:
-        """All that is not answered; it counts as answered from now on."""
-        taken = tuple([share for _, share in self.unanswered])
+    def take_slices(self) -> tuple[SubmissionSlice, ...]:
+        """Remove and return all slices that have no result yet."""
+        taken = tuple([tx_slice for _, tx_slice in self.unanswered])
         self.unanswered = []
         return taken
 
     def reply_committed(self) -> None:
-        """The waiting clients hear the result."""
+        """Report success to the waiting clients, or discard the results if there are none."""
         if self.unanswered:
-            # What was refused is neither in the entry nor among these shares.
+            # Rejected transactions are in neither the entry nor these slices.
             refused = sorted(self.refusals)
             indices = tuple([first - bisect_left(refused, first) for first, _ in self.unanswered])
-            self.context.out.append(ReplyCommitted(self.take_shares(), indices, self.flight.id, self.seq))
+            self.context.out.append(ReplyCommitted(self.take_slices(), indices, self.flight.id, self.seq))
         else:
-            self.context.reach(CoverageProbe.COMMITTED_FOR_NOBODY)
+            self.context.reach(CoverageProbe.COMMITTED_WITHOUT_CLIENTS)
             self.context.out.append(ForgetResults(self.flight.id))
 
 
 def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCore], Any]:
-    """The machine, and the state in which a flight begins on which nobody votes."""
+    """Build the machine. Also return its ``decided`` state, in which flights without voting start."""
     builder = TypeMachineBuilder(CoordinatorInputs, CoordinatorCore)
     voting = builder.state("voting")
     decided = builder.state("decided")
@@ -162,7 +162,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
     @voting.upon(CoordinatorInputs.voted).loop()
     def on_vote(inputs: CoordinatorInputs, core: CoordinatorCore, peer: int, refused: tuple[Refusal, ...]) -> None:
         if peer not in core.waiting:
-            core.context.reach(CoverageProbe.VOTE_NOT_WAITED_FOR)  # but a refusal that is in time is heeded
+            core.context.reach(CoverageProbe.VOTE_NOT_WAITED_FOR)  # a rejection still counts if it arrives in time
         core.waiting.discard(peer)
         for refusal in refused:
             if refusal.index < len(core.flight.items):
@@ -181,7 +181,7 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
         core.phase = "decided"
         if core.refusals:
             core.context.reach(CoverageProbe.FLIGHT_REFUSED_IN_PART)
-        _tell_refused(core)
+        _reply_refused(core)
         core.send_decision()
 
     @voting.upon(CoordinatorInputs._refused).to(done)
@@ -189,14 +189,14 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
         core.phase = "done"
         if core.waiting:
             core.context.reach(CoverageProbe.FLIGHT_REFUSED_BEFORE_LAST_VOTE)
-        _tell_refused(core)
+        _reply_refused(core)
         core.context.send_all(Withdraw(core.flight.id, 0))
 
     @voting.upon(CoordinatorInputs.expired).to(done)
     def on_expired_while_voting(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
         core.phase = "done"
         core.context.reach(CoverageProbe.EXPIRED_WHILE_VOTING)
-        core.context.out.append(ReplyAborted(core.take_shares(), reason, tuple(sorted(core.waiting))))
+        core.context.out.append(ReplyAborted(core.take_slices(), reason, tuple(sorted(core.waiting))))
         core.context.send_all(Withdraw(core.flight.id, 0))
 
     @decided.upon(CoordinatorInputs.expired).loop()
@@ -207,17 +207,17 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
             core.context.reach(
                 CoverageProbe.EXPIRED_AFTER_DECISION if decided else CoverageProbe.EXPIRED_IN_THIRD_PHASE
             )
-            core.context.out.append(ReplyUnknown(core.take_shares(), reason))
+            core.context.out.append(ReplyUnknown(core.take_slices(), reason))
 
     @decided.upon(CoordinatorInputs.passed_over).to(done)
     def on_passed_over(inputs: CoordinatorInputs, core: CoordinatorCore, reason: str) -> None:
         core.phase = "done"
-        core.context.out.append(ReplyUnknown(core.take_shares(), reason))
+        core.context.out.append(ReplyUnknown(core.take_slices(), reason))
 
     @voting.upon(CoordinatorInputs.sent_again).loop()
     @decided.upon(CoordinatorInputs.sent_again).loop()
     def on_sent_again(inputs: CoordinatorInputs, core: CoordinatorCore, to: int) -> None:
-        if core.told_all:
+        if core.sent_to_all:
             core.context.send(to, Propose(core.flight))
         else:
             if core.master != core.context.me:
@@ -243,14 +243,14 @@ def _coordinator_machine() -> tuple[TypeMachine[CoordinatorInputs, CoordinatorCo
         core.phase = "done"
         core.reply_committed()
 
-    @voting.upon(CoordinatorInputs.died).to(done)
-    @decided.upon(CoordinatorInputs.died).to(done)
-    def on_died(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
+    @voting.upon(CoordinatorInputs.fenced).to(done)
+    @decided.upon(CoordinatorInputs.fenced).to(done)
+    def on_fenced(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
         core.context.reach(
-            CoverageProbe.FLIGHT_DIES_UNDECIDED if core.phase == "voting" else CoverageProbe.FLIGHT_DIES_DECIDED
+            CoverageProbe.FLIGHT_FENCED_UNDECIDED if core.phase == "voting" else CoverageProbe.FLIGHT_FENCED_DECIDED
         )
         core.phase, core.returned = "done", True
-        _tell_refused(core)
+        _reply_refused(core)
 
     return builder.build(), decided
 
@@ -262,10 +262,10 @@ def _settle(inputs: CoordinatorInputs, core: CoordinatorCore) -> None:
         inputs._settled()
 
 
-def _tell_refused(core: CoordinatorCore) -> None:
+def _reply_refused(core: CoordinatorCore) -> None:
     for index, (peer, reason) in sorted(core.refusals.items()):
-        for _, share in slices.take(core.unanswered, index, index + 1):
-            core.context.out.append(ReplyAborted((share,), reason, (peer,)))
+        for _, tx_slice in slices.take(core.unanswered, index, index + 1):
+            core.context.out.append(ReplyAborted((tx_slice,), reason, (peer,)))
 
 
 CoordinatorMachine, _DECIDED = _coordinator_machine()
@@ -273,14 +273,14 @@ CoordinatorMachine, _DECIDED = _coordinator_machine()
 
 @attrs.define(eq=False)
 class CoordinatedFlight:
-    """A flight that this node proposed: the machine and what it keeps."""
+    """A flight that this node proposed: its state machine and data."""
 
     core: CoordinatorCore
     machine: CoordinatorInputs
 
     @classmethod
     def propose(cls, core: CoordinatorCore, waited: frozenset[int]) -> CoordinatedFlight:
-        """Send it to every member; the votes of ``waited`` are needed, and without any it is decided."""
+        """Propose the flight and wait for the votes of ``waited``. If that set is empty, decide it at once."""
         core.propose()
         if waited:
             core.phase, core.waiting = "voting", set(waited)
@@ -293,24 +293,28 @@ class CoordinatedFlight:
 
 
 class ParticipantInputs(Protocol):
-    """What can happen to a flight of a voted mode on a node that is asked for its vote."""
+    """The inputs of the state machine for a 2PC or 3PC flight on a node that votes on it."""
 
     def asked(self) -> None:
-        """The proposal is here, or here again."""
+        """Prepare the flight, or repeat the vote if the proposal is a duplicate."""
 
     def prepared(self, refused: tuple[Refusal, ...]) -> None:
-        """The resource managers have answered."""
+        """Send the resource managers' vote to the coordinator."""
 
     def applied(self) -> None:
-        """The log has decided: it is performed, and what was not accepted is released with it."""
+        """Finish the flight, because its entry was applied. Applying also releases its rejected transactions."""
 
     def released(self, reason: str) -> None:
-        """It will never be performed: withdrawn, or its coordinator was away."""
+        """Abort the flight, because it was withdrawn or fenced."""
 
 
 @attrs.define(eq=False)
 class ParticipantCore:
-    """:ivar since_s: when the resource managers were asked; phase: for the other parts and for people."""
+    """The data of a flight that this node votes on.
+
+    :ivar since_s: when the resource managers were asked to prepare it.
+    :ivar phase: the name of the machine's state, for other components and for diagnostics.
+    """
 
     context: ReplicaContext
     flight: Flight
@@ -373,9 +377,9 @@ ParticipantMachine = _participant_machine()
 
 @attrs.define(eq=False)
 class HeldFlight:
-    """A proposal that this node holds: the machine and what it keeps; on one of mode broadcast nobody votes.
+    """A proposal that this node holds, with its state machine (None for a broadcast flight, which has no vote).
 
-    :ivar payload_bytes: of its transactions, without their labels.
+    :ivar payload_bytes: the size of its transactions, excluding labels.
     """
 
     core: ParticipantCore
@@ -384,11 +388,11 @@ class HeldFlight:
 
     @classmethod
     def make(cls, context: ReplicaContext, flight: Flight) -> HeldFlight:
-        """A proposal that has just come in."""
+        """Wrap a newly received proposal."""
         core = ParticipantCore(context, flight)
         return cls(core, ParticipantMachine(core) if flight.mode.voted else None, flight_bytes(flight))
 
     @property
     def id(self) -> FlightId:
-        """Its name."""
+        """The flight's id."""
         return self.core.flight.id

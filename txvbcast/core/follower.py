@@ -1,4 +1,7 @@
-"""A follower's log: START, ORDER, COMMITTED, and what is missing."""
+"""Log replication on a follower: handle START, ORDER and COMMITTED, and fetch missing entries.
+
+ORDER corresponds to Raft's AppendEntries, and STORED to its acknowledgement.
+"""
 
 from __future__ import annotations
 
@@ -30,9 +33,9 @@ from txvbcast.wire.messages import (
     WantStart,
 )
 
-#: Orders kept while something before them is missing; the rest is fetched later.
+#: Maximum number of ORDERs buffered after a gap. Entries beyond that are fetched later.
 AHEAD_MAX = 10_000
-#: Who lacks more entries asks another member than the master, which has enough to do.
+#: A follower that lacks more entries than this fetches them from another follower, to spare the master.
 SPARED_ENTRIES = 4 * WINDOW_ENTRIES
 #: The pause after a corrupt snapshot if there is no other member left to ask.
 RETRY_S = 10.0
@@ -40,16 +43,18 @@ RETRY_S = 10.0
 
 @attrs.define(eq=False)
 class Follower:
-    """What a node does with the log of the master it follows.
+    """This node's replication of the log of the master that it follows.
 
-    :ivar epoch: of the master heard last; its log may not be adopted yet. 0 for none.
-    :ivar master: the node whose epoch this is.
-    :ivar ordered, committed, everywhere: what that master has said of its log.
-    :ivar risen: ``everywhere`` is higher than what was told last.
-    :ivar said: the epoch and seq of the last STORED.
-    :ivar beat: the number of that master's last heartbeat.
-    :ivar ahead: its orders, by seq, that cannot be appended yet.
-    :ivar founding: the entry that the log which is being adopted ends with, if that has founded it.
+    :ivar epoch: the epoch of the master last heard from, or 0. Its log may not be adopted yet.
+    :ivar master: the master of that epoch.
+    :ivar ordered: the last seq of the master's log, as far as known.
+    :ivar committed: the master's commit watermark.
+    :ivar everywhere: the master's fully replicated watermark.
+    :ivar risen: whether ``everywhere`` has risen since the last ``Advanced`` signal.
+    :ivar last_ack: the epoch and seq of the last STORED sent.
+    :ivar beat: the number of the master's last heartbeat.
+    :ivar ahead: ORDERs that cannot be appended yet, by seq.
+    :ivar founding: the bootstrap entry that ends the log being adopted, if any.
     :ivar avoided: members that have rejected a request or sent a corrupt snapshot since the last complete transfer.
     """
 
@@ -66,13 +71,13 @@ class Follower:
     transfer: Transfer | None = None
     founding: MembersEntry | None = None
     tail_at_tick: int = -1
-    said: tuple[int, int] = (0, 0)
+    last_ack: tuple[int, int] = (0, 0)
     beat: int = 0
     avoided: set[int] = attrs.field(factory=set)
 
     @property
     def adopted(self) -> bool:
-        """Whether this node's log is that of the epoch it follows, and it has promised nothing higher."""
+        """Whether this node has adopted the log of the followed epoch and promised no higher epoch."""
         return self.epoch != 0 and self.epoch == self.journal.log_epoch == self.journal.promised
 
     @property
@@ -80,7 +85,7 @@ class Follower:
         return self.adopted and (self.transfer is None or not self.transfer.adopting)
 
     def follow(self, epoch: int) -> None:
-        """A master of ``epoch`` was heard, perhaps for the first time."""
+        """Follow the master of ``epoch``. If the epoch is new, discard everything received in the previous one."""
         if epoch == self.epoch:
             return
         if self.ahead:
@@ -97,32 +102,32 @@ class Follower:
     # --- adopting a log ------------------------------------------------------------
 
     def on_start(self, start: Start) -> None:
-        """The log that this epoch starts with."""
+        """Begin to adopt the log with which the master's epoch starts."""
         self._check_origin(start)
         journal = self.journal
         if start.epoch > journal.log_epoch:
             journal.check_includes_committed(self.master, start.runs, start.last)
         if journal.log_epoch == start.epoch:
-            self.said = (0, 0)  # over an earlier link it may be lost
-            self.say_stored()
+            self.last_ack = (0, 0)  # the last STORED may have been lost with an earlier link
+            self.send_stored()
             return
         if self.transfer is not None and self.transfer.adopting == start.epoch:
             self.context.reach(CoverageProbe.START_REPEATED_DURING_ADOPTION)
             return
-        journal.promised = start.epoch  # durable with the first thing that is written of this log
-        # What was ordered in this epoch comes after the adoption: this node's STORED counts for it piece by piece.
+        journal.promised = start.epoch  # becomes durable with the first write of this log
+        # Entries ordered in this epoch are fetched after the adoption, so that STORED can acknowledge them gradually.
         is_growing = bool(start.runs) and start.runs[-1].epoch == start.epoch
         last = start.runs[-1].first - 1 if is_growing else start.last
         match = journal.matching(start.base, start.runs, last)
         self.ordered = max(self.ordered, start.last)
         self.transfer = Transfer(self._source(last - match), start.epoch, start.epoch, match, last, start.epoch)
         self.founding = start.founding or None
-        self._go_on()
+        self._advance()
 
     def _check_origin(self, start: Start) -> None:
-        """Whoever has a restored log goes on with those who found it anew, and with nobody else.
+        """Check that a node restored from a backup only joins a bootstrap that includes its disk.
 
-        :raises StateDiffers: they have begun without this node, so its log may be another one than theirs.
+        :raises StateDiffers: the cluster was bootstrapped without this node, so their logs may differ.
         """
         if not self.journal.table.is_restored:
             return
@@ -131,43 +136,43 @@ class Follower:
         named = {row.disk_id for row in bootstrap_members if row.node_id == context.me}
         if named.isdisjoint({context.disk_id, *context.was.split()}):
             raise StateDiffers(
-                "this node was restored from a backup, and its cluster has begun without it; only a new cluster can "
-                "begin with a backup"
+                "this node was restored from a backup, but its cluster was bootstrapped without it; a backup can only "
+                "be restored into a new cluster"
             )
 
     def on_entries(self, entries: Entries) -> None:
-        """A window of what was asked for."""
+        """Handle a window of fetched entries."""
         transfer = self._transfer_wanted()
         if transfer is not None and transfer.take(entries):
             if not transfer.complete:
                 self.context.reach(CoverageProbe.SEVERAL_WINDOWS_FETCHED)
-            self._go_on()
+            self._advance()
 
-    def on_state_piece(self, piece: SnapshotChunk) -> None:
-        """A part of a state, because entries that are missing here are kept no longer."""
+    def on_snapshot_chunk(self, chunk: SnapshotChunk) -> None:
+        """Handle a chunk of a snapshot that replaces missing, compacted entries."""
         transfer = self._transfer_wanted()
-        if transfer is not None and transfer.on_piece(self.context, self.journal, piece):
-            self._go_on()
+        if transfer is not None and transfer.on_chunk(self.context, self.journal, chunk):
+            self._advance()
 
-    def on_state_taken(self, event: SnapshotChunkStored) -> None:
-        """A piece is on disk, or the whole state is loaded."""
+    def on_snapshot_chunk_stored(self, event: SnapshotChunkStored) -> None:
+        """Continue the transfer after a snapshot chunk was stored, or the whole snapshot was loaded."""
         transfer = self._transfer_wanted()
         if transfer is None or event.name != transfer.name:
             return
         if event.is_corrupt:
             self._change_source(transfer)
-        elif transfer.on_taken(self.context, event):
-            self._go_on()
+        elif transfer.on_chunk_stored(self.context, event):
+            self._advance()
 
     def _transfer_wanted(self) -> Transfer | None:
-        """What is under way; a higher promise made meanwhile ends that."""
+        """Return the current transfer, or cancel it and return None if a higher epoch has been promised since."""
         if self.transfer is not None and self.transfer.epoch < self.journal.promised:
             self.context.reach(CoverageProbe.TRANSFER_DROPPED_FOR_PROMISE)
             self.transfer = None
         return self.transfer
 
     def on_fetch_refused(self, refused: FetchRefused) -> None:
-        """The master has another log by now: what is wanted is its Start.  Another member may not have its log yet."""
+        """Retry a rejected fetch at the master. If the master rejected it, its log has changed: request its START."""
         transfer = self.transfer
         if transfer is None or (transfer.epoch, transfer.log_epoch) != (refused.epoch, refused.log_epoch):
             return
@@ -180,7 +185,7 @@ class Follower:
             self.want_start()
 
     def _source(self, missing: int) -> int:
-        """Whom to ask for so many entries."""
+        """Choose the member from which to fetch ``missing`` entries."""
         others = self.context.links.keys() - {self.master} - self.avoided
         spares_master = missing > SPARED_ENTRIES or self.master in self.avoided
         return max(others, default=self.master) if spares_master else self.master
@@ -202,111 +207,111 @@ class Follower:
             transfer.asked_s = self.context.now_s + RETRY_S  # on_tick asks again
 
     def _ask_master(self, transfer: Transfer) -> None:
-        """Whoever was asked does not help, or not soon enough."""
+        """Repeat the current request to the master, because its source rejected it or timed out."""
         if transfer.source != self.master:
             self.context.reach(CoverageProbe.MASTER_ASKED_INSTEAD)
             transfer.source, transfer.name, transfer.offset = self.master, "", 0
         self.context.send(self.master, transfer.fetch(self.context.now_s))
 
     def want_start(self) -> None:
-        """Ask for the Start of the epoch followed, unless its log is here or on its way."""
+        """Request the START of the followed epoch, unless its log is already adopted or being fetched."""
         if self.epoch != self.journal.log_epoch and self.transfer is None:
             self.context.send(self.master, WantStart(self.epoch))
 
-    def _go_on(self) -> None:
+    def _advance(self) -> None:
         transfer = self.transfer
         assert transfer is not None
-        if not transfer.adopting and transfer.got and transfer.got[0].seq <= self.journal.tail:
+        if not transfer.adopting and transfer.received and transfer.received[0].seq <= self.journal.tail:
             self.context.reach(CoverageProbe.ORDERED_WHILE_FETCHED)
-        if not transfer.go_on(self.context, self.journal, self.committed):
+        if not transfer.advance(self.context, self.journal, self.committed):
             return
         self.transfer = None
         self.avoided.clear()
         if transfer.adopting:
-            found = self._found() if transfer.next_seq == transfer.last + 1 else None  # else it is in the state
-            self.journal.adopt(transfer.match, transfer.got, transfer.adopting, found, transfer.state)
+            found = self._bootstrap_entry() if transfer.next_seq == transfer.last + 1 else None  # or in the snapshot
+            self.journal.adopt(transfer.match, transfer.received, transfer.adopting, found, transfer.snapshot)
         else:
-            self.journal.append(transfer.got)
+            self.journal.append(transfer.received)
         self._forget_appended()
         self.drain()
         if transfer.adopting and self.ordered > self.journal.tail and self.transfer is None and not self.ahead:
             self._fetch_missing()
 
-    def _found(self) -> Callable[[], MembersEntry] | None:
+    def _bootstrap_entry(self) -> Callable[[], MembersEntry] | None:
         founding = self.founding
         if founding is None:
             return None
-        self.context.reach(CoverageProbe.FOUNDING_ADOPTED)
+        self.context.reach(CoverageProbe.BOOTSTRAP_ADOPTED)
         return lambda: founding
 
     def _forget_appended(self) -> None:
         self.ahead = {seq: order for seq, order in self.ahead.items() if seq > self.journal.tail}
 
     def on_link(self, peer: int) -> None:
-        """A request over an earlier link may be lost."""
+        """Repeat the current fetch, which may have been lost with the previous link to ``peer``."""
         if self.transfer is not None and self.transfer.source == peer and self.transfer.asked_s < math.inf:
             self.context.reach(CoverageProbe.FETCHED_AGAIN_OVER_NEW_LINK)
             self.context.send(peer, self.transfer.fetch(self.context.now_s))
 
-    # --- growing with it -----------------------------------------------------------
+    # --- appending entries---------------------------------------------------------
 
     def on_order(self, order: Order, is_awaited: bool = True) -> None:
-        """A place of the log, from the master followed.
+        """Handle an ORDER from the followed master.
 
-        :param is_awaited: False: nobody here waits for what it calls committed.  That is performed when the disk has
-            answered, for which the master waits.
+        :param is_awaited: whether anything on this node waits for new commits. If not, applying them is postponed until
+            the write is durable, because the master is waiting for that write.
         """
         if order.proposal is not None and order.proposal.id.origin != self.master:  # only its origin proposes a flight
-            order = _by_name(order)
-        self.heard(order.seq, order.committed, order.everywhere)
+            order = _without_payload(order)
+        self.on_watermarks(order.seq, order.committed, order.everywhere)
         if order.seq > self.journal.tail and len(self.ahead) < AHEAD_MAX:
             self.ahead[order.seq] = order
         self.drain(is_awaited)
         if order.proposal is not None and order.seq in self.ahead:
-            self.proposals.on_propose(order.proposal, voting=False)  # its payload is held, unless too much is
-            self.ahead[order.seq] = _by_name(order)
+            self.proposals.on_propose(order.proposal, voting=False)  # hold the payload, within the limits
+            self.ahead[order.seq] = _without_payload(order)
 
-    def heard(self, ordered: int, committed: int, everywhere: int) -> None:
-        """The master's watermarks."""
+    def on_watermarks(self, ordered: int, committed: int, everywhere: int) -> None:
+        """Record the master's watermarks."""
         self.ordered = max(self.ordered, ordered)
         self.committed = max(self.committed, committed)
         if everywhere > self.everywhere:
             self.everywhere, self.risen = everywhere, True
 
     def drain(self, is_awaited: bool = True) -> None:
-        """Append what can be appended, and believe what is committed of it, as :meth:`on_order` says.
+        """Append buffered entries and advance the commit watermark. See :meth:`on_order` for ``is_awaited``.
 
-        Of much that has gathered it takes one window, and the next one when that is on disk: all of it at once would
-        hold up this node, and whoever shares its disk.
+        A large backlog is appended one window at a time, each after the previous one is durable. Writing all of it at
+        once would stall this node and anything else that uses its disk.
         """
         if not self._has_log:
             if self.ahead:
                 self.context.reach(CoverageProbe.ORDERED_BEFORE_ADOPTION)
             if self.committed > self.journal.committed:
-                self.context.reach(CoverageProbe.COMMITTED_NOT_BELIEVED)
+                self.context.reach(CoverageProbe.COMMITTED_BEFORE_ADOPTION)
             return
         self.journal.append(self._take_window())
         if is_awaited or not self.journal.writing:
-            self.believe()
+            self.advance_commit()
         if self.ahead and self.journal.tail + 1 not in self.ahead and self.transfer is None:
-            # A master orders over one link, so what lies before these orders was sent before that link, or before
-            # the fetch that is over now: none will bring it, and a voter that waits here holds up the commits.
+            # The master sends ORDERs over one link, so the missing ones predate that link or the last fetch. They will
+            # never arrive, and a voter that waited for them would delay commits.
             self.context.reach(CoverageProbe.GAP_BEFORE_ORDERS)
             self._fetch_missing()
 
     @property
-    def has_news(self) -> bool:
-        """Whether :meth:`believe` may have something to do."""
+    def has_new_commits(self) -> bool:
+        """Whether :meth:`advance_commit` may have work to do."""
         return self.committed > self.journal.committed or self.risen
 
-    def believe(self) -> None:
-        """Have that performed which the master has called committed, as far as the adopted log has it."""
+    def advance_commit(self) -> None:
+        """Raise the commit watermark to the master's, as far as the adopted log reaches."""
         if self._has_log and (self.journal.commit(self.committed) or self.risen):
             self.risen = False
             self.context.signal(Advanced())
 
     def _take_window(self) -> list[Entry]:
-        """The entries that come next, as far as their orders and payloads are here, but no more than a window."""
+        """Remove and return up to one window of next entries whose ORDERs and payloads have both arrived."""
         entries: list[Entry] = []
         space = WINDOW_BYTES
         seq = self.journal.tail + 1
@@ -319,7 +324,7 @@ class Follower:
             del self.ahead[seq]
             entries.append(entry)
             seq += 1
-            if seq in self.ahead:  # mostly there is but one, whose bytes need not be counted
+            if seq in self.ahead:  # usually there is only one entry, whose size is not needed
                 space -= payload_bytes(entry)
         return entries
 
@@ -334,19 +339,19 @@ class Follower:
         held = self.proposals.held.get(fid) if fid is not None else None
         if held is None or not fits(held.core.flight, order.accepted):
             self.context.reach(CoverageProbe.ORDERED_WITHOUT_PAYLOAD)
-            return None  # the payload is still on its way, or will be fetched
+            return None  # the payload is still in transit, or will be fetched
         return Entry(order.seq, order.epoch, flight=accepted_part(held.core.flight, order.accepted))
 
-    def say_stored(self) -> None:
-        """Tell the master what is on disk."""
+    def send_stored(self) -> None:
+        """Send STORED to the master if the durable part of the log has changed."""
         if not self.adopted or self.journal.stored < 0 or self.master == self.context.me:
             return
-        if self.said != (self.epoch, self.journal.stored):
-            self.said = (self.epoch, self.journal.stored)
+        if self.last_ack != (self.epoch, self.journal.stored):
+            self.last_ack = (self.epoch, self.journal.stored)
             self.context.send(self.master, Stored(self.epoch, self.journal.stored, self.context.disk_id))
 
     def on_tick(self, timeout_s: float) -> None:
-        """Fetch what is missing since the last tick; ask again for what does not come."""
+        """Fetch missing entries if the log has not grown since the last tick, and retry a fetch that timed out."""
         stuck, self.tail_at_tick = self.tail_at_tick == self.journal.tail, self.journal.tail
         if self.transfer is not None:
             if self.context.now_s - self.transfer.asked_s > timeout_s:
@@ -361,9 +366,9 @@ class Follower:
     def _fetch_missing(self) -> None:
         source, tail = self._source(self.ordered - self.journal.tail), self.journal.tail
         self.transfer = Transfer(source, self.epoch, self.epoch, tail, self.ordered, 0)
-        self._go_on()
+        self._advance()
 
 
-def _by_name(order: Order) -> Order:
-    """Without the flight that it carries."""
+def _without_payload(order: Order) -> Order:
+    """Return ``order`` with its embedded flight replaced by the flight's id."""
     return msgspec.structs.replace(order, flight=order.flight_id, proposal=None)

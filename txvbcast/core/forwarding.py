@@ -1,8 +1,8 @@
-"""What clients hand to a node that is away but still runs: a normal member submits it, and sends back the answers.
+"""Forward the transactions of an absent but still running node to a normal member, which submits them.
 
-The transactions are then that member's, under its flights and its timeouts, so they go on when
-this node stops.  When the link to it is lost before it has answered, those that their client has
-named are submitted again: they take effect once.  Of the others nobody knows.
+The transactions then travel in that member's flights under its timeouts, so they proceed even if this node is paused.
+If the link is lost before the results arrive, transactions with a request ID are resubmitted and deduplicated. The
+outcome of the others is unknown.
 """
 
 from __future__ import annotations
@@ -29,16 +29,17 @@ from txvbcast.wire.messages import (
     Mode,
 )
 
-#: The lowest level of a program that submits for others.
+#: The lowest feature level at which a node accepts forwarded transactions.
 FORWARD_LEVEL = 2
 
 
 @attrs.define(eq=False)
 class PendingFlight:
-    """Transactions of clients that want the same and travel together.
+    """Transactions with the same mode and timeout that are proposed or forwarded together.
 
-    :ivar unanswered: whose they are.
-    :ivar timeout_s: what these clients asked for; deadline_s: when the first of them wants to hear something.
+    :ivar unanswered: the submission slices that are still waiting for a result.
+    :ivar timeout_s: the timeout that the clients requested.
+    :ivar deadline_s: the earliest deadline among the clients.
     """
 
     mode: Mode
@@ -51,10 +52,10 @@ class PendingFlight:
 
 @attrs.define(eq=False)
 class Forwarding:
-    """What other members submit for this node's clients.
+    """The transactions that other members are submitting for this node's clients.
 
-    :ivar in_progress: the batches that are not answered in full, each with the member that has it.
-    :ivar refused_s: when a member last said that it is away itself.
+    :ivar in_progress: the forwarded flights that still lack results, each with the member that received it.
+    :ivar refused_s: when each member last declined to submit because it was away itself.
     """
 
     context: ReplicaContext
@@ -63,11 +64,11 @@ class Forwarding:
 
     @property
     def waiting_clients(self) -> int:
-        """How many transactions are not answered yet."""
+        """The number of forwarded transactions that have no result yet."""
         return sum([slices.count(batch.unanswered) for _, batch in self.in_progress.values()])
 
     def choose(self, absent: Collection[int], master: int) -> int:
-        """Who submits for this node: a normal member, the master if it is one; 0 for nobody."""
+        """Choose a normal member to forward to, preferring the master. Return 0 if there is none."""
         able = [peer for peer in self.context.links if peer not in absent and self._takes(peer)]
         return master if master in able else min(able, default=0)
 
@@ -76,80 +77,80 @@ class Forwarding:
         identity = self.context.links[peer]
         return identity.level >= FORWARD_LEVEL and not identity.witness and self.context.now_s >= again_s
 
-    def forward(self, to: int, name: FlightId, batch: PendingFlight) -> None:
-        """Let that member submit a batch."""
+    def forward(self, to: int, flight_id: FlightId, batch: PendingFlight) -> None:
+        """Forward a flight to member ``to``."""
         self.context.reach(CoverageProbe.FORWARDED_WHILE_AWAY)
-        self.in_progress[name] = (to, batch)
+        self.in_progress[flight_id] = (to, batch)
         timeout_ms = max(1, int(1000 * self.context.answer_within_s(batch.deadline_s - self.context.now_s)))
-        self.context.send(to, Forward(name, batch.mode, timeout_ms, batch.items, batch.labels))
+        self.context.send(to, Forward(flight_id, batch.mode, timeout_ms, batch.items, batch.labels))
 
-    # --- what becomes of it ----------------------------------------------------------
+    # --- results ---------- ----------------------------------------------------------
 
-    def on_refused(self, peer: int, name: FlightId) -> PendingFlight | None:
-        """The member is away itself, and has done nothing: the batch, for somebody else."""
+    def on_refused(self, peer: int, flight_id: FlightId) -> PendingFlight | None:
+        """Record that ``peer`` declined a forwarded flight, and return the flight so that it can be requeued."""
         self.refused_s[peer] = self.context.now_s
-        _, batch = self.in_progress.pop(name, (0, None))
+        _, batch = self.in_progress.pop(flight_id, (0, None))
         return batch
 
     def on_committed(self, message: ForwardCommitted) -> None:
-        """Some are committed."""
+        """Report the forwarded transactions that were committed."""
         place, results = message.place, message.results
-        for first, share in self._answered(message.id, range(place, place + len(results))):
+        for first, tx_slice in self._answered(message.id, range(place, place + len(results))):
             begin = first - place
-            its_results = results[begin : begin + share.count]
-            self.context.out.append(ReplyForwarded(share, message.seq, message.index + begin, its_results))
+            its_results = results[begin : begin + tx_slice.count]
+            self.context.out.append(ReplyForwarded(tx_slice, message.seq, message.index + begin, its_results))
 
     def on_failed(self, message: ForwardFailed) -> None:
-        """Some are not, or nobody knows."""
+        """Report the forwarded transactions that failed, or whose outcome is unknown."""
         for places in neighbours(message.places):
-            for _, share in self._answered(message.id, places):
-                self.context.out.append(_failure(share, message))
+            for _, tx_slice in self._answered(message.id, places):
+                self.context.out.append(_failure(tx_slice, message))
 
-    def _answered(self, name: FlightId, places: range) -> Unanswered:
-        if name not in self.in_progress:
-            return []  # its clients have long heard that nobody knows
-        _, batch = self.in_progress[name]
+    def _answered(self, flight_id: FlightId, places: range) -> Unanswered:
+        if flight_id not in self.in_progress:
+            return []  # its clients were already told that the outcome is unknown
+        _, batch = self.in_progress[flight_id]
         answered = slices.take(batch.unanswered, places.start, places.stop)
         if not batch.unanswered:
-            del self.in_progress[name]
+            del self.in_progress[flight_id]
         return answered
 
     def lose(self, peer: int) -> list[PendingFlight]:
-        """The link to that member is lost, and with it the answers; what may be submitted again."""
-        lost = [name for name, (to, _) in self.in_progress.items() if to == peer]
-        return [self._lose(name) for name in lost]
+        """Handle the loss of the link to ``peer``, and return the forwarded transactions that are safe to retry."""
+        lost = [flight_id for flight_id, (to, _) in self.in_progress.items() if to == peer]
+        return [self._lose(flight_id) for flight_id in lost]
 
-    def _lose(self, name: FlightId) -> PendingFlight:
+    def _lose(self, flight_id: FlightId) -> PendingFlight:
         self.context.reach(CoverageProbe.FORWARDED_AND_LINK_LOST)
-        to, batch = self.in_progress[name]
-        pieces = [range(first, first + share.count) for first, share in batch.unanswered]
-        named: Unanswered = []
-        unnamed: Unanswered = []
-        for (first, share), labels in zip(batch.unanswered, cut(batch.labels, pieces), strict=True):
+        to, batch = self.in_progress[flight_id]
+        ranges = [range(first, first + tx_slice.count) for first, tx_slice in batch.unanswered]
+        retryable: Unanswered = []
+        unknown: Unanswered = []
+        for (first, tx_slice), labels in zip(batch.unanswered, cut(batch.labels, ranges), strict=True):
             if all(label.session is not None for label in labels):
-                named.append((first, msgspec.structs.replace(share, in_doubt=True)))
+                retryable.append((first, msgspec.structs.replace(tx_slice, in_doubt=True)))
             else:
-                unnamed.append((first, share))
-        self.in_progress[name] = (to, attrs.evolve(batch, unanswered=unnamed))
-        self._give_up(name, "the link to the node that submits it for this one is lost")
-        return attrs.evolve(batch, unanswered=named)
+                unknown.append((first, tx_slice))
+        self.in_progress[flight_id] = (to, attrs.evolve(batch, unanswered=unknown))
+        self._give_up(flight_id, "lost the link to the member that the transaction was forwarded to")
+        return attrs.evolve(batch, unanswered=retryable)
 
     def on_tick(self) -> None:
-        """Look at every deadline."""
-        for name, (_, batch) in tuple(self.in_progress.items()):
+        """Report an unknown outcome for forwarded transactions whose deadline has passed."""
+        for flight_id, (_, batch) in tuple(self.in_progress.items()):
             if self.context.now_s >= batch.deadline_s:
-                self._give_up(name, "no answer in time from the node that submits it for this one")
+                self._give_up(flight_id, "timed out waiting for the member that the transaction was forwarded to")
 
-    def _give_up(self, name: FlightId, reason: str) -> None:
-        to, batch = self.in_progress.pop(name)
+    def _give_up(self, flight_id: FlightId, reason: str) -> None:
+        to, batch = self.in_progress.pop(flight_id)
         if batch.unanswered:
-            self.context.out.append(ReplyUnknown(tuple(share for _, share in batch.unanswered), reason, (to,)))
+            self.context.out.append(ReplyUnknown(tuple(tx_slice for _, tx_slice in batch.unanswered), reason, (to,)))
 
 
-def _failure(share: SubmissionSlice, message: ForwardFailed) -> Effect:
-    """What the client hears."""
+def _failure(tx_slice: SubmissionSlice, message: ForwardFailed) -> Effect:
+    """Return the effect that reports a forwarded failure to the client."""
     if message.kind is ForwardFailure.OUTCOME_UNKNOWN:
-        return ReplyUnknown((share,), message.reason, message.who)
+        return ReplyUnknown((tx_slice,), message.reason, message.who)
     if message.kind is ForwardFailure.OVERLOADED:
-        return ReplyOverloaded((share,), message.reason)
-    return ReplyAborted((share,), message.reason, message.who, no_quorum=message.kind is ForwardFailure.NO_QUORUM)
+        return ReplyOverloaded((tx_slice,), message.reason)
+    return ReplyAborted((tx_slice,), message.reason, message.who, no_quorum=message.kind is ForwardFailure.NO_QUORUM)

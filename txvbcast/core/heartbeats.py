@@ -25,17 +25,17 @@ from txvbcast.core.reads import QuorumChecks
 from txvbcast.core.standing import OwnStanding, Peer
 from txvbcast.wire.messages import Heartbeat, HeartbeatReply, QuorumCheck, QuorumCheckReply, Read, Standing
 
-#: What a node says of itself in its replies, by the state of its own life; in any other it is catching up.
+#: The standing that a node reports in its replies, by its own state. Any other state is reported as catching up.
 _STANDINGS = {"normal": Standing.NORMAL, "leaving": Standing.NORMAL, "inactive": Standing.INACTIVE}
 
 
 @attrs.define(eq=False)
 class Heartbeats:
-    """What a master and its followers say to each other, whatever else happens.
+    """The periodic exchange between a master and its followers.
 
-    :ivar count_stored: a member's disk has the log of this term up to a seq.
-    :ivar go_on_ordering: what came while mastership was paused has its turn.
-    :ivar applied: what the other members have performed, as they have said to this master.
+    :ivar count_stored: records that a member has stored this term's log up to a seq.
+    :ivar resume_ordering: orders the flights and standing changes that arrived while the term was paused.
+    :ivar applied: the applied seq that each member has reported to this master.
     """
 
     context: ReplicaContext
@@ -52,16 +52,16 @@ class Heartbeats:
     checks: QuorumChecks
     sums: SnapshotChecksums
     count_stored: Callable[[MasterTerm, int, int], None]
-    go_on_ordering: Callable[[], None]
+    resume_ordering: Callable[[], None]
     beat: int = 0
     applied: dict[int, int] = attrs.field(factory=dict)
 
     def send(self) -> None:
-        """It is time for the next one."""
+        """Send a round of heartbeats as master. As a follower, resend an unanswered absence announcement."""
         term = self.mastership.core.term
         if term is None:
             if self.watch.master:
-                self.absence.ask_again(self.watch.master)
+                self.absence.resend_announcement(self.watch.master)
             return
         self.beat += 1
         agreed = self.sums.agreed()
@@ -70,17 +70,17 @@ class Heartbeats:
         for peer in self.context.others:
             heartbeat = msgspec.structs.replace(self._make(term, peer), state_sum=agreed, check_sums=check_sums)
             self.context.out.append(SendDatagram(peer, heartbeat))
-            if self._is_strangely_silent(peer):
+            if self._may_be_losing_datagrams(peer):
                 self.context.send(peer, msgspec.structs.replace(heartbeat, urgent=True))
         self.checks.on_tick(term)
-        self._go_on_if_proved(term)
+        self._resume_if_proved(term)
 
     def send_to(self, term: MasterTerm, peer: int) -> None:
-        """One member is not to wait for the next one."""
+        """Send an extra heartbeat to one member immediately."""
         self.context.out.append(SendDatagram(peer, self._make(term, peer)))
 
-    def _is_strangely_silent(self, peer: int) -> bool:
-        """Whether datagrams may be lost for good (a firewall), so that the link is tried before a member is accused."""
+    def _may_be_losing_datagrams(self, peer: int) -> bool:
+        """Return whether a firewall may be dropping datagrams, so the link should be tried before ``peer`` fails."""
         present = self.peers[peer].core.standing in (Standing.NORMAL, Standing.CATCHING_UP)
         return present and self.liveness.silence_s(peer, self.context.now_s) > self.liveness.timeout_s / 2
 
@@ -100,17 +100,17 @@ class Heartbeats:
         )
 
     def on_heartbeat(self, peer: int, message: Heartbeat) -> None:
-        """The master's: it tells how far its log is, and what it believes of this node."""
+        """Handle a heartbeat, which carries the master's watermarks and its view of this node, and reply to it."""
         if self._is_unchecked(peer, message.epoch) or not self.watch.is_master(peer, message.epoch):
             return
         if self.following.adopted:
             self.journal.check_hash(peer, message.committed, message.chain)
         if message.beat < self.following.beat:
             self.context.reach(CoverageProbe.HEARTBEAT_OVERTAKEN)
-            return  # overtaken on the way
+            return  # reordered in transit
         self.following.beat = message.beat
         self.following.want_start()
-        self.following.heard(message.ordered, message.committed, message.everywhere)
+        self.following.on_watermarks(message.ordered, message.committed, message.everywhere)
         self.following.drain()
         if self.following.adopted:
             self._compare_tables(peer, message)
@@ -137,61 +137,61 @@ class Heartbeats:
             standing=_STANDINGS.get(self.own.state, Standing.CATCHING_UP),
             incarnation=self.context.incarnation,
             disk_id=self.context.disk_id,
-            state_sum=self.sums.told,
+            state_sum=self.sums.to_send,
             check_sum=self.sums.checks.own or UNSET,
         )
 
     def _compare_tables(self, peer: int, message: Heartbeat) -> None:
-        """Nodes that have committed the same log have the same table; anything else is a defect, and no small one."""
+        """Raise ``LogDiverged`` if the master's membership table differs from this node's at the same commit."""
         journal = self.journal
         if journal.committed == message.committed and journal.committed_table.digest != message.table_digest:
             raise LogDiverged(peer, f"their membership tables differ at entry {journal.committed}")
 
     def on_reply(self, peer: int, message: HeartbeatReply) -> None:
-        """A member's answer: what it has stored and performed."""
+        """Record the stored seq, applied seq and checksums from a member's heartbeat reply."""
         term = self.mastership.core.term
         if term is None or message.epoch != term.epoch:
             return
         self.applied[peer] = message.applied
         self.sums.on_reply(peer, message.state_sum)
         self.sums.checks.on_reply(peer, message.check_sum)
-        if message.log_epoch == term.epoch and self.disks.heeds(peer, message.disk_id):
+        if message.log_epoch == term.epoch and self.disks.accepts(peer, message.disk_id):
             self.count_stored(term, peer, message.stored)
         if message.standing is Standing.NORMAL and self.peers[peer].core.deadline_s is not None:
             self.peers[peer].machine.returned()
 
-    # --- does a quorum still follow? ------------------------------------------------------
+    # --- quorum checks -------------- ------------------------------------------------------
 
     def on_quorum_check(self, peer: int, message: QuorumCheck) -> None:
-        """The master wants to know whether anything higher is promised here."""
+        """Confirm to the master that this node has not promised a higher epoch."""
         if self.watch.is_master(peer, message.epoch):
             disk_id = self.context.disk_id if self.journal.table.level > 1 else UNSET
             self.context.send(peer, QuorumCheckReply(message.epoch, message.nonce, disk_id))
 
     def on_quorum_check_reply(self, peer: int, message: QuorumCheckReply) -> None:
-        """Nothing higher is promised there."""
+        """Count a member's confirmation that it has not promised a higher epoch."""
         term = self.mastership.core.term
-        if term is not None and self.disks.heeds(peer, message.disk_id or ""):
+        if term is not None and self.disks.accepts(peer, message.disk_id or ""):
             self.checks.on_reply(term, peer, message)
-            self._go_on_if_proved(term)
+            self._resume_if_proved(term)
 
     def prove(self, term: MasterTerm) -> None:
-        """This node was stopped: a quorum has to say that it is master still, before it orders anything."""
-        term.paused = "this node was stopped and proves that it still has a quorum"
+        """Suspend ordering after this master was paused, until a quorum confirms that it is still the master."""
+        term.paused = "confirming the quorum after a pause"
         self.checks.prove(term)
-        self._go_on_if_proved(term)
+        self._resume_if_proved(term)
 
-    def _go_on_if_proved(self, term: MasterTerm) -> None:
+    def _resume_if_proved(self, term: MasterTerm) -> None:
         if self.checks.proving or not term.paused or self.election.plan is not None:
             return
         if self.mastership.core.role not in ("starting", "master"):
             return
         self.context.reach(CoverageProbe.MASTERSHIP_PROVED)
         term.paused = ""
-        self.go_on_ordering()
+        self.resume_ordering()
 
     def on_read(self, peer: int, message: Read) -> None:
-        """A node asks what its clients' reads have to have seen."""
+        """Queue a node's request for the seq that its linearizable reads must wait for."""
         term = self.mastership.core.term
         if term is not None:
             self.checks.on_read(term, peer, message.nonce)

@@ -1,4 +1,4 @@
-"""What can happen to a replica: the only way in, besides the time, of :meth:`Replica.step`."""
+"""Inputs: the events that the driver passes to :meth:`Replica.step`. With the time, they are its only input."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from txvbcast.wire.messages import (
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """A piece of the log as the store held it at start; ``last`` marks the final piece.
+    """A chunk of the stored log, replayed at startup. ``last`` marks the final chunk.
 
-    :ivar unix_s: the wall-clock time, with the final piece.
+    :ivar unix_s: the wall-clock time; set in the final chunk.
     """
 
     entries: tuple[Entry, ...]
@@ -35,9 +35,9 @@ class Restored(msgspec.Struct, frozen=True):
 
 
 class SnapshotLoaded(msgspec.Struct, frozen=True):
-    """Before anything else: the applications have the state that the disk holds, and the log goes on from there.
+    """The resource managers have loaded the snapshot on disk. If there is one, this is the first input.
 
-    :ivar age_s: how long ago it was made.
+    :ivar age_s: the age of the snapshot.
     """
 
     prefix: CompactedPrefix
@@ -52,7 +52,7 @@ class Received(msgspec.Struct, frozen=True):
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """Who a node's process is, and what its disk knows: what its Hello says of it, field by field."""
+    """The fields of a node's Hello that identify its process and describe its disk and log."""
 
     incarnation: int
     disk_id: str
@@ -69,9 +69,9 @@ class Identity(msgspec.Struct, frozen=True):
 
 
 class PeerUp(msgspec.Struct, frozen=True):
-    """A link to a peer was opened and both sides' Hello were accepted.
+    """A link to a peer was opened, and each side accepted the other's Hello.
 
-    :ivar vms: the virtual machines that it hosts, as it says.
+    :ivar vms: the virtual machines that the peer reports hosting.
     """
 
     peer: int
@@ -80,7 +80,7 @@ class PeerUp(msgspec.Struct, frozen=True):
 
 
 class PeerDown(msgspec.Struct, frozen=True):
-    """The link to a peer is gone; what was sent and not answered may be lost."""
+    """The link to a peer was lost, possibly with messages that were still in transit."""
 
     peer: int
     reason: str
@@ -95,7 +95,7 @@ class PeerDiverged(msgspec.Struct, frozen=True):
 
 
 class PeerRefused(msgspec.Struct, frozen=True):
-    """The machine of a peer says that nobody listens at its address: its process has ended, if that can be believed."""
+    """A peer's address refused a connection, which usually means that its process has exited."""
 
     peer: int
 
@@ -107,22 +107,22 @@ class TimerFired(msgspec.Struct, frozen=True):
 
 
 class Persisted(msgspec.Struct, frozen=True):
-    """Everything that Persist effects up to ``token`` asked for is on disk."""
+    """All ``Persist`` effects up to ``token`` are durable."""
 
     token: int
 
 
 class LogRead(msgspec.Struct, frozen=True):
-    """The answer to a ReadLog effect: entries from its ``first`` on, without a gap."""
+    """The response to a ``ReadLog`` effect: consecutive entries, starting at its ``first``."""
 
     token: int
     entries: tuple[Entry, ...]
 
 
 class SnapshotRetained(msgspec.Struct, frozen=True):
-    """The state as of ``seq`` is on this node's disk: from now on a start begins with it.
+    """The snapshot at ``seq`` is durable on this node, and the next startup will load it.
 
-    :ivar state_sum: for the others to compare; None if it cannot be.
+    :ivar state_sum: the snapshot's checksum, or None if it cannot be compared with those of other members.
     """
 
     seq: int
@@ -136,10 +136,12 @@ class Checksummed(msgspec.Struct, frozen=True):
 
 
 class SnapshotRead(msgspec.Struct, frozen=True):
-    """The answer to a ReadState effect.
+    """The response to a ``ReadSnapshot`` effect: one chunk of a snapshot.
 
-    :ivar name: of the state that it is from.
-    :ivar seq, epoch: the last entry that this stands for; size: of the whole, in bytes.
+    :ivar name: the snapshot's name.
+    :ivar seq: the seq of the last entry that the snapshot covers.
+    :ivar epoch: the epoch of that entry.
+    :ivar size: the size of the whole snapshot in bytes.
     """
 
     token: int
@@ -152,9 +154,9 @@ class SnapshotRead(msgspec.Struct, frozen=True):
 
 
 class SnapshotChunkStored(msgspec.Struct, frozen=True):
-    """The answer to a TakeState effect: of the state ``name`` all up to ``offset`` is on disk.
+    """The response to a ``ReceiveSnapshotChunk`` effect: snapshot ``name`` is on disk up to ``offset``.
 
-    :ivar state: once it is complete, and loaded.
+    :ivar state: the snapshot, once it is complete and loaded.
     :ivar is_corrupt: the snapshot failed its checks, and all of it was discarded.
     """
 
@@ -169,24 +171,24 @@ class SnapshotCorrupt(msgspec.Struct, frozen=True):
 
 
 class SnapshotUnreadable(msgspec.Struct, frozen=True):
-    """The answer to a ReadState effect if the snapshot is corrupt."""
+    """The response to a ``ReadSnapshot`` effect if the snapshot is corrupt."""
 
     token: int
 
 
 class CoveredEntriesCorrupt(msgspec.Struct, frozen=True):
-    """The answer to a ReadLog effect that began at an entry which the snapshot covers, and found corruption."""
+    """The response to a ``ReadLog`` effect that began at an entry covered by the snapshot and found corruption."""
 
     token: int
 
 
 class Submitted(msgspec.Struct, frozen=True):
-    """A client's transactions, each of which is answered on its own.
+    """A client has submitted transactions. Each one gets its own result.
 
-    :ivar ticket: the driver's name for the submission, unique in this run.
-    :ivar items: the payload of one transaction each.
-    :ivar timeout_s: after this long the client wants to hear something.
-    :ivar labels: of all of them, in their order.
+    :ivar ticket: the driver's id for the submission, unique within this process.
+    :ivar items: one payload per transaction.
+    :ivar timeout_s: how long the client waits for a result.
+    :ivar labels: the labels of the transactions, in order.
     """
 
     ticket: int
@@ -211,11 +213,11 @@ class ReadRequested(msgspec.Struct, frozen=True):
 
 
 class ChangeBegan(msgspec.Struct, frozen=True):
-    """An adapter or operator says that this node is about to be away.
+    """An adapter or operator reports that a VM change is about to pause this node.
 
-    :ivar ticket: the driver's name for the asker.
-    :ivar expected_s: None lets the estimator decide from ``kind`` and ``facts``.
-    :ivar holdable: the change can be held back until the cluster has confirmed.
+    :ivar ticket: the driver's id for the request.
+    :ivar expected_s: the expected duration, or None to estimate it from ``kind`` and ``facts``.
+    :ivar holdable: whether the change can be deferred until the cluster has confirmed the absence.
     """
 
     ticket: int
@@ -227,9 +229,9 @@ class ChangeBegan(msgspec.Struct, frozen=True):
 
 
 class MemberAbsent(msgspec.Struct, frozen=True):
-    """A third party says on this node that another member is about to be away.
+    """A request to announce the absence of another member on its behalf (a proxy announcement).
 
-    :ivar ticket: the driver's name for the asker.
+    :ivar ticket: the driver's id for the request.
     """
 
     ticket: int
@@ -241,9 +243,9 @@ class MemberAbsent(msgspec.Struct, frozen=True):
 
 
 class ChangeUpdated(msgspec.Struct, frozen=True):
-    """A new estimate for a change under way: ``expected_s`` from now on.
+    """New facts or a new estimate for a VM change in progress.
 
-    :ivar expected_s: None lets the estimator decide from all ``facts`` so far.
+    :ivar expected_s: the expected remaining duration, or None to estimate it from all facts so far.
     """
 
     change_id: int
@@ -252,16 +254,16 @@ class ChangeUpdated(msgspec.Struct, frozen=True):
 
 
 class ChangeEnded(msgspec.Struct, frozen=True):
-    """A change is over: ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
+    """A VM change has ended. ``outcome`` is ``done``, ``cancelled`` or ``failed``."""
 
     change_id: int
     outcome: str
 
 
 class PauseSeen(msgspec.Struct, frozen=True):
-    """This node was stopped for about ``pause_s`` without a word, as ``evidence`` outside of its own ticks shows.
+    """An external detector found that this node had an unannounced pause of about ``pause_s`` seconds.
 
-    :ivar loaded: its machine was loaded from a saved state, which may be an old one: it compares with the others.
+    :ivar loaded: the VM was restored from a possibly old saved state, so peers must check this node's disk again.
     """
 
     pause_s: float
@@ -270,13 +272,13 @@ class PauseSeen(msgspec.Struct, frozen=True):
 
 
 class DiskUntrusted(msgspec.Struct, frozen=True):
-    """This node's disk may be a copy, or older than what it has promised: ``evidence`` says how that is known."""
+    """This node's disk may have been copied or rolled back, as shown by ``evidence``."""
 
     evidence: str
 
 
 class ReplaceRequested(msgspec.Struct, frozen=True):
-    """An operator gives the disk of a member up for lost, and with it what only that disk knew.
+    """An operator gives up a member's disk, accepting the loss of entries that only that disk held.
 
     :ivar unix_s: the wall-clock time.
     """
@@ -287,7 +289,7 @@ class ReplaceRequested(msgspec.Struct, frozen=True):
 
 
 class MemberChangeRequested(msgspec.Struct, frozen=True):
-    """An operator wants another list of members."""
+    """An operator requests a membership change."""
 
     ticket: int
     change: ChangeMember
@@ -301,7 +303,7 @@ class MasterMoveRequested(msgspec.Struct, frozen=True):
 
 
 class StopRequested(msgspec.Struct, frozen=True):
-    """The node is about to stop: a master hands over first."""
+    """The node is about to shut down. A master hands over first."""
 
 
 Input = Union[
@@ -314,12 +316,15 @@ Input = Union[
 
 
 class PastAbsence(msgspec.Struct, frozen=True):
-    """The record of an absence that is over.
+    """The record of a finished absence.
 
-    :ivar member: whose it was; source: who said so.
-    :ivar announced_s: the first estimate; expected_s: the last; actual_s: what it took.
-    :ivar basis: what the last estimate rested on, see :mod:`txvbcast.core.estimator`.
-    :ivar unsafe: why the cluster could not afford it, or empty.
+    :ivar member: the absent member.
+    :ivar source: the adapter or operator that reported the absence.
+    :ivar announced_s: the first estimate of its duration.
+    :ivar expected_s: the last estimate.
+    :ivar actual_s: the actual duration.
+    :ivar basis: the basis of the last estimate; see :mod:`txvbcast.core.estimator`.
+    :ivar unsafe: the reason why the absence was unsafe, or an empty string.
     :ivar outcome: ``done``, ``cancelled``, ``failed`` or ``overdue``.
     """
 
@@ -337,16 +342,16 @@ class PastAbsence(msgspec.Struct, frozen=True):
 
 
 class StoredState(msgspec.Struct, frozen=True):
-    """What a store knows when it is opened, besides the log itself.
+    """The metadata that the log store returns when it is opened.
 
-    :ivar incarnation: this life's number, already durable.
-    :ivar last_seq: the last entry of the stored log, 0 for none.
-    :ivar absences: the records that are kept, oldest first.
-    :ivar was: every disk_id that this disk has had since the log named it last, separated by blanks.
-    :ivar start: drawn by chance for this life.
-    :ivar doubt: why the disk has drawn another disk_id at this start; empty if it has not.
-    :ivar begin: entries up to this one are kept no longer.
-    :ivar state: the names of the files that hold the state on disk, in order, separated by blanks.
+    :ivar incarnation: this process's incarnation, already durable.
+    :ivar last_seq: the last seq of the stored log, or 0 if it is empty.
+    :ivar absences: the retained absence records, oldest first.
+    :ivar was: the ids that this disk has had since the log last registered it, separated by spaces.
+    :ivar start: a random number that identifies this process.
+    :ivar doubt: the reason why the disk was given a new id at this startup, or an empty string.
+    :ivar begin: entries up to this seq have been compacted.
+    :ivar state: the names of the snapshot's files, in order, separated by spaces.
     :ivar may_bootstrap: whether this node may start a new cluster if its log is empty; otherwise it only joins one.
     """
 

@@ -1,7 +1,7 @@
-"""The in-memory face of the log: watermarks, the tail that is not applied yet, promises.
+"""The in-memory view of the log: watermarks, unapplied entries and the promised epoch.
 
-The journal decides what has to be persisted and remembers which replies wait for the
-disk.  Bodies of applied entries are not kept: they are read back from the store.
+The journal decides what to persist, and holds back replies until the writes they depend on are durable. Applied entries
+are not kept in memory; they are read back from the store. A seq is what Raft calls a log index.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from txvbcast.core.signals import IncarnationKept, Signal, SnapshotInstalled
 from txvbcast.errors import LocalProtocolError
 from txvbcast.wire.messages import DiskRow, Entry, Flight, FlightId, MemberLine, MembersEntry, Run
 
-#: How many epochs of the log's history travel in a Start or a Grant.
+#: Maximum number of epoch runs that describe a log in a START or GRANT.
 RUNS_MAX = 64
-#: An entry that gives a member another disk begins its incarnations anew above the next multiple of 2 to this power: so
-#: no restart of the disk before ever reaches one of them.
+#: A member's new disk starts its incarnations at the next multiple of 2 to this power, which restarts of the previous
+#: disk can never reach.
 INCARNATION_BITS = 32
 
 
@@ -41,17 +41,17 @@ class LogDiverged(Exception):
 
 
 def flight_bytes(flight: Flight) -> int:
-    """Of its transactions, without their labels."""
+    """Return the size of a flight's transactions, excluding labels."""
     return sum(map(len, flight.items))
 
 
 def payload_bytes(entry: Entry) -> int:
-    """The same of an entry."""
+    """Return the size of an entry's transactions, or 0 if it is not a flight."""
     return flight_bytes(entry.flight) if entry.flight is not None else 0
 
 
 def members_of(entry: Entry) -> tuple[int, ...]:
-    """Whom an entry about members speaks of."""
+    """Return the ids of the members that a standing or membership entry concerns."""
     if entry.members:
         return (*(row.node_id for row in entry.members.rows), *(entry.members.removed or ()))
     return (entry.standing.node_id,) if entry.standing is not None else ()
@@ -59,20 +59,20 @@ def members_of(entry: Entry) -> tuple[int, ...]:
 
 @attrs.define
 class SeenFlights:
-    """Per origin the flights of its latest life that the log holds: a floor and a set above it."""
+    """The completed flights of one origin's latest incarnation: all numbers below ``floor``, plus ``above``."""
 
     incarnation: int = 0
     floor: int = 1
     above: set[int] = attrs.field(factory=set)
 
     def holds(self, flight: FlightId) -> bool:
-        """Whether the flight may never be ordered again: applied, or given up by its origin."""
+        """Return whether the flight must never be ordered again, because it was applied or its origin gave it up."""
         if flight.incarnation != self.incarnation:
             return flight.incarnation < self.incarnation
         return flight.number < self.floor or flight.number in self.above
 
     def add(self, flight: Flight) -> None:
-        """Take note of an applied flight; one of an earlier life says nothing about the present one."""
+        """Record an applied flight. Flights of an earlier incarnation are ignored."""
         if flight.id.incarnation < self.incarnation:
             return
         if flight.id.incarnation > self.incarnation:
@@ -83,16 +83,16 @@ class SeenFlights:
 
     @classmethod
     def of(cls, seen: OriginFlights) -> SeenFlights:
-        """As a prefix has them."""
+        """Load the set from its form in a snapshot."""
         return cls(seen.incarnation, seen.floor, set(seen.above))
 
     def seen(self, origin: int) -> OriginFlights:
-        """For a prefix."""
+        """Return the form in which a snapshot stores the set."""
         return OriginFlights(origin, self.incarnation, self.floor, tuple(sorted(self.above)))
 
 
 class _Write(msgspec.Struct, frozen=True):
-    """A Persist under way, and what the disk will hold when it is done."""
+    """An outstanding ``Persist``, with the log position that is durable once it completes."""
 
     token: int
     tail: int
@@ -102,14 +102,15 @@ class _Write(msgspec.Struct, frozen=True):
 class Journal:
     """The log of one node.
 
-    :ivar promised: the highest epoch this node has promised.
-    :ivar log_epoch: the epoch whose log this is.
+    :ivar promised: the highest epoch that this node has promised.
+    :ivar log_epoch: the epoch whose log this node has adopted.
     :ivar tail: the last seq.
-    :ivar stored: the last seq that is durable under ``log_epoch``; -1 while the adoption of it is not.
-    :ivar committed, applied: watermarks, ``applied <= committed <= tail``.
-    :ivar begin: entries up to this one are kept no longer: a state stands for them.
+    :ivar stored: the last seq that is durable under ``log_epoch``, or -1 until the adoption itself is durable.
+    :ivar committed: the commit watermark; ``applied <= committed <= tail``.
+    :ivar applied: the last seq that was applied.
+    :ivar begin: entries up to this seq have been compacted.
     :ivar snapshot_seq: the last entry that the snapshot on disk covers; 0 without a snapshot.
-    :ivar marks: places up to which the log may be dropped, rising.
+    :ivar marks: the compaction points, in ascending order.
     """
 
     def __init__(self, context: ReplicaContext, table: MembershipTable) -> None:
@@ -125,11 +126,11 @@ class Journal:
         self.snapshot_seq = 0
         self.marks: deque[CompactionPoint] = deque()
         self.chain = Chain()
-        self._first = 0  # the seq to which the first of ``_bytes`` belongs
+        self._first = 0  # the seq of the first element of ``_bytes``
         self._bytes = array("Q", [0])
         self.applied_table = table
         self._tables: list[tuple[int, MembershipTable]] = []
-        self._foundings: list[int] = []
+        self._bootstrap_seqs: list[int] = []
         self._runs: list[Run] = []
         self._entries: dict[int, Entry] = {}
         self._flights: dict[FlightId, int] = {}
@@ -138,16 +139,16 @@ class Journal:
         self._waiting: deque[tuple[int, tuple[Effect, ...], tuple[Signal, ...]]] = deque()
         self._token = 0
 
-    # --- what the log says ---------------------------------------------------------
+    # --- queries --------- ---------------------------------------------------------
 
     @property
     def table(self) -> MembershipTable:
-        """The table with everything that is in the log, committed or not."""
+        """The membership table as of the last entry, committed or not."""
         return self._tables[-1][1] if self._tables else self.applied_table
 
     @property
     def committed_table(self) -> MembershipTable:
-        """The table as of ``committed``."""
+        """The membership table as of the last committed entry."""
         at = self.applied_table
         for seq, table in self._tables:
             if seq <= self.committed:
@@ -156,62 +157,62 @@ class Journal:
 
     @property
     def open_standings(self) -> tuple[Entry, ...]:
-        """Entries about members that are not committed yet."""
+        """The standing and membership entries that are not committed yet."""
         return tuple(self._entries[seq] for seq, _ in self._tables if seq > self.committed)
 
     @property
     def names_disk(self) -> bool:
-        """Whether an entry that may name a disk is not committed yet: nothing may follow it."""
+        """Whether a membership entry, which may register a disk, is uncommitted. No entry may follow it until then."""
         return bool(self._tables) and any(entry.members for entry in self.open_standings)
 
     @property
-    def is_founded(self) -> bool:
-        """Whether the log has voters: not while it is empty, or ends with an entry that has founded it."""
-        return self.tail > 0 and self._foundings[-1:] != [self.tail]
+    def is_bootstrapped(self) -> bool:
+        """Whether the log has voters: it is not empty and does not end with a bootstrap entry."""
+        return self.tail > 0 and self._bootstrap_seqs[-1:] != [self.tail]
 
     @property
     def founding(self) -> MembersEntry | None:
-        """The founding entry that the log ends with, if it does."""
+        """The bootstrap entry that ends the log, or None."""
         last = self._entries.get(self.tail)
-        return last.members or None if last is not None and not self.is_founded else None
+        return last.members or None if last is not None and not self.is_bootstrapped else None
 
     @property
     def disks(self) -> tuple[DiskRow, ...]:
-        """The disks that the log names."""
+        """The disks that the log registers."""
         return tuple(DiskRow(member.node_id, member.disk_id) for member in self.table.members if member.disk_id)
 
     def next_incarnation(self, node_id: int) -> int:
-        """The first incarnation of another disk of a member: above every one that its disks ever had."""
+        """Return the first incarnation for a member's new disk, higher than any that its earlier disks had."""
         flights = [flight.incarnation for flight in self._flights if flight.origin == node_id]
         seen = self._seen.get(node_id)
         highest = max(self.table[node_id].incarnation, seen.incarnation if seen else 0, *flights, 0)
         return ((highest >> INCARNATION_BITS) + 1) << INCARNATION_BITS
 
     def epoch_at(self, seq: int) -> int:
-        """The epoch in which the entry at ``seq`` was ordered; 0 where there is none."""
+        """Return the epoch in which the entry at ``seq`` was ordered, or 0 if it is unknown."""
         return self._run_at(seq)[0]
 
     def _run_at(self, seq: int) -> tuple[int, int]:
-        """(epoch, last seq) of the entries of one epoch among which ``seq`` is; zeros where there is none."""
+        """Return the epoch and last seq of the run that contains ``seq``, or zeros if there is none."""
         if not self._runs or not self._runs[0].first <= seq <= self.tail:
             return 0, 0
         after = bisect_right(self._runs, seq, key=lambda run: run.first)
         return self._runs[after - 1].epoch, self._runs[after].first - 1 if after < len(self._runs) else self.tail
 
     def last_of(self, epoch: int) -> int:
-        """The last seq here that was ordered in ``epoch``; 0 for none."""
+        """Return the last seq in this log that was ordered in ``epoch``, or 0."""
         return next((self._run_at(run.first)[1] for run in reversed(self._runs) if run.epoch == epoch), 0)
 
     def runs(self) -> tuple[int, tuple[Run, ...]]:
-        """(base, runs): the epochs of all entries above ``base``, the latest RUNS_MAX of them."""
+        """Return ``(base, runs)``: the latest ``RUNS_MAX`` epoch runs, which cover all entries after ``base``."""
         latest = tuple(self._runs[-RUNS_MAX:])
         return (latest[0].first - 1 if latest else self.tail, latest)
 
     def matching(self, base: int, runs: Sequence[Run], last: int) -> int:
-        """How far this log is the same as one of these ``runs``, at least ``committed``.
+        """Return the seq up to which this log equals the log described by ``runs``; at least ``committed``.
 
-        Two entries of the same seq and epoch are the same entry, because an epoch has one
-        master that orders each seq once.
+        Two entries with the same seq and epoch are identical, because an epoch has one master, which orders each seq
+        once. This is Raft's log matching property.
         """
         if self.committed < base:
             self._context.reach(CoverageProbe.EARLIER_RUNS_LACKING)
@@ -244,23 +245,25 @@ class Journal:
             raise LogDiverged(peer, f"they differ at or before entry {seq}")
 
     def where(self, flight: FlightId) -> int | None:
-        """The seq of a flight among the entries that are not applied yet."""
+        """Return the seq of a flight among the unapplied entries, or None."""
         return self._flights.get(flight)
 
     def finished(self, flight: FlightId) -> bool:
-        """Whether a flight is applied, or can never be ordered any more."""
+        """Return whether a flight was applied or can never be ordered again."""
         seen = self._seen.get(flight.origin)
         return seen is not None and seen.holds(flight)
 
-    def dead(self, flight: Flight, table: MembershipTable) -> bool:
-        """Whether ``table`` says that the flight's origin was away since it proposed it."""
+    def is_fenced(self, flight: Flight, table: MembershipTable) -> bool:
+        """Return whether ``table`` fences the flight: its origin's standing or incarnation changed, or it was
+        removed.
+        """
         member = table.origin(flight.id.origin)
         return member is None or flight.born < member.since or flight.id.incarnation < member.incarnation
 
     def bytes_above(self, seq: int) -> int:
-        """Payload bytes of the entries after ``seq``: what a member that holds ``seq`` lacks.
+        """Return the payload size of the entries after ``seq``.
 
-        Far back it is as much as it was at the mark before that.
+        If ``seq`` is no longer tracked in memory, the size is counted from the preceding compaction point.
         """
         if seq >= self._first:
             return self._bytes[-1] - self._bytes[min(seq, self.tail) - self._first]
@@ -269,11 +272,11 @@ class Journal:
 
     @property
     def payload_bytes(self) -> int:
-        """Of all entries that are applied."""
+        """The total payload size of all applied entries."""
         return self._bytes[self.applied - self._first]
 
     def prefix(self) -> CompactedPrefix:
-        """The log up to the last entry that is applied, as of now."""
+        """Return the snapshot metadata for the log up to the last applied entry."""
         runs = [run for run in self._runs if run.first <= self.applied]
         now_s = self._context.now_s
         return CompactedPrefix(
@@ -292,9 +295,9 @@ class Journal:
     # --- changing it ---------------------------------------------------------------
 
     def begin_with(self, prefix: CompactedPrefix, as_of_s: float) -> None:
-        """Go on from there: whatever was known of the log is forgotten.
+        """Reset the journal to continue from a snapshot, discarding all entries in memory.
 
-        :param as_of_s: when the prefix was made.
+        :param as_of_s: when the snapshot was taken.
         """
         self.applied_table = self._table_of(prefix)
         self.tail = self.committed = self.applied = self._first = prefix.seq
@@ -302,10 +305,10 @@ class Journal:
         self.chain.reset(prefix.seq, prefix.chain or None)
         self._runs = list(prefix.runs)
         self._seen = {seen.origin: SeenFlights.of(seen) for seen in prefix.seen}
-        self._tables, self._foundings, self._entries, self._flights = [], [], {}, {}
+        self._tables, self._bootstrap_seqs, self._entries, self._flights = [], [], {}, {}
         marks = [mark for mark in prefix.marks if mark.seq >= self.begin]
         self.marks = deque(CompactionPoint(mark.seq, mark.payload_bytes, as_of_s + mark.at_s) for mark in marks)
-        self._look_at_members()
+        self._update_members()
 
     def _table_of(self, prefix: CompactedPrefix) -> MembershipTable:
         found = MembershipTable(prefix.members, prefix.removed, prefix.records, given_up=prefix.given_up or ())
@@ -314,25 +317,25 @@ class Journal:
         configured = sorted(member.id for member in self._context.config.members)
         return attrs.evolve(found, members=tuple(found.get(node_id) or Member(node_id) for node_id in configured))
 
-    def _look_at_members(self) -> None:
-        """Members are those of whom the log says so, and until it is committed also those whom it removes."""
+    def _update_members(self) -> None:
+        """Publish the member list from the log. A removed member stays on it until its removal is applied."""
         found = {member.node_id: member for table in (self.applied_table, self.table) for member in table.members}
         known = {member.id: member for member in self._context.config.members}
         lines = []
         for node_id, member in sorted(found.items()):
             name, peer = (member.name, member.peer) if member.peer else (known[node_id].name, str(known[node_id].peer))
             lines.append(MemberLine(node_id, name, peer))
-        self._context.know(tuple(lines))
+        self._context.set_members(tuple(lines))
 
     def restore(self, entries: Sequence[Entry]) -> None:
-        """Take over entries that the store already holds."""
+        """Load entries that the store already holds, without writing them again."""
         for entry in entries:
             self._put(entry)
         self.stored = self.tail
         self.committed = max(self.committed, min(self._context.stored.committed, self.tail))
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries of the present epoch at the end, and to the disk; each gets the hash of its predecessor."""
+        """Append and persist entries of the current epoch, linking each to the hash of its predecessor."""
         if not entries:
             return
         linked = []
@@ -342,16 +345,16 @@ class Journal:
             self._put(linked[-1])
         self._persist(entries=tuple(linked))
 
-    def replace(self, match: int, entries: Sequence[Entry], state: SnapshotInfo | None = None) -> None:
-        """Keep up to ``match``, then ``entries`` of the log of the epoch that is promised, adopted already or not.
+    def replace(self, match: int, entries: Sequence[Entry], snapshot: SnapshotInfo | None = None) -> None:
+        """Replace the entries after ``match`` with ``entries`` from the promised epoch's log, without adopting it.
 
-        The promise is on disk no later than they are: they never count in a lower epoch.
+        The promise is persisted no later than the entries, so that they never count in a lower epoch.
 
-        :param state: what to go on from, instead of what there is up to ``match``.
+        :param snapshot: a snapshot that replaces the log up to ``match``.
         """
-        dropped_from = self._overwrite(match, entries, state)
+        dropped_from = self._overwrite(match, entries, snapshot)
         promised = self.promised if self.promised != self.log_epoch else None
-        self._persist(truncate_from=dropped_from, entries=tuple(entries), promised_epoch=promised, state=state)
+        self._persist(truncate_from=dropped_from, entries=tuple(entries), promised_epoch=promised, snapshot=snapshot)
 
     def adopt(
         self,
@@ -359,39 +362,40 @@ class Journal:
         entries: Sequence[Entry],
         epoch: int,
         founding: Callable[[], MembersEntry] | None = None,
-        state: SnapshotInfo | None = None,
+        snapshot: SnapshotInfo | None = None,
     ) -> None:
-        """Become the log of ``epoch`` in one durable step: keep up to ``match``, then ``entries``.
+        """Atomically adopt the log of ``epoch``: keep the entries up to ``match``, then append ``entries``.
 
-        :param founding: makes, when the log has these, the first entry of ``epoch``; None: it has none yet.
-        :param state: as for :meth:`replace`.
+        :param founding: returns the bootstrap entry to append after ``entries`` as the first entry of ``epoch``, if
+            any.
+        :param snapshot: as for :meth:`replace`.
         """
         if epoch < self.promised:
-            raise LocalProtocolError(f"epoch {epoch} cannot be adopted: epoch {self.promised} is promised")
-        dropped_from = self._overwrite(match, entries, state)
+            raise LocalProtocolError(f"cannot adopt epoch {epoch}: epoch {self.promised} was already promised")
+        dropped_from = self._overwrite(match, entries, snapshot)
         if founding is not None:
             first_of_epoch = Entry(self.tail + 1, epoch, members=founding())
             self._put(first_of_epoch)
             entries = (*entries, first_of_epoch)
         self.log_epoch = epoch
-        self.stored = -1  # nothing is durable under this epoch before the disk has answered
+        self.stored = -1  # nothing is durable under this epoch until the write completes
         self.promised = epoch
         self._persist(
             truncate_from=dropped_from,
             entries=tuple(entries),
             promised_epoch=self.promised,
             log_epoch=epoch,
-            state=state,
+            snapshot=snapshot,
         )
 
-    def _overwrite(self, match: int, entries: Sequence[Entry], state: SnapshotInfo | None) -> int | None:
-        """Put ``entries`` after ``match``; from where on the disk has to drop what it has, None for nowhere."""
+    def _overwrite(self, match: int, entries: Sequence[Entry], snapshot: SnapshotInfo | None) -> int | None:
+        """Put ``entries`` after ``match``. Return the seq from which the store must truncate, or None."""
         first = match + 1
         if first <= self.committed:
             raise LocalProtocolError(f"committed entries from {first} on would be dropped")
         dropping = first <= self.tail
-        if state is not None:
-            self._install(state.prefix)
+        if snapshot is not None:
+            self._install(snapshot.prefix)
         elif dropping:
             self._truncate(first)
         for entry in entries:
@@ -399,32 +403,32 @@ class Journal:
         return first if dropping else None
 
     def _install(self, prefix: CompactedPrefix) -> None:
-        """Have a state in place of all entries that are here."""
-        self._truncate(self.committed + 1)  # what is committed here, and on disk, is the same in that state
+        """Replace the whole log with a snapshot."""
+        self._truncate(self.committed + 1)  # the snapshot includes everything that is committed here
         self.begin = prefix.seq
         self.begin_with(prefix, self._context.now_s)
         self._context.out.append(Install(prefix.seq))
         self._context.signal(SnapshotInstalled())
 
     def promise(self, epoch: int) -> None:
-        """Refuse everything of lower epochs from now on, and after a restart."""
+        """Durably promise to reject all messages from epochs below ``epoch``."""
         if epoch < self.promised:
-            raise LocalProtocolError(f"epoch {epoch} is below the promised {self.promised}")
+            raise LocalProtocolError(f"epoch {epoch} is below the promised epoch {self.promised}")
         self.promised = epoch
         self._persist(promised_epoch=epoch)
 
     def change_disk(self, disk_id: str, was: str) -> None:
-        """Keep the new name of this node's disk; what waits to be said under the old one is never said."""
+        """Persist this disk's new id, and discard the replies that were waiting to be sent under the old one."""
         self._waiting.clear()
         self._persist(disk_id=disk_id, was=was)
 
-    def begin_life(self, incarnation: int) -> None:
-        """Keep the incarnation that the log gives this node's disk, which it knows by its present name now."""
+    def begin_incarnation(self, incarnation: int) -> None:
+        """Persist the incarnation that the log assigns to this disk, and clear the disk's former ids."""
         self._persist(incarnation=incarnation, was="")
         self.when_durable(signals=(IncarnationKept(incarnation),))
 
     def mark(self) -> None:
-        """The log may be dropped up to the last entry that is applied, at a later time."""
+        """Add a compaction point at the last applied entry."""
         before = self.marks[-1].seq if self.marks else 0
         if before > self._first:
             del self._bytes[: before - self._first]
@@ -433,14 +437,14 @@ class Journal:
         self.marks.append(CompactionPoint(self.applied, self.payload_bytes, self._context.now_s))
 
     def drop(self, upto: int) -> None:
-        """Keep the entries up to this one no longer; a state on disk stands for them."""
+        """Compact the log by dropping the entries up to ``upto``, which a snapshot on disk must cover."""
         self.begin = upto
         while self.marks and self.marks[0].seq < upto:
             self.marks.popleft()
         self._persist(begin=upto)
 
     def commit(self, upto: int) -> bool:
-        """Raise ``committed``; True if it rose."""
+        """Raise ``committed`` to ``upto``, at most to the end of the log. Return whether it rose."""
         upto = min(upto, self.tail)
         if upto <= self.committed:
             return False
@@ -448,13 +452,13 @@ class Journal:
         return True
 
     def take_applicable(self) -> Iterator[tuple[Entry, bool]]:
-        """Each entry that is committed and not applied, in order, and whether it is dead."""
+        """Yield each committed, unapplied entry in order, with a flag that is true for a fenced or duplicate flight."""
         while self.applied < self.committed:
             seq = self.applied + 1
             entry = self._entries.pop(seq)
             dead = False
             if entry.flight is not None:
-                dead = self.dead(entry.flight, self.applied_table) or self.finished(entry.flight.id)
+                dead = self.is_fenced(entry.flight, self.applied_table) or self.finished(entry.flight.id)
                 if self._flights.get(entry.flight.id) == seq:
                     del self._flights[entry.flight.id]
                 if entry.flight.id.origin not in self._seen:
@@ -463,7 +467,7 @@ class Journal:
             else:
                 self.applied_table = self._tables.pop(0)[1]
                 if entry.members:
-                    self._look_at_members()
+                    self._update_members()
             self.applied = seq
             yield entry, dead
 
@@ -483,8 +487,8 @@ class Journal:
         elif entry.members:
             self._tables.append((entry.seq, with_members(self.table, entry.seq, entry.members)))
             if entry.members.founding:
-                self._foundings.append(entry.seq)
-            self._look_at_members()
+                self._bootstrap_seqs.append(entry.seq)
+            self._update_members()
 
     def _truncate(self, first: int) -> None:
         if self._tables and self._tables[-1][0] >= first:
@@ -494,8 +498,8 @@ class Journal:
             if entry.flight is not None and self._flights.get(entry.flight.id) == seq:
                 del self._flights[entry.flight.id]
         self._tables = [(seq, table) for seq, table in self._tables if seq < first]
-        self._look_at_members()
-        self._foundings = [seq for seq in self._foundings if seq < first]
+        self._update_members()
+        self._bootstrap_seqs = [seq for seq in self._bootstrap_seqs if seq < first]
         self._runs = [run for run in self._runs if run.first < first]
         del self._bytes[first - self._first :]
         self.chain.truncate(first)
@@ -515,14 +519,14 @@ class Journal:
         disk_id: str | None = None,
         was: str | None = None,
         begin: int | None = None,
-        state: SnapshotInfo | None = None,
+        snapshot: SnapshotInfo | None = None,
     ) -> None:
         self._token += 1
         self._writes.append(_Write(self._token, self.tail, self.log_epoch))
         numbers = (promised_epoch, log_epoch, self.committed, incarnation)
-        if state is not None:
-            begin = state.prefix.seq
-        files = None if state is None else state.files
+        if snapshot is not None:
+            begin = snapshot.prefix.seq
+        files = None if snapshot is None else snapshot.files
         level = self.table.level
         self._context.out.append(
             Persist(self._token, truncate_from, entries, *numbers, disk_id, was, begin, files, level)
@@ -530,18 +534,18 @@ class Journal:
 
     @property
     def writing(self) -> bool:
-        """Whether the disk has not answered everything yet."""
+        """Whether any write is not yet durable."""
         return bool(self._writes)
 
     def when_durable(self, effects: tuple[Effect, ...] = (), signals: tuple[Signal, ...] = ()) -> None:
-        """Do this once everything asked for so far is on disk."""
+        """Emit ``effects`` and ``signals`` once all writes requested so far are durable."""
         if self._writes:
             self._waiting.append((self._writes[-1].token, effects, signals))
             return
         self._release(effects, signals)
 
     def on_persisted(self, token: int) -> bool:
-        """The disk has answered; True if ``stored`` rose under the present log epoch."""
+        """Handle completed writes. Return whether ``stored`` rose under the current log epoch."""
         done: _Write | None = None
         while self._writes and self._writes[0].token <= token:
             done = self._writes.popleft()

@@ -1,8 +1,7 @@
-"""Who was heard when, the timeout of each member, and a node's own lateness.
+"""Liveness tracking: when each peer was last heard from, its timeout, and this node's own scheduling delay.
 
-A node whose tick comes late was stopped itself, or starved: it then starts to listen anew before
-it accuses anybody, and while its ticks are often late it waits longer for others.  No safety
-rests on anything here.
+A very late tick means that this node was paused or starved. It then restarts all silence timers before it suspects any
+peer. Smaller delays extend its timeouts for other nodes. Safety does not depend on this module.
 """
 
 from __future__ import annotations
@@ -13,23 +12,23 @@ import attrs
 
 from txvbcast.config import HeartbeatConfig
 
-#: Ticks per heartbeat interval: all deadlines are looked at this often.
+#: Ticks per heartbeat interval. All deadlines are checked on each tick.
 TICKS_PER_HEARTBEAT = 2
-#: A tick that is late by more than this share of the timeout means that the node was stopped: the others will soon take
-#: it for failed, or have done so.
+#: A tick that is late by more than this fraction of the heartbeat timeout means that the node was paused. The other
+#: members will soon mark it failed, or already have.
 STOPPED_AFTER_TIMEOUTS = 0.5
-#: How much of the remembered lateness is left after each punctual tick: a busy neighbour stays for a while.
+#: Factor by which the remembered lateness decays on each tick. It is slow because noisy neighbours tend to persist.
 LATENESS_DECAY = 0.998
 
 
 @attrs.define(eq=False)
 class Liveness:
-    """Signs of life and lateness of one node.
+    """One node's record of its peers' liveness and its own tick delays.
 
-    :ivar heard_s: per peer, when it was last heard.
-    :ivar theirs_s: per peer, the timeout that it is configured with, as far as it has said so.
-    :ivar leeway_s: what own poor scheduling adds to every timeout for others.
-    :ivar stopped_after_s: without a tick until then this node was stopped.
+    :ivar heard_s: when each peer was last heard from.
+    :ivar theirs_s: each peer's configured heartbeat timeout, if it has sent one.
+    :ivar leeway_s: the time added to every peer's timeout to allow for this node's own scheduling delay.
+    :ivar stopped_after_s: if no tick occurs by this time, the node was paused.
     """
 
     heartbeat: HeartbeatConfig
@@ -45,11 +44,11 @@ class Liveness:
         return self.heartbeat.interval_s / TICKS_PER_HEARTBEAT
 
     def begin(self, now_s: float, peers: tuple[int, ...]) -> None:
-        """Start (again) to listen: nobody's silence so far counts."""
+        """Restart the silence timers of ``peers``."""
         self.heard_s = dict.fromkeys(peers, now_s)
 
     def on_tick(self, now_s: float) -> float:
-        """Take note of a tick; how late it came, in seconds, if that means "stopped", else 0."""
+        """Record a tick. Return its delay in seconds if that indicates a pause, otherwise 0."""
         late_s, was_stopped = max(0.0, now_s - self._expected_s), now_s > self.stopped_after_s
         self._expected_s = now_s + self.tick_s
         self.stopped_after_s = self._expected_s + STOPPED_AFTER_TIMEOUTS * self.heartbeat.timeout_s
@@ -60,22 +59,22 @@ class Liveness:
         return 0.0
 
     def on_heard(self, peer: int, now_s: float) -> None:
-        """Any frame or datagram of a peer counts as life."""
+        """Record a frame or datagram from ``peer``."""
         self.heard_s[peer] = now_s
 
     def silence_s(self, peer: int, now_s: float) -> float:
-        """For how long a peer has not been heard."""
+        """Return the time since ``peer`` was last heard from."""
         return now_s - self.heard_s.get(peer, now_s)
 
     @property
     def timeout_s(self) -> float:
-        """Silence that makes a member without an announcement failed, if it has the same timeout."""
+        """The configured heartbeat timeout, extended by this node's scheduling delay."""
         return self.heartbeat.timeout_s + self.leeway_s
 
     def timeout_of(self, peer: int) -> float:
-        """The same for any member: one with a longer timeout takes its time before it speaks over the link."""
+        """Return the timeout for ``peer``. A longer timeout of its own counts, as it falls back to the link later."""
         return max(self.heartbeat.timeout_s, self.theirs_s.get(peer, 0.0)) + self.leeway_s
 
     def is_silent(self, peer: int, now_s: float) -> bool:
-        """Whether a peer has not been heard for longer than that."""
+        """Return whether ``peer`` has not been heard from within its timeout."""
         return self.silence_s(peer, now_s) > self.timeout_of(peer)

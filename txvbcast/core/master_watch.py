@@ -1,4 +1,4 @@
-"""Who is master in this node's eyes, who is told when that changes, and since when nobody is."""
+"""Track the current master, propagate changes of master, and detect the loss of quorum."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from txvbcast.core.operator_requests import OperatorRequests
 from txvbcast.core.reads import Reads
 from txvbcast.wire.messages import Refuse
 
-#: A node without a master for this many heartbeat timeouts refuses transactions at the door.
+#: A node without a master for this many heartbeat timeouts rejects new transactions.
 QUORUM_LOST_AFTER_TIMEOUTS = 3
-#: The same for one that has had none since it was started: the others may be about to start, too.
+#: The corresponding limit for a node that has had no master since startup, when other members may be starting too.
 STARTING_TIMEOUTS = 25
 
 
 @attrs.define(eq=False)
 class MasterWatch:
-    """What a node makes of the masters that it hears, itself included.
+    """This node's view of which node is the master.
 
-    :ivar told: who orders and in which epoch, as the other parts were told last; (0, 0): nobody does.
-    :ivar told_master: the master of whom people were told last, 0 for none.
-    :ivar masterless_since_s: since when nobody orders; None while somebody does.
+    :ivar known: the (master, epoch) last passed to the other components, or (0, 0) if no node is ordering.
+    :ivar reported_master: the master in the last ``master_changed`` event, or 0.
+    :ivar masterless_since_s: since when no node has been ordering, or None while one is.
     """
 
     context: ReplicaContext
@@ -39,8 +39,8 @@ class MasterWatch:
     submissions: Coordinator
     reads: Reads
     operator_requests: OperatorRequests
-    told: tuple[int, int] = (0, 0)
-    told_master: int = 0
+    known: tuple[int, int] = (0, 0)
+    reported_master: int = 0
     masterless_since_s: float | None = 0.0
 
     @property
@@ -53,19 +53,19 @@ class MasterWatch:
             return 0
         return self.following.master
 
-    def look(self) -> bool:
-        """Tell the other parts if another node orders than they know, or nobody does; whether that is so."""
+    def check(self) -> bool:
+        """Notify the other components if the ordering master or its epoch has changed. Return whether it has."""
         term = self.mastership.core.term
         master = self.master if term is None or not term.paused else 0
         now = (master, self.journal.log_epoch) if master else (0, 0)
-        if now == self.told:
+        if now == self.known:
             return False
-        # The same node in its next term is another master: what it was told in the last one is forgotten.
-        self.told = now
-        self._tell(*now)
+        # A new term of the same node counts as a new master, because it has forgotten what was sent in the last one.
+        self.known = now
+        self._propagate(*now)
         return True
 
-    def _tell(self, master: int, epoch: int) -> None:
+    def _propagate(self, master: int, epoch: int) -> None:
         self.submissions.on_master(master)
         self.reads.on_master(master)
         if not master:
@@ -76,35 +76,38 @@ class MasterWatch:
             self.context.reach(CoverageProbe.QUORUM_REGAINED)
             self.submissions.refusing = ""
             self.context.notify("quorum_regained", 0, f"node {master} is master", {})
-        if master != self.told_master:
-            facts = {"master": master, "before": self.told_master or None, "epoch": epoch}
-            self.told_master = master
+        if master != self.reported_master:
+            facts = {"master": master, "before": self.reported_master or None, "epoch": epoch}
+            self.reported_master = master
             self.context.notify("master_changed", master, f"epoch {epochs.text(epoch)}", facts)
         self.operator_requests.on_master(master)
 
     @property
     def _patience(self) -> int:
-        return QUORUM_LOST_AFTER_TIMEOUTS if self.told_master else STARTING_TIMEOUTS
+        return QUORUM_LOST_AFTER_TIMEOUTS if self.reported_master else STARTING_TIMEOUTS
 
     def on_tick(self) -> None:
-        """Refuse transactions once there has been no master for too long."""
+        """Start rejecting transactions once there has been no master for too long."""
         since_s = self.masterless_since_s
         if since_s is None or self.submissions.refusing:
             return
-        if self.election.hears_master():  # whose log this node does not have yet
+        if self.election.hears_master():  # a master exists, but its log is not adopted yet
             self.masterless_since_s = self.context.now_s
         elif self.context.now_s - since_s > self._patience * self.context.config.heartbeat.timeout_s:
-            reason = "no majority of the voters has a master"
+            reason = "no master is in contact with a majority of the voters"
             self.submissions.refuse_all(reason)
             self.context.notify("quorum_lost", 0, reason, {})
 
     def is_master(self, peer: int, epoch: int) -> bool:
-        """Whether a peer may speak as master of ``epoch``; a deposed one is told so."""
+        """Return whether ``peer`` is accepted as the master of ``epoch``, and follow it if so.
+
+        A deposed master is sent a REFUSE with the higher promise.
+        """
         if peer != epochs.master_of(epoch):
             return False
         self.election.saw(epoch)
         if epoch < self.journal.promised:
-            self.context.send(peer, Refuse(epoch, self.journal.promised, "a higher epoch is promised"))
+            self.context.send(peer, Refuse(epoch, self.journal.promised, "a higher epoch was already promised"))
             return False
         self.following.follow(epoch)
         self.election.on_master_heard()

@@ -1,7 +1,7 @@
-"""Who is master: follower, probing, claiming, starting, master, handing over.
+"""The state machine for this node's role: follower, probing, claiming, starting, master or handing over.
 
-Section 6 of the protocol: an epoch change that is safe with any timing.  Everything here
-about *when* to claim only serves progress.
+The master is what Raft calls the leader. Epoch changes are safe under any timing; the rules about when to claim only
+affect progress. See ``docs/design/elections.md``.
 """
 
 from __future__ import annotations
@@ -29,36 +29,36 @@ from txvbcast.wire.messages import Claim, ClaimWhy, Grant, Handoff, HandoverWhy,
 
 
 class MastershipInputs(Protocol):
-    """What can happen to this node's claim to mastership."""
+    """The inputs of the mastership state machine."""
 
     def suspect(self, reason: str) -> None:
-        """The master is silent: ask the others whether they have lost it too."""
+        """Probe whether the other members have also lost contact with the master."""
 
     def found(self) -> None:
-        """Somebody hears a master after all, or nobody answers."""
+        """End a probe round that found no quorum without a master."""
 
     def claim(self, why: ClaimWhy, of_epoch: int, handoff: Handoff | None) -> None:
-        """Claim an epoch: a quorum has lost the master, or the master itself says so."""
+        """Claim a new epoch, because a quorum has lost the master or the master is handing over."""
 
     def won(self) -> None:
-        """The best log among the grants is this node's log, durably."""
+        """Start the term, because this node has durably adopted the best log among the grants."""
 
     def opened(self) -> None:
-        """A majority has adopted it."""
+        """Open the term, because a majority has adopted this node's log."""
 
     def hand_over(self, to: int, why: HandoverWhy) -> None:
-        """Give mastership to ``to``."""
+        """Hand over mastership to node ``to``."""
 
     def handed(self) -> None:
-        """The promise to the successor is durable and HANDOFF is on its way."""
+        """Finish a handover, once the promise to the successor is durable and HANDOFF is sent."""
 
     def stand_down(self, reason: str) -> None:
-        """Somebody else has a better claim, or this one leads nowhere."""
+        """Become a follower, abandoning the current probe, claim or term."""
 
 
 @attrs.define(eq=False)
 class Probing:
-    """A round of Probe under way."""
+    """A PROBE round in progress. ``lost`` holds the members that have reported losing the master."""
 
     nonce: int
     until_s: float
@@ -68,10 +68,10 @@ class Probing:
 
 @attrs.define(eq=False)
 class Candidacy:
-    """A claim under way.
+    """A claim in progress.
 
-    :ivar transfer: the adoption of the best log, once a quorum has granted.
-    :ivar bootstrap_members: every member, where there is no quorum and they go on together; else nobody.
+    :ivar transfer: the fetch of the best log, once a quorum has granted the claim.
+    :ivar bootstrap_members: the members that bootstrap together if there is no quorum; otherwise empty.
     """
 
     epoch: int
@@ -87,13 +87,14 @@ class Candidacy:
 
 @attrs.define(eq=False)
 class MastershipCore:
-    """:ivar role: for the other parts and for people.
+    """The data of the mastership state machine.
 
-    :ivar quiet_since_s: the silence of a missing master is counted from here.
-    :ivar highest_seen: the highest epoch heard of.
-    :ivar granted: the epoch that this life of the node has granted last, and the start of its claimant: a disk that
-        was set back may claim an epoch twice.
-    :ivar lost_by: (log_epoch, stored) of the best log by which this node could not be master.
+    :ivar role: the name of the machine's state, for other components and for ``status``.
+    :ivar quiet_since_s: the earliest time from which the master's silence is counted.
+    :ivar highest_seen: the highest epoch seen in any message.
+    :ivar granted: the epoch that this process last granted, and the id of the candidate's process. A node whose disk
+        was rolled back may claim the same epoch twice.
+    :ivar lost_by: (log_epoch, stored) of the best log in an election that this node could not win.
     """
 
     context: ReplicaContext
@@ -110,7 +111,7 @@ class MastershipCore:
     term: MasterTerm | None = None
 
     def enter(self, role: str, reason: str) -> None:
-        """The one place where the role changes."""
+        """Change the role and emit a ``mastership`` event. All role changes go through this method."""
         before, self.role = self.role, role
         if role not in ("probing",):
             self.probing = None
@@ -122,12 +123,12 @@ class MastershipCore:
         self.context.notify("mastership", self.context.me, reason, facts)
 
     def end_term(self, reason: str) -> None:
-        """Order nothing more."""
+        """End this node's term as master."""
         self.term = None
         self.context.signal(TermEnded(reason))
 
     def own_grant(self, epoch: int) -> Grant:
-        """What this node's promise of ``epoch`` says of its log."""
+        """Return this node's GRANT for ``epoch``, which describes its log."""
         journal = self.journal
         _, runs = journal.runs()
         return Grant(
@@ -135,7 +136,7 @@ class MastershipCore:
             log_epoch=journal.log_epoch,
             stored=journal.tail,
             committed=journal.committed,
-            voters=journal.table.voters if journal.is_founded or not journal.tail else (),
+            voters=journal.table.voters if journal.is_bootstrapped or not journal.tail else (),
             runs=runs,
             disk_id=self.context.disk_id,
             disks=journal.disks or UNSET,
@@ -163,8 +164,8 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
 
     @probing.upon(MastershipInputs.found).to(follower)
     def on_found(inputs: MastershipInputs, core: MastershipCore) -> None:
-        core.context.reach(CoverageProbe.PROBE_COMES_TO_NOTHING)
-        core.enter("follower", "no quorum has lost the master")
+        core.context.reach(CoverageProbe.PROBE_FINDS_NO_QUORUM)
+        core.enter("follower", "the probe found no quorum for an election")
 
     @probing.upon(MastershipInputs.stand_down).to(follower)
     def on_stand_down_probing(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
@@ -176,7 +177,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
     def on_claim(
         inputs: MastershipInputs, core: MastershipCore, why: ClaimWhy, of_epoch: int, handoff: Handoff | None
     ) -> None:
-        reason = core.probing.reason if core.probing else f"the master leaves ({why.value})"
+        reason = core.probing.reason if core.probing else f"the master is leaving ({why.value})"
         if handoff is not None:
             epoch = handoff.epoch
         else:
@@ -192,7 +193,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
             core.candidacy.grants[epochs.master_of(of_epoch)] = handoff.grant
             if core.disks.elects(core.candidacy.grants | {core.context.me: own}, handoff.grant):
                 core.context.reach(CoverageProbe.HANDOFF_IS_QUORUM)
-                return  # the leaving master's grant is enough: nobody else has to be asked
+                return  # the outgoing master's grant completes the quorum, so no CLAIM is needed
             core.context.reach(CoverageProbe.HANDOFF_IS_NO_QUORUM)
         core.candidacy.asked_others = True
         core.context.send_others(Claim(epoch, why, of_epoch))
@@ -221,7 +222,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         term = core.term
         assert term is not None
         term.open()
-        core.enter("master", f"a majority holds the log of epoch {epochs.text(term.epoch)}")
+        core.enter("master", f"a majority has stored the log of epoch {epochs.text(term.epoch)}")
         core.context.signal(TermOpened(term.epoch))
 
     @starting.upon(MastershipInputs.hand_over).to(handing_over)
@@ -230,7 +231,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
         term = core.term
         assert term is not None
         term.paused = f"handing over to node {to}"
-        core.enter("handing_over", f"to node {to}: {why.value}")
+        core.enter("handing_over", f"handing over to node {to}: {why.value}")
         epoch = epochs.pair(epochs.number_of(core.journal.promised) + 1, to)
         core.journal.promise(epoch)
         handoff = Handoff(epoch, core.own_grant(epoch), sticky=why is HandoverWhy.OPERATOR)
@@ -238,7 +239,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
 
     @handing_over.upon(MastershipInputs.handed).to(follower)
     def on_handed(inputs: MastershipInputs, core: MastershipCore) -> None:
-        core.enter("follower", "mastership is handed over")
+        core.enter("follower", "handed over mastership")
         core.end_term("handed over")
 
     @claiming.upon(MastershipInputs.stand_down).to(follower)
@@ -250,7 +251,7 @@ def _machine() -> TypeMachine[MastershipInputs, MastershipCore]:
     @handing_over.upon(MastershipInputs.stand_down).to(follower)
     def on_stand_down(inputs: MastershipInputs, core: MastershipCore, reason: str) -> None:
         if core.role == "starting":
-            core.context.reach(CoverageProbe.START_COMES_TO_NOTHING)
+            core.context.reach(CoverageProbe.DEPOSED_WHILE_STARTING)
         elif core.role == "handing_over":
             core.context.reach(CoverageProbe.DEPOSED_WHILE_HANDING_OVER)
         core.enter("follower", reason)
@@ -264,26 +265,26 @@ MastershipMachine = _machine()
 
 @attrs.define(eq=False)
 class Mastership:
-    """This node's part in choosing a master: the machine and what it keeps."""
+    """This node's role in elections: the state machine and its data."""
 
     core: MastershipCore
     machine: MastershipInputs
 
     @classmethod
     def make(cls, context: ReplicaContext, journal: Journal, disks: DiskRegistry) -> Mastership:
-        """A follower of nobody yet."""
+        """Create the machine in the follower role."""
         core = MastershipCore(context, journal, disks)
         return cls(core, MastershipMachine(core))
 
     @property
     def term(self) -> MasterTerm | None:
-        """The present term, while this node is master."""
+        """The current term, or None if this node is not the master."""
         return self.core.term
 
     # --- a claim -------------------------------------------------------------------
 
     def on_grant(self, peer: int, grant: Grant) -> None:
-        """A promise to this candidate; with a quorum of them the best log is adopted."""
+        """Count a grant for this node's claim, and adopt the best log once there is a quorum."""
         candidacy = self.core.candidacy
         if candidacy is None or grant.epoch != candidacy.epoch or candidacy.transfer is not None:
             return
@@ -298,7 +299,7 @@ class Mastership:
         if not self._may_lead(best, is_quorum, bootstrap_members):
             self.core.context.reach(CoverageProbe.CANDIDATE_IS_NO_VOTER)
             self.core.lost_by = (best.log_epoch, best.stored)
-            self.machine.stand_down("this node is not a voter in the best log")
+            self.machine.stand_down("this node is not a voter in the most up-to-date log")
             return
         candidacy.bootstrap_members = bootstrap_members
         if is_quorum or bootstrap_members:
@@ -308,14 +309,14 @@ class Mastership:
             self.core.context.send_others(Claim(candidacy.epoch, candidacy.why, candidacy.of_epoch))
 
     def _may_lead(self, best: Grant, is_quorum: bool, bootstrap_members: Collection[int]) -> bool:
-        """Whether this node may be master by the best log: as a voter, or as one of those who found it anew."""
+        """Return whether the best log allows this node to be master, as a voter or as a bootstrap member."""
         me = self.core.context.me
         named = {row.node_id: row.disk_id for row in best.disks or ()}
         is_voter = me in best.voters and is_same_disk(named.get(me, ""), self.core.context.disk_id)
         return is_voter or (not is_quorum and (not bootstrap_members or me in bootstrap_members))
 
     def give_up(self, reason: str) -> None:
-        """The claim under way leads to nothing: whoever has a better log is to claim first."""
+        """Abandon the current claim, and let a node with a better log claim first next time."""
         candidacy = self.core.candidacy
         if candidacy is not None and candidacy.grants:
             _, best = self._best(candidacy.grants)
@@ -336,45 +337,47 @@ class Mastership:
             base = best.runs[0].first - 1 if best.runs else best.stored
             match = journal.matching(base, best.runs, best.stored)
         candidacy.transfer = Transfer(holder, candidacy.epoch, best.log_epoch, match, best.stored, candidacy.epoch)
-        self.go_on()
+        self.advance()
 
-    def on_state_piece(self, transfer: Transfer, piece: SnapshotChunk) -> None:
+    def on_snapshot_chunk(self, transfer: Transfer, chunk: SnapshotChunk) -> None:
         """Take a snapshot in place of entries that the best log has dropped.
 
         The candidate cannot leave the election to the holder of that log, because a witness never claims.
         """
         self.core.context.reach(CoverageProbe.CANDIDATE_LACKS_BEGINNING)
-        if transfer.on_piece(self.core.context, self.core.journal, piece):
-            self.go_on()
+        if transfer.on_chunk(self.core.context, self.core.journal, chunk):
+            self.advance()
 
-    def on_state_taken(self, candidacy: Candidacy, event: SnapshotChunkStored) -> None:
+    def on_snapshot_chunk_stored(self, candidacy: Candidacy, event: SnapshotChunkStored) -> None:
         """Continue after a chunk of that snapshot was stored; the claim lasts as long as it makes progress."""
         assert candidacy.transfer is not None
         if event.name != candidacy.transfer.name:
             return
         candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
         if event.is_corrupt:
-            self.give_up(f"node {candidacy.transfer.source} has sent a corrupt snapshot")
-        elif candidacy.transfer.on_taken(self.core.context, event):
-            self.go_on()
+            self.give_up(f"node {candidacy.transfer.source} sent a corrupt snapshot")
+        elif candidacy.transfer.on_chunk_stored(self.core.context, event):
+            self.advance()
 
-    def go_on(self) -> None:
-        """Adopt if everything is there, else write what is, and ask for the next window."""
+    def advance(self) -> None:
+        """Write the fetched part of the best log and request more, or adopt the log if it is complete."""
         candidacy = self.core.candidacy
         if candidacy is None or candidacy.transfer is None:
             return
         journal, transfer = self.core.journal, candidacy.transfer
-        if not transfer.go_on(self.core.context, journal, candidacy.grants[transfer.source].committed):
+        if not transfer.advance(self.core.context, journal, candidacy.grants[transfer.source].committed):
             self.core.context.reach(CoverageProbe.BEST_LOG_FETCHED)
             candidacy.until_s = self.core.context.now_s + self.core.context.config.heartbeat.timeout_s
             return
         if journal.log_epoch != candidacy.epoch:
-            journal.adopt(transfer.match, transfer.got, candidacy.epoch, self._founding(candidacy), transfer.state)
+            journal.adopt(
+                transfer.match, transfer.received, candidacy.epoch, self._founding(candidacy), transfer.snapshot
+            )
             journal.when_durable(signals=(ClaimWon(candidacy.epoch),))
 
     def _founding(self, candidacy: Candidacy) -> Callable[[], MembersEntry] | None:
         bootstrap_members = candidacy.bootstrap_members
         if not bootstrap_members or min(identity.level for identity in bootstrap_members.values()) < 2:
             return None
-        self.core.context.reach(CoverageProbe.LOG_FOUNDED)
-        return partial(self.core.disks.founding, bootstrap_members)
+        self.core.context.reach(CoverageProbe.LOG_BOOTSTRAPPED)
+        return partial(self.core.disks.bootstrap_entry, bootstrap_members)

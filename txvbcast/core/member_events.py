@@ -1,4 +1,4 @@
-"""Members' standings: what they announce, what the log says of them, and who is told."""
+"""Dispatch announcements and applied membership entries to the components that depend on members' standings."""
 
 from __future__ import annotations
 
@@ -34,15 +34,15 @@ from txvbcast.wire.messages import (
     StandingEntry,
 )
 
-#: The source of a standing that a member has because it was added.
+#: The ``source`` of the initial standing of a newly added member.
 OPERATOR = "operator"
 
 
 @attrs.define(eq=False)
 class MemberEvents:
-    """Hands what is said of a member to the parts that it concerns.
+    """The dispatcher for messages and log entries about members.
 
-    :ivar reconcile: the log is to say of every member what the master knows.
+    :ivar reconcile: makes this node, if it is the master, order any standing changes that the log still lacks.
     """
 
     context: ReplicaContext
@@ -56,12 +56,12 @@ class MemberEvents:
     mastership: Mastership
     monitor: MemberMonitor
     absence: AbsenceProtocol
-    third_party: ProxyAnnouncements
+    proxy: ProxyAnnouncements
     heartbeats: Heartbeats
     reconcile: Callable[[], None]
 
     def on_applied(self, entry: Entry) -> None:
-        """The log speaks of members, and that is committed."""
+        """Handle an applied standing or membership entry."""
         if entry.standing is not None:
             self._on_standing_applied(entry.seq, entry.standing)
             return
@@ -77,7 +77,7 @@ class MemberEvents:
             self._on_removed(entry.seq, node_id, entry.members.reason)
 
     def _on_removed(self, seq: int, node_id: int, reason: str) -> None:
-        """Nobody waits for it any longer; what it has proposed behind this place of the log is dead."""
+        """Stop waiting for a removed member, and release its flights that were not ordered before ``seq``."""
         self.proposals.on_standing(node_id, seq)
         self.submissions.on_peer_absent(node_id, announced=False)
         self.submissions.forget(node_id)
@@ -85,71 +85,71 @@ class MemberEvents:
             self.context.notify("member_removed", node_id, reason, {"seq": seq})
         term = self.mastership.core.term
         if term is not None:
-            term.take_leave_of(node_id)
+            term.notify_removed(node_id)
 
     def follow_log(self) -> None:
-        """Keep in mind whoever is a member by the log, and nobody else."""
+        """Start tracking new members, and forget nodes that are no longer members."""
         for node_id in self.peers.follow():
             self.submissions.forget(node_id)
 
     def on_members_changed(self) -> None:
-        """The log has other members than before: the network is to know them."""
+        """Pass the changed member list to the network layer."""
         self.follow_log()
         self.context.out.append(MembersKnown(self.context.members))
 
     def on_member(self, member: Member) -> None:
-        """A line of the table, where the entries that have led to it are not kept."""
+        """Handle a row of a snapshot's membership table, in place of the compacted entries that produced it."""
         if member.node_id == self.context.me:
             self.disks.on_row(member.row())
         if member.since:
             self._on_standing_applied(member.since, member.entry)
 
-    def on_life_kept(self, signal: signals.IncarnationKept) -> None:
-        """This disk has its name from the log, and the life with it."""
-        if self.disks.on_life_kept(signal.incarnation):
+    def on_incarnation_kept(self, signal: signals.IncarnationKept) -> None:
+        """Switch to the durable incarnation that the log assigned to this disk, and follow its standing."""
+        if self.disks.on_incarnation_kept(signal.incarnation):
             self.own.core.announced_number = self.changes.last_number if self.own.core.announced else 0
-            self.absence.on_told(self.journal.applied_table[self.context.me].entry)
+            self.absence.on_own_entry(self.journal.applied_table[self.context.me].entry)
 
     def _on_standing_applied(self, seq: int, standing: StandingEntry) -> None:
         if not self.context.is_member(standing.node_id):
-            return  # it was a member when this was written, and is in no configuration any more
+            return  # the node was a member when the entry was written, but is no longer configured
         deadline_s = self.context.now_s + silence_timeout_s(self.context.config, standing.expected_ms / 1000)
         self.peers[standing.node_id].on_entry(standing, deadline_s, seq)
         self.proposals.on_standing(standing.node_id, seq)
         if standing.node_id == self.context.me:
             self.submissions.on_own_standing(seq)
-            self.absence.on_told(standing)
-        self.third_party.on_applied(standing)
-        # A leaving master is not told to go by itself: the next master answers it.
+            self.absence.on_own_entry(standing)
+        self.proxy.on_applied(standing)
+        # A leaving master does not confirm its own absence; its successor does.
         leaves = standing.standing is Standing.INACTIVE and standing.node_id != self.context.me
         if leaves and self.mastership.core.term is not None:
             self.monitor.answer(standing.node_id, (standing.incarnation, standing.change_id))
 
     def on_inactive(self, peer: int, message: Inactive) -> None:
-        """A member, or a third party, announces an absence."""
+        """Handle an absence announcement, sent by the member itself or by a proxy."""
         key = (message.incarnation, message.change_id)
-        third_party = message.member != peer
-        if not self.context.is_member(message.member) or (third_party and message.revision != REVISION):
+        proxy = message.member != peer
+        if not self.context.is_member(message.member) or (proxy and message.revision != REVISION):
             return
-        if third_party and message.member == self.context.me:
-            self.absence.on_third_party(message.kind, message.expected_ms, message.source, key)
+        if proxy and message.member == self.context.me:
+            self.absence.on_proxy_announcement(message.kind, message.expected_ms, message.source, key)
             return
         deadline_s = self.context.now_s + silence_timeout_s(self.context.config, message.expected_ms / 1000)
         self.peers[message.member].on_announcement(message, deadline_s)
         if self.mastership.core.term is not None:
             self.reconcile()
-            if not third_party:
+            if not proxy:
                 self.monitor.answer(peer, key)
 
     def on_absence_over(self, message: AbsenceOver) -> None:
-        """A third party's announcement has come to nothing, or is over."""
+        """Handle the end or withdrawal of a proxy announcement."""
         if message.member == self.context.me:
             self.absence.on_over(message)
         elif self.context.is_member(message.member):
             self.peers[message.member].on_over(message)
 
     def on_peer_changed(self, signal: signals.PeerChanged) -> None:
-        """A member is seen in another standing: people hear of it, and those who wait for votes."""
+        """Emit an event for a member's new standing, and update whether flights wait for its vote."""
         core = self.peers[signal.node_id].core
         is_new = signal.entry is not None and signal.entry.source == OPERATOR
         facts: dict[str, object] = {"standing": signal.standing.value}
@@ -167,7 +167,7 @@ class MemberEvents:
             self.submissions.on_peer_absent(signal.node_id, signal.standing is Standing.INACTIVE)
 
     def on_resumed(self, peer: int, message: Resumed) -> None:
-        """A member is back from its absence, and wants to be normal again."""
+        """Handle a returning member's RESUMED as master, or forward it to the master."""
         term = self.mastership.core.term
         if term is None:
             master = self.heartbeats.watch.master
@@ -180,16 +180,16 @@ class MemberEvents:
             self.heartbeats.send_to(term, message.member)
 
     def on_normal(self, peer: int, message: Normal) -> None:
-        """A member says that it is normal again."""
+        """Handle a member's NORMAL, which reports that it serves clients again."""
         core = self.peers[peer].core
         if message.member == peer and (message.incarnation, message.change_id) >= core.absence:
             self.peers[peer].machine.returned()
         else:
-            self.context.reach(CoverageProbe.THIRD_MESSAGE_OF_EARLIER_ABSENCE)
+            self.context.reach(CoverageProbe.NORMAL_OF_EARLIER_ABSENCE)
 
 
 def _standing(row: MemberRow, reason: str) -> StandingEntry:
-    """What a row says of its member's standing."""
+    """Return the standing entry that is equivalent to a row of a membership entry."""
     is_new = row.disk_id == NO_DISK and not row.incarnation
     source = OPERATOR if is_new else "master"
     return StandingEntry(
@@ -198,9 +198,9 @@ def _standing(row: MemberRow, reason: str) -> StandingEntry:
 
 
 def _why(core: PeerCore) -> str:
-    """Why a member is seen in another standing without an entry."""
+    """Return the event reason for a standing change that did not come from a log entry."""
     if core.standing is Standing.NORMAL:
-        return f"nothing has come of what {core.source} said of it"
+        return f"the absence announced by {core.source} ended without being logged"
     if core.source == SELF:
-        return f"it announced its absence ({core.kind})"
-    return f"{core.source} announced its absence ({core.kind})"
+        return f"announced an absence ({core.kind})"
+    return f"absence announced by {core.source} ({core.kind})"

@@ -1,8 +1,8 @@
-"""The master keeps the table in step with what it hears of the members.
+"""The master's failure detector, which records the members' standings in the log.
 
-Section 5: announcements, silence, returns and catching up become entries of the log, one
-uncommitted at a time (more may follow about the same member).  The roster holds no plan:
-at each look it compares what it hears with what the log says, and orders the next entry.
+Announcements, timeouts, returns and completed catch-ups become log entries. Uncommitted entries concern only one member
+at a time. The monitor keeps no plan: each pass compares its observations with the log and orders the next entry. See
+``docs/design/absences.md``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from txvbcast.wire.messages import Confirmed, Resumed, Role, Standing, StandingE
 
 @attrs.frozen
 class Departure:
-    """This node's own absence, which it wants in the log before it hands mastership over."""
+    """An announced absence that is to be recorded in the log. A master records its own before it hands over."""
 
     kind: str
     expected_ms: int
@@ -35,11 +35,11 @@ class Departure:
 
 @attrs.define(eq=False)
 class MemberMonitor:
-    """What a master knows beside the log; empty at the beginning of each term.
+    """The master's observations that are not in the log yet. They are reset at the start of each term.
 
-    :ivar resumed: the latest RESUMED of each member, until it led to an entry.
+    :ivar resumed: the latest RESUMED of each member, until it has led to an entry.
     :ivar departing: the master's own absence, once it is about to leave.
-    :ivar tail_before: the end of the log a tick ago: who holds that has caught up.
+    :ivar tail_before: the last seq as of the previous tick. A member that has stored it counts as caught up.
     """
 
     context: ReplicaContext
@@ -54,17 +54,17 @@ class MemberMonitor:
     tail_now: int = 0
 
     def reset(self) -> None:
-        """A new term begins, or this one is over."""
+        """Discard all observations at the start or end of a term."""
         self.resumed.clear()
         self.departing = None
         self.tail_before = self.tail_now = self.journal.tail
 
     def on_tick(self) -> None:
-        """Time has passed."""
+        """Advance the seq that a member must reach to count as caught up."""
         self.tail_before, self.tail_now = self.tail_now, self.journal.tail
 
     def on_resumed(self, message: Resumed) -> None:
-        """A member is back."""
+        """Record a member's RESUMED, unless one for a later absence is known."""
         known = self.resumed.get(message.member)
         if known is None or (known.incarnation, known.change_id) <= (message.incarnation, message.change_id):
             self.resumed[message.member] = message
@@ -72,16 +72,16 @@ class MemberMonitor:
             self.context.reach(CoverageProbe.RESUMED_OF_EARLIER_ABSENCE)
 
     def reconcile(self, term: MasterTerm) -> None:
-        """Order what the table lacks, as far as the rules allow it now."""
+        """Order the membership and standing entries that are due and currently allowed."""
         if not self.journal.open_standings:
             all_members = self.journal.table.members
-            changed = chain(map(self.disks.taken_in, all_members), map(self.disks.changed_role, all_members))
+            changed = chain(map(self.disks.admission_entry, all_members), map(self.disks.changed_role, all_members))
             members = next(filter(None, changed), None) or self.disks.raised_level()
             if members is not None:
                 term.order_members(members)
-                return  # nothing follows before it is committed
+                return  # no entry may follow until this one is committed
         for node_id in [member.node_id for member in self.journal.table.members]:
-            member = self.journal.table[node_id]  # as the entries of this very round have left it
+            member = self.journal.table[node_id]  # includes the entries ordered earlier in this loop
             about = {each for entry in self.journal.open_standings for each in members_of(entry)}
             wanted = self._wanted(member, term)
             if wanted is None or about - {wanted.node_id}:
@@ -103,12 +103,12 @@ class MemberMonitor:
         if absent is not None:
             return absent
         if self._is_back(member):
-            return self._entry(member, Standing.CATCHING_UP, "it has resumed", self._back_key(member))
+            return self._entry(member, Standing.CATCHING_UP, "resumed and is catching up", self._back_key(member))
         caught_up = term.stored.get(member.node_id, -1) >= self.tail_before
         if member.standing is Standing.CATCHING_UP and caught_up and not self._is_silent(member):
             if not member.voter and member.role is not Role.LEARNER:
                 self.context.reach(CoverageProbe.VOTE_RESTORED)
-            return self._entry(member, Standing.NORMAL, "it has caught up", voter=member.role is not Role.LEARNER)
+            return self._entry(member, Standing.NORMAL, "caught up with the log", voter=member.role is not Role.LEARNER)
         return self._wanted_failed(member)
 
     def _wanted_self(self, member: Member) -> StandingEntry | None:
@@ -120,7 +120,7 @@ class MemberMonitor:
         if state in ("returning", "catching_up") and not settled:
             # The master has adopted the best log, so it lacks nothing.
             key = max(key, member.absence)
-            return self._entry(member, Standing.NORMAL, "it is the master", key, voter=True)
+            return self._entry(member, Standing.NORMAL, "is the master, so its log is complete", key, voter=True)
         return None
 
     @property
@@ -139,7 +139,7 @@ class MemberMonitor:
             self.context.reach(CoverageProbe.BACK_WHILE_STILL_ANNOUNCED)
             return None
         if member.absence >= peer.absence:
-            return None  # the log has spoken of this absence already
+            return None  # the log already records this absence
         return self._leave(member, peer.absence, Departure(peer.kind, peer.expected_ms, peer.source))
 
     def _leave(self, member: Member, key: tuple[int, int], departure: Departure) -> StandingEntry:
@@ -147,14 +147,14 @@ class MemberMonitor:
         if step.node_id != member.node_id:
             self.context.reach(CoverageProbe.VOTE_TAKEN_FROM_LONGER_ABSENT)
             other = self.journal.table[step.node_id]
-            reason = f"its vote is not needed while it is away, and node {member.node_id} leaves too"
+            reason = f"lost its vote while away, so that node {member.node_id} can also leave"
             return self._entry(other, other.standing, reason, voter=step.voter)
         if step.unsafe:
             at_floor = len(self.journal.table.voters) <= self.context.config.quorum.planned_floor
             self.context.reach(CoverageProbe.UNSAFE_AT_PLANNED_FLOOR if at_floor else CoverageProbe.UNSAFE_FOR_QUORUM)
         elif member.voter and not step.voter:
             self.context.reach(CoverageProbe.VOTE_TAKEN)
-        reason = step.unsafe or f"it announced its absence ({departure.kind})"
+        reason = step.unsafe or f"announced an absence ({departure.kind})"
         entry = self._entry(member, Standing.INACTIVE, reason, key, voter=step.voter)
         return msgspec.structs.replace(
             entry, kind=departure.kind, expected_ms=departure.expected_ms, source=departure.source
@@ -162,7 +162,7 @@ class MemberMonitor:
 
     def _is_back(self, member: Member) -> bool:
         back = self.resumed.get(member.node_id)
-        # Another node may have passed it on: a member that cannot be heard here would be failed again at once.
+        # The RESUMED may have been forwarded. A member that this node cannot hear would be marked failed again at once.
         if back is None or self._is_silent(member):
             return False
         key = (back.incarnation, back.change_id)
@@ -180,7 +180,7 @@ class MemberMonitor:
         if member.standing is Standing.FAILED or not self._is_silent(member):
             return None
         overdue = member.standing is Standing.INACTIVE and self.peers[member.node_id].core.deadline_s is not None
-        reason = "its announced absence is overdue" if overdue else "it is silent"
+        reason = "the announced absence is overdue" if overdue else "missed the heartbeat timeout"
         if overdue:
             self.context.reach(CoverageProbe.ABSENCE_OVERDUE)
         last_man = self.context.config.quorum.last_man_standing and member.voter
@@ -218,7 +218,7 @@ class MemberMonitor:
     # --- the answer to an announcement ---------------------------------------------
 
     def answer(self, node_id: int, key: tuple[int, int]) -> None:
-        """Tell an absent member whether the rest goes on without it, once that is committed."""
+        """Send CONFIRMED or UNSAFE to an absent member, if the entry for its absence is committed."""
         table = self.journal.committed_table
         member = table.get(node_id)
         if member is None or member.standing is not Standing.INACTIVE or member.absence < key:

@@ -1,7 +1,7 @@
-"""Members, voters and quorum arithmetic: pure functions over frozen values.
+"""The membership table and quorum arithmetic, as pure functions over immutable values.
 
-Standing and voter flag are two things: who is *waited for* follows the standing, what is
-*safe* follows the voter flag alone.
+A member's standing and its voter flag are independent. The standing decides whether the member is waited for; safety
+depends only on the voter flag.
 """
 
 from __future__ import annotations
@@ -17,36 +17,37 @@ import msgspec
 
 from txvbcast.wire.messages import NEW_DISK, MemberRow, MembersEntry, Role, Standing, StandingEntry
 
-#: The disk of a member for which none speaks any more: none has this id.
+#: The disk id of a member that has no registered disk. No real disk has this id.
 NO_DISK = f"{NEW_DISK}none"
-#: In the log of a restored backup, the disk of every member: whichever disks are there may go on with it, if all are.
+#: The disk id of every member in a log restored from a backup. Any disks may bootstrap it if all members are present.
 RESTORED = f"{NEW_DISK}restored"
 
-#: A disk that is copied more often before a log names it is a new one to that log.
+#: Number of former ids that a disk retains. If it changes id more often before it is registered, it counts as new.
 NAMES_KEPT = 16
 
 
 def is_same_disk(named: str, disk_id: str) -> bool:
-    """Whether the promises of ``disk_id`` are those of the member for which a log names the disk ``named``.
+    """Return whether ``disk_id`` is the disk that a log registers as ``named``.
 
-    Where a log names none it was begun by programs of level 1, whose disks are told by their ids.
+    A log started at feature level 1 registers no disks. It accepts any disk whose id lacks the ``NEW_DISK`` prefix.
     """
     return disk_id == named if named else not disk_id.startswith(NEW_DISK)
 
 
 def renamed(was: str, disk_id: str) -> str:
-    """The former names of a disk that has just lost the name ``disk_id``, the last ones, separated by blanks."""
+    """Append ``disk_id`` to ``was``, a space-separated list of former disk ids, keeping only the latest ones."""
     return " ".join([*was.split(), disk_id][-NAMES_KEPT:])
 
 
 @attrs.frozen
 class Member:
-    """A line of the replicated table.
+    """A row of the membership table.
 
-    :ivar since: seq of the last entry that began a standing or a life of this member, 0 before the first.
-    :ivar disk_id: the disk that speaks for it; empty: see :func:`is_same_disk`.
-    :ivar level: the highest set of log entries that its program understands.
-    :ivar name, peer: what it is called, and where the others reach it; empty while the log does not say that.
+    :ivar since: the seq of the last entry that began a standing or incarnation of this member, or 0.
+    :ivar disk_id: the member's registered disk; see :func:`is_same_disk` for an empty value.
+    :ivar level: the highest feature level that the member's version supports.
+    :ivar name: the member's name; empty until the log records it.
+    :ivar peer: the member's peer address; empty until the log records it.
     """
 
     node_id: int
@@ -66,12 +67,12 @@ class Member:
 
     @property
     def absence(self) -> tuple[int, int]:
-        """Names the last absence (or life) that the log has spoken of; rises."""
+        """The (incarnation, change_id) of the member's latest absence or incarnation in the log. It only increases."""
         return (self.incarnation, self.change_id)
 
     @property
     def entry(self) -> StandingEntry:
-        """An entry of the log that would leave its standing as it is."""
+        """A standing entry that restates the member's current standing."""
         return StandingEntry(
             node_id=self.node_id,
             standing=self.standing,
@@ -84,7 +85,7 @@ class Member:
         )
 
     def row(self, **changes: Any) -> MemberRow:
-        """As an entry of the log would leave it, with some ``changes``."""
+        """Return this member as a row for a membership entry, with the fields in ``changes`` replaced."""
         row = MemberRow(
             node_id=self.node_id,
             disk_id=self.disk_id,
@@ -99,7 +100,7 @@ class Member:
         return msgspec.structs.replace(row, **changes)
 
     def after(self, row: MemberRow, seq: int) -> Member:
-        """The same member once ``row`` is in the log, at ``seq``."""
+        """Return this member as updated by ``row`` in the entry at ``seq``."""
         begins = (row.standing, row.incarnation, row.change_id) != (self.standing, *self.absence)
         return attrs.evolve(
             self,
@@ -117,17 +118,17 @@ class Member:
 
     @property
     def has_joined(self) -> bool:
-        """Whether a disk has ever spoken for it, and was not given up."""
+        """Whether the member has a registered disk that was not given up."""
         return self.disk_id != NO_DISK
 
 
 @attrs.frozen
 class MembershipTable:
-    """The replicated membership table: every member, by rising node id.
+    """The replicated membership table: all members, sorted by node id.
 
-    :ivar removed: who was a member once, and will never be one again.
-    :ivar records: what is to be known of this log for ever, such as how it was begun anew.
-    :ivar strangers: members of whom the log spoke before it said who the members are, and who are none by now.
+    :ivar removed: the ids of removed members, which can never be reused.
+    :ivar records: permanent notes on the log's history, such as its restoration from a backup.
+    :ivar strangers: nodes that are no longer configured, but appear in entries from before the log listed the members.
     :ivar given_up: the ids of the disks that an operator has given up.
     """
 
@@ -137,21 +138,21 @@ class MembershipTable:
     strangers: tuple[Member, ...] = ()
     given_up: tuple[str, ...] = ()
 
-    # Asked for with every entry, and a table changes seldom.
+    # Cached, because it is needed for every entry and the table rarely changes.
     @cached_property
     def _by_id(self) -> dict[int, Member]:
         return {member.node_id: member for member in self.members}
 
     def get(self, node_id: int) -> Member | None:
-        """The member of that id."""
+        """Return the member with this id, or None."""
         return self._by_id.get(node_id)
 
     def __getitem__(self, node_id: int) -> Member:
-        """The same; whoever is no member has neither a voice nor a vote, but may know of a newer log."""
+        """Return the member with this id, or a failed non-voter without a disk if there is none."""
         return self._by_id.get(node_id) or Member(node_id, Standing.FAILED, voter=False, disk_id=NO_DISK)
 
     def origin(self, node_id: int) -> Member | None:
-        """Who has proposed a flight that is in the log behind this table; None: somebody who is no member."""
+        """Return the row that decides whether a flight from ``node_id`` is fenced, or None for a non-member."""
         known = self._by_id.get(node_id)
         if known is not None or self.names_members:
             return known
@@ -159,7 +160,7 @@ class MembershipTable:
 
     @cached_property
     def names_members(self) -> bool:
-        """Whether the log says who the members are; else every node's configuration does."""
+        """Whether the log lists the members. Otherwise each node takes them from its configuration."""
         return any(member.peer for member in self.members)
 
     @cached_property
@@ -183,7 +184,7 @@ class MembershipTable:
         rows: list[tuple[object, ...]] = [
             (m.node_id, m.standing.value, m.voter, m.absence, m.since) for m in self.members
         ]
-        if self.level > 1:  # programs of level 1 know nothing else
+        if self.level > 1:  # versions at feature level 1 do not know these fields
             rows.append(tuple((m.disk_id, m.level) for m in self.members))
         if self.names_members:
             rows.append((self.removed, self.records, *((m.name, m.peer, m.role.value) for m in self.members)))
@@ -191,29 +192,29 @@ class MembershipTable:
 
     @cached_property
     def level(self) -> int:
-        """The highest set of log entries that every member understands: no other may be written."""
+        """The cluster's feature level: the highest that all members support. It limits which entries may be written."""
         return min(member.level for member in self.members)
 
     def can_lead(self, node_ids: Iterable[int]) -> bool:
-        """Whether one of these members may be master: a witness may not."""
+        """Return whether any of these members could be master, which a witness cannot."""
         return any(self[node_id].role is not Role.WITNESS for node_id in node_ids)
 
     def voters_of(self, standing: Standing) -> tuple[int, ...]:
-        """Ids of the voters of that standing."""
+        """Return the ids of the voters with this standing."""
         return tuple(member.node_id for member in self.members if member.voter and member.standing is standing)
 
     def ids_of(self, *standings: Standing) -> tuple[int, ...]:
-        """Ids of the members of these standings."""
+        """Return the ids of the members with any of these standings."""
         return tuple(member.node_id for member in self.members if member.standing in standings)
 
 
 def initial(node_ids: Iterable[int]) -> MembershipTable:
-    """The table before the first entry: everyone is a normal voter."""
+    """Return the table of an empty log, in which every member is a normal voter."""
     return MembershipTable(tuple(Member(node_id) for node_id in sorted(node_ids)))
 
 
 def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> MembershipTable:
-    """The table after ``entry`` at ``seq``."""
+    """Return the table that results from the standing entry at ``seq``."""
     before = table.origin(entry.node_id)
     if before is None:
         return table
@@ -234,7 +235,7 @@ def with_standing(table: MembershipTable, seq: int, entry: StandingEntry) -> Mem
 
 
 def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> MembershipTable:
-    """The table after ``entry`` at ``seq``."""
+    """Return the table that results from the membership entry at ``seq``."""
     rows = {row.node_id: row for row in entry.rows}
     gone = set(entry.removed or ())
     if table.names_members and entry.founding:
@@ -242,7 +243,7 @@ def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> Membe
     members = tuple(member for member in table.members if member.node_id not in gone)
     strangers = table.strangers
     if not table.names_members and any(row.peer for row in entry.rows):
-        members = strangers = ()  # these rows are those of all members, whatever this node's configuration says
+        members = strangers = ()  # these rows list all members, overriding this node's configuration
     for node_id, row in rows.items():
         after = (table.origin(node_id) or Member(node_id)).after(row, seq)
         if after.peer or table.get(node_id) is not None:
@@ -257,37 +258,37 @@ def with_members(table: MembershipTable, seq: int, entry: MembersEntry) -> Membe
 
 
 def _with(members: tuple[Member, ...], changed: Member) -> tuple[Member, ...]:
-    """By rising node id, with ``changed`` in the place of whoever had its id."""
+    """Return ``members`` with ``changed`` added or replaced, sorted by node id."""
     others = [member for member in members if member.node_id != changed.node_id]
     return tuple(sorted([*others, changed], key=lambda member: member.node_id))
 
 
 def needed(voters: Collection[int]) -> int:
-    """How many of ``voters`` make a majority."""
+    """Return the size of a majority of ``voters``."""
     return len(voters) // 2 + 1
 
 
 def is_quorum(voters: Collection[int], nodes: Iterable[int]) -> bool:
-    """Whether ``nodes`` hold a majority of ``voters``."""
+    """Return whether ``nodes`` include a majority of ``voters``."""
     return len(set(voters).intersection(nodes)) >= needed(voters)
 
 
 def unsafe_now(table: MembershipTable) -> str:
-    """Why those who are away now cost the quorum; empty when they do not."""
+    """Return why the current absences leave no usable quorum, or an empty string if they are safe."""
     staying = table.voters_of(Standing.NORMAL)
     if is_quorum(table.voters, staying) and table.can_lead(staying):
         return ""
-    return f"only {len(staying)} of {len(table.voters)} voters are normal while it is away"
+    return f"only {len(staying)} of {len(table.voters)} voters are normal during the absence"
 
 
 def majority_watermark(voters: Collection[int], watermarks: dict[int, int]) -> int:
-    """The highest number that a majority of ``voters`` has reached; 0 without voters."""
+    """Return the highest watermark that a majority of ``voters`` has reached, or 0 if there are no voters."""
     reached = sorted(map(watermarks.get, voters, repeat(0)), reverse=True)
     return reached[needed(voters) - 1] if reached else 0
 
 
 def claim_rank(table: MembershipTable, node_id: int, without: int = 0) -> int:
-    """How many voters should claim before ``node_id``: normal ones first, then by id.
+    """Return how many voters should claim before ``node_id``. Normal voters go first, in order of id.
 
     :param without: a node that is known to be leaving and is not counted.
     """
@@ -302,11 +303,11 @@ def claim_rank(table: MembershipTable, node_id: int, without: int = 0) -> int:
 
 @attrs.frozen
 class LeaveStep:
-    """The next entry that lets a member be absent.
+    """The next standing entry that is needed for a member to leave.
 
-    :ivar node_id: whom the entry is about; another absent member may have to lose its flag first.
-    :ivar voter: the voter flag that the entry leaves.
-    :ivar unsafe: empty, or why the absence costs the quorum.
+    :ivar node_id: the member that the entry concerns. Another absent member may have to lose its vote first.
+    :ivar voter: that member's voter flag after the entry.
+    :ivar unsafe: the reason why the absence would cost the quorum, or an empty string.
     """
 
     node_id: int
@@ -315,10 +316,10 @@ class LeaveStep:
 
 
 def leave_step(table: MembershipTable, node_id: int, planned_floor: int) -> LeaveStep:
-    """What to order next so that ``node_id`` may be absent and the rest still has a quorum.
+    """Return the next entry to order so that ``node_id`` can leave and the remaining members keep a quorum.
 
-    Voters shrink only as far as needed: members that are absent by announcement lose the
-    flag, longest absent first and ``node_id`` last, and never below ``planned_floor`` voters.
+    The voter set shrinks only as far as needed, and never below ``planned_floor``. Inactive members lose their vote in
+    order of longest absence, and ``node_id`` last.
     """
     member = table[node_id]
     staying = {
@@ -355,5 +356,5 @@ def _short_of(table: MembershipTable, node_id: int, staying: set[int]) -> str:
         for m in table.members
         if m.voter and m.node_id != node_id and m.standing is not Standing.NORMAL
     ]
-    because = ", ".join(missing) or ("no witness can be master" if staying else "there is no other voter")
+    because = ", ".join(missing) or ("a witness cannot be master" if staying else "there is no other voter")
     return f"without node {node_id} only {len(staying)} of {len(table.voters)} voters would be normal: {because}"

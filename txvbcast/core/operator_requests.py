@@ -1,4 +1,4 @@
-"""What an operator asks of a node: another master, or a stop."""
+"""Operator requests: move mastership, give up a lost disk, or shut down this node."""
 
 from __future__ import annotations
 
@@ -12,18 +12,18 @@ from txvbcast.core.election import Election
 from txvbcast.core.inputs import MasterMoveRequested, ReplaceRequested
 from txvbcast.wire.messages import HandoverWhy, MoveMaster, MoveRefused
 
-#: A move of mastership is given up after this many heartbeat timeouts.
+#: A request to move mastership times out after this many heartbeat timeouts.
 MOVE_AFTER_TIMEOUTS = 3
-#: After a disk was given up for lost a master is waited for so long; the operator's word stays in force.
+#: Heartbeat timeouts to wait for a master after a disk is given up. The disk stays given up after the wait.
 REPLACE_AFTER_TIMEOUTS = 6
 
 
 @attrs.define(eq=False)
 class OperatorRequests:
-    """Moves of mastership under way, and the stop of this node.
+    """The operator requests in progress on this node.
 
-    :ivar moves: per ticket the wanted master, and until when it is waited for.
-    :ivar replaces: per ticket until when a master is waited for.
+    :ivar moves: the requested master and the deadline of each move, by ticket.
+    :ivar replaces: the deadline for a master to appear after a disk was given up, by ticket.
     """
 
     context: ReplicaContext
@@ -33,10 +33,10 @@ class OperatorRequests:
     replaces: dict[int, float] = attrs.field(factory=dict)
     stopping: bool = False
 
-    # --- another master -------------------------------------------------------------
+    # --- moving mastership----------------------------------------------------------
 
     def on_move_requested(self, event: MasterMoveRequested, master: int) -> None:
-        """Pass the request on to the master, unless it is fulfilled already."""
+        """Forward a request to move mastership to the master, unless the target is already master."""
         if master == event.to:
             self.context.out.append(MoveAnswered(event.ticket))
             return
@@ -48,7 +48,7 @@ class OperatorRequests:
         self.context.send(master, MoveMaster(event.to))
 
     def on_move_master(self, peer: int, message: MoveMaster) -> None:
-        """Somebody's operator wants mastership elsewhere."""
+        """Plan the handover that an operator requested through ``peer``, or reject it."""
         refused = self._why_not(message.to)
         if refused:
             self.context.send(peer, MoveRefused(message.to, refused))
@@ -59,25 +59,25 @@ class OperatorRequests:
         term = self.election.mastership.term
         if term is None or not term.opened:
             self.context.reach(CoverageProbe.MOVE_ASKED_OF_NO_MASTER)
-            return "the node that was asked is not master"
+            return "the node that received the request is not the master"
         if term.paused:
             self.context.reach(CoverageProbe.MOVE_MEETS_BUSY_MASTER)
             return f"the master is busy: {term.paused}"
         if to == self.context.me:
-            return "it is master already"
+            return f"node {to} is already the master"
         if not self.election.can_take_over(to):
             self.context.reach(CoverageProbe.MOVE_TO_UNFIT_MEMBER)
             peer = self.election.peers.get(to)
             standing = peer.core.standing.value if peer is not None else "unknown"
-            return f"node {to} cannot be master now: it is {standing}, or not linked to the master"
+            return f"node {to} cannot be master now: it is {standing}, or not connected to the master"
         return ""
 
     def on_move_refused(self, peer: int, message: MoveRefused) -> None:
-        """The master says why not."""
+        """Fail the moves that the master has rejected."""
         self._answer(message.to, message.reason)
 
     def on_master(self, master: int) -> None:
-        """Another master is known: somebody may have wished for it."""
+        """Complete the requests that were waiting for this new master."""
         self._answer(master, "")
         self.election.disks.lost.clear()
         for ticket in self.replaces:
@@ -90,54 +90,54 @@ class OperatorRequests:
                 del self.moves[ticket]
                 self.context.out.append(MoveAnswered(ticket, refused))
 
-    # --- a disk that is lost for good --------------------------------------------------
+    # --- giving up a lost disk ------- --------------------------------------------------
 
     def on_replace_requested(self, event: ReplaceRequested) -> None:
-        """The members that are there go on without what only that disk knew, if they have waited for it."""
+        """Give up a member's disk, so that the others can elect a master without the entries that only it held."""
         refused = self._why_not_replace(event.member)
         if refused:
             self.context.out.append(MoveAnswered(event.ticket, refused))
             return
         self.context.reach(CoverageProbe.DISK_GIVEN_UP)
-        self.election.mastership.machine.stand_down("an operator gives up a disk that it waits for")
+        self.election.mastership.machine.stand_down("an operator gave up a disk that this node was waiting for")
         self.context.set_wall_clock(event.unix_s)
         self.election.disks.lost.add(event.member)
         until_s = self.context.now_s + REPLACE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
         self.replaces[event.ticket] = until_s
-        reason = f"an operator has given up the disk of node {event.member}, and what only it knew"
+        reason = f"an operator gave up the disk of node {event.member}, including any entries that only it held"
         self.context.notify("node_disk", event.member, reason, {})
 
     def _why_not_replace(self, member: int) -> str:
         term = self.election.mastership.term
         if self.election.hears_master() and (term is None or term.opened):
-            return f"the cluster has a master, which takes in any disk that node {member} starts with: just start it"
+            return f"the cluster has a master, which will re-admit node {member} with any disk: just start the node"
         if member == self.context.me:
-            return "this is its own disk: ask another node, one that has the cluster's log"
+            return "a node cannot give up its own disk: use another node that has the cluster's log"
         if not self.election.journal.tail:
-            return "this node's own disk is new: ask a node that has the cluster's log"
+            return "this node's own disk is new: use a node that has the cluster's log"
         return ""
 
-    # --- a stop -----------------------------------------------------------------------
+    # --- shutdown---------------------------------------------------------------------
 
     def on_stop_requested(self) -> None:
-        """Take nothing more, and hand mastership over if there is somebody to take it."""
+        """Reject new transactions, and hand over mastership if there is a successor."""
         self.stopping = True
         self.submissions.refuse_all("this node is stopping")
         term, successor = self.election.mastership.term, self.election.successor()
         if term is not None and term.opened and not term.paused and successor:
             self.context.reach(CoverageProbe.HANDED_OVER_FOR_STOP)
             self.election.plan_handover(successor, HandoverWhy.STOPPING)
-        self._go_on_stopping()
+        self._continue_stopping()
 
-    def _go_on_stopping(self) -> None:
-        """Stop once mastership is in other hands, or nobody takes it, and own flights have their answers."""
+    def _continue_stopping(self) -> None:
+        """Allow the shutdown once no handover is in progress and this node's flights have completed."""
         handing_over = self.election.plan is not None or self.election.mastership.core.role == "handing_over"
         unanswered = self.submissions.in_progress or self.submissions.forwarding.in_progress
         if self.stopping and not handing_over and not unanswered:
             self.context.out.append(StopAllowed())
 
     def on_tick(self) -> None:
-        """Give up on moves that take too long; stop when nothing keeps this node."""
+        """Time out pending requests, and check whether a requested shutdown may proceed."""
         for ticket, (to, until_s) in tuple(self.moves.items()):
             if until_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MOVE_NOT_DONE_IN_TIME)
@@ -147,4 +147,4 @@ class OperatorRequests:
             if until_s <= self.context.now_s:
                 del self.replaces[ticket]
                 self.context.out.append(MoveAnswered(ticket))
-        self._go_on_stopping()
+        self._continue_stopping()

@@ -1,4 +1,4 @@
-"""A participant's side: flights that others (or this node) have proposed."""
+"""The participant: hold proposed flights until they are ordered, and vote on 2PC and 3PC flights."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from txvbcast.core.journal import Journal
 from txvbcast.core.master_term import fits
 from txvbcast.wire.messages import AskFlight, Decide, Flight, FlightId, Refusal, Withdraw
 
-#: Payload bytes that are held while the log lags behind those who propose; what is past that comes with the log.
+#: Limit on the payload bytes held while this node's log lags. Further payloads are fetched with the log.
 LAGGING_BYTES_MAX = 32 << 20
 
 
 @attrs.define(eq=False)
 class Participant:
-    """Payloads that wait for their place in the log, and the votes on them.
+    """The proposals that this node holds until they are applied or released, and its votes on them.
 
-    :ivar held_bytes: the payload of all that is held.
-    :ivar decisions: what coordinators have asked to be ordered, while this node is master.
-    :ivar withdrawn: numbers given up by their origin, so that a late copy prepares nothing.
+    :ivar held_bytes: the total payload size of the held proposals.
+    :ivar decisions: on the master, the accepted offsets of each flight whose coordinator has sent DECIDE.
+    :ivar withdrawn: the withdrawn flights of each origin, so that a late duplicate is not prepared.
     """
 
     context: ReplicaContext
@@ -33,13 +33,13 @@ class Participant:
     withdrawn: dict[int, set[FlightId]] = attrs.field(factory=dict)
 
     def on_propose(self, flight: Flight, voting: bool) -> bool:
-        """Keep a proposal, and ask the resource managers if it is voted on; False if it is not wanted.
+        """Hold a proposal, and prepare it if it needs a vote. Return False if it is stale or exceeds a limit.
 
-        :param voting: this node is normal; otherwise the payload is only kept.
+        :param voting: whether this node currently votes. If not, the payload is only held.
         """
         if self._is_past(flight):
-            if self.journal.dead(flight, self.journal.applied_table):
-                self.context.reach(CoverageProbe.PROPOSAL_OF_DEAD_FLIGHT)
+            if self.journal.is_fenced(flight, self.journal.applied_table):
+                self.context.reach(CoverageProbe.PROPOSAL_OF_FENCED_FLIGHT)
             return False
         held = self.held.get(flight.id)
         if held is None:
@@ -58,8 +58,8 @@ class Participant:
         return sum(fid.origin == origin for fid in self.held)
 
     def _ask(self, held: HeldFlight) -> None:
-        # What the coordinator's clients have heard of is applied here first: it may hold
-        # what this flight needs.
+        # Apply everything that the coordinator's clients may have seen before voting, since the flight may depend on
+        # it.
         if held.machine is None:
             return
         if held.core.phase == "preparing":
@@ -74,14 +74,14 @@ class Participant:
         return (
             journal.where(flight.id) is not None
             or journal.finished(flight.id)
-            or journal.dead(flight, journal.applied_table)
+            or journal.is_fenced(flight, journal.applied_table)
             or flight.id in self.withdrawn.get(flight.id.origin, ())
         )
 
     def _forget_older(self, flight: Flight) -> None:
-        # What is below the origin's oldest flight under way is settled there.  What is
-        # prepared here stays until the log, a Withdraw or a StandingEntry says how; and of
-        # what the origin has applied this log may lack some, whose payload is wanted then.
+        # The origin has completed all flights before its oldest outstanding one, so their proposals can be dropped.
+        # Prepared flights stay until the log or a WITHDRAW resolves them. Nothing is dropped while this log lags behind
+        # the origin's, because the payloads may still be needed.
         if self.journal.tail < flight.seen:
             self.context.reach(CoverageProbe.PAYLOADS_KEPT_WHILE_LOG_LAGS)
             return
@@ -102,28 +102,28 @@ class Participant:
             self.held_bytes -= held.payload_bytes
         self.decisions.pop(fid, None)
 
-    def go_on_voting(self) -> None:
-        """This node is normal again, or has applied more: vote on what had to wait for that."""
+    def resume_voting(self) -> None:
+        """Vote on the flights that were waiting for this node to become normal or to apply more entries."""
         for held in tuple(self.held.values()):
             if held.core.phase == "held":
                 self._ask(held)
 
     def on_prepared(self, fid: FlightId, refused: tuple[Refusal, ...]) -> None:
-        """The resource managers have answered; too late if the flight is over."""
+        """Send the resource managers' vote, unless the flight is already resolved."""
         held = self.held.get(fid)
         if held is not None and held.machine is not None and held.core.phase == "preparing":
             held.machine.prepared(refused)
 
     def on_decide(self, decide: Decide) -> None:
-        """A coordinator asks for a flight's place in the log."""
+        """Record a coordinator's request to order the accepted part of a flight."""
         held = self.held.get(decide.flight)
         if held is not None and fits(held.core.flight, decide.accepted) and not self._is_past(held.core.flight):
             self.decisions[decide.flight] = decide.accepted
         else:
-            self.context.reach(CoverageProbe.DECISION_WITHOUT_USE)
+            self.context.reach(CoverageProbe.DECISION_IGNORED)
 
     def on_withdraw(self, withdraw: Withdraw) -> None:
-        """Its coordinator has given a flight up, or has long seen what the log says of it."""
+        """Release a withdrawn flight, unless this node has yet to apply entries that may contain it."""
         fid = withdraw.flight
         if withdraw.seq > self.journal.applied:
             self.context.reach(CoverageProbe.WITHDRAWN_BEYOND_OWN_LOG)
@@ -136,7 +136,7 @@ class Participant:
         self._release(fid, "withdrawn by its coordinator")
 
     def on_applied(self, fid: FlightId) -> None:
-        """The log has decided about a flight and it is performed (or was dead)."""
+        """Drop the proposal of a flight whose entry was applied, or skipped as fenced."""
         held = self.held.get(fid)
         if held is not None:
             if held.machine is not None:
@@ -144,19 +144,19 @@ class Participant:
             self._drop(fid)
 
     def on_installed(self) -> None:
-        """The log goes on from a state: what is in that was performed elsewhere, or never will be.
+        """Release the proposals that an installed snapshot covers or fences.
 
-        What the log has behind it is performed here.
+        Flights in the log after the snapshot are kept, because this node will apply them.
         """
         for fid, held in tuple(self.held.items()):
             if self.journal.where(fid) is None and self._is_past(held.core.flight):
-                self._release(fid, "it is past in the state that this node goes on from")
+                self._release(fid, "superseded by an installed snapshot")
 
     def on_standing(self, origin: int, seq: int) -> None:
-        """The log speaks of a coordinator at ``seq``: what it proposed before that is dead."""
+        """Release the flights that ``origin`` proposed before its standing changed at ``seq``, which fences them."""
         for fid, held in tuple(self.held.items()):
             if fid.origin == origin and held.core.flight.born < seq:
-                self.context.reach(CoverageProbe.PROPOSAL_DIES_WITH_ORIGIN)
+                self.context.reach(CoverageProbe.PROPOSAL_FENCED)
                 self._release(fid, f"its coordinator, node {origin}, was away")
 
     def _release(self, fid: FlightId, reason: str) -> None:
@@ -167,7 +167,7 @@ class Participant:
             self._drop(fid)
 
     def ready(self, fid: FlightId) -> tuple[Flight, tuple[int, ...] | None] | None:
-        """A flight that a master may put in the log now, and which of its items; None if it may not."""
+        """Return the flight and its accepted offsets if the master may order it now, otherwise None."""
         held = self.held.get(fid)
         if held is None or (held.core.flight.mode.voted and fid not in self.decisions):
             return None
@@ -175,10 +175,10 @@ class Participant:
         return (flight, self.decisions.get(fid)) if self.may_be_ordered(flight) else None
 
     def may_be_ordered(self, flight: Flight) -> bool:
-        """Whether a flight can take effect, and has no place in the log yet."""
+        """Return whether a flight is neither fenced nor already in the log."""
         journal = self.journal
-        if journal.dead(flight, journal.table):
-            self.context.reach(CoverageProbe.DEAD_FLIGHT_NOT_ORDERED)
+        if journal.is_fenced(flight, journal.table):
+            self.context.reach(CoverageProbe.FENCED_FLIGHT_NOT_ORDERED)
             return False
         if journal.where(flight.id) is not None or journal.finished(flight.id):
             self.context.reach(CoverageProbe.FLIGHT_NOT_ORDERED_TWICE)

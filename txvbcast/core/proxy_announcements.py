@@ -1,8 +1,8 @@
-"""What a third party says of a member: an operator or host agent on another node, or another member's cloud.
+"""Proxy announcements: absences that an operator, host agent or cloud adapter announces through another node.
 
-Section 5: it has the same effect as the member's own announcement and is marked with its source; it ends
-by that party's word, by the member's own, or by its time.  The member itself takes it for its own change
-as soon as it hears of it, if it can: then everything goes its usual way, and its own word counts from there on.
+A proxy announcement has the same effect as the member's own, and is marked with its source. It ends when the proxy or
+the member ends it, or when it times out. If the member receives it in time, the member adopts it as its own VM change,
+and its own announcements take precedence from then on. See ``docs/design/absences.md``.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from txvbcast.core.standing import Peer
 from txvbcast.core.vm_changes import estimate_of
 from txvbcast.wire.messages import AbsenceOver, Inactive, Standing, StandingEntry
 
-#: The ``revision`` of an announcement by a third party; a member's own begin at 1, so its own word counts more.
+#: The ``revision`` of a proxy announcement. A member's own revisions start at 1, so they take precedence.
 REVISION = 0
 
 
 @attrs.define(eq=False)
 class ProxyAnnouncement:
-    """What this node has said of another member.
+    """An absence that this node has announced for another member.
 
-    :ivar key: (incarnation, change_id) of the absence that it has announced.
-    :ivar overdue_s: when it is past, if nobody ends it before.
+    :ivar key: the (incarnation, change_id) of the absence.
+    :ivar overdue_s: when the announcement expires if it is not ended first.
     """
 
     change_id: int
@@ -42,9 +42,9 @@ class ProxyAnnouncement:
 
 @attrs.define(eq=False)
 class ProxyAnnouncements:
-    """The words that this node has given for others.
+    """The proxy announcements that this node has made.
 
-    :ivar words: those that still hold, by the number that the driver knows them by.
+    :ivar announcements: those still in effect, by the driver's change id.
     """
 
     context: ReplicaContext
@@ -53,7 +53,7 @@ class ProxyAnnouncements:
     announcements: dict[int, ProxyAnnouncement] = attrs.field(factory=dict)
 
     def begin(self, event: MemberAbsent, change_id: int) -> None:
-        """Tell everybody that a member is about to be away, or is."""
+        """Announce to all members that another member is, or is about to be, away."""
         found = estimate_of(self.context, event.kind, event.source, event.facts, event.expected_s)
         overdue_s = self.context.now_s + found.expected_s * self.context.config.inactivity.margin
         source = f"node {self.context.me}: {event.source}"
@@ -63,8 +63,8 @@ class ProxyAnnouncements:
         self.context.out.append(opened)
         core = self.peers[event.member].core
         if core.deadline_s is not None:
-            self.context.reach(CoverageProbe.WORD_ABOUT_MEMBER_THAT_IS_AWAY)
-            reason = f"node {event.member} is away already ({core.kind}, by {core.source}), and nothing was added"
+            self.context.reach(CoverageProbe.PROXY_FOR_ABSENT_MEMBER)
+            reason = f"node {event.member} is already away ({core.kind}, by {core.source}); nothing was announced"
             self.context.out.append(ChangeAnswered(change_id, False, reason))
             self.context.out.append(ChangeClosed(change_id, "failed"))
             return
@@ -85,7 +85,7 @@ class ProxyAnnouncements:
         self.context.send_all(message)
 
     def _next_key(self, node_id: int) -> tuple[int, int]:
-        """The number that the member itself would give to its next absence, as far as is known here."""
+        """Return the key that the member itself would give its next absence, as far as this node knows."""
         core, member = self.peers[node_id].core, self.journal.table[node_id]
         incarnation, change_id = max(core.absence, core.over, member.absence)
         link = self.context.links.get(node_id)
@@ -94,28 +94,28 @@ class ProxyAnnouncements:
         return (max(incarnation, 1), change_id + 1)
 
     def end(self, change_id: int, outcome: str) -> None:
-        """It is over, by the word of whoever gave it."""
+        """End a proxy announcement at its source's request, and notify all members."""
         announcement = self.announcements.get(change_id)
         if announcement is not None:
             self._close(announcement, outcome)
             self.context.send_all(AbsenceOver(announcement.member, *announcement.key))
 
     def on_tick(self) -> None:
-        """Forget what is past; the others have the same time limit."""
+        """Expire overdue announcements. No message is needed, because the other members also time them out."""
         for announcement in tuple(self.announcements.values()):
             if announcement.overdue_s <= self.context.now_s:
-                self.context.reach(CoverageProbe.WORD_OVERDUE)
+                self.context.reach(CoverageProbe.PROXY_OVERDUE)
                 self._close(announcement, "overdue")
 
     def on_applied(self, entry: StandingEntry) -> None:
-        """What the cluster has made of it, as the log says."""
+        """Confirm or close the announcements that an applied standing entry concerns."""
         for announcement in tuple(self.announcements.values()):
             if announcement.member != entry.node_id or (entry.incarnation, entry.change_id) < announcement.key:
                 continue
             if entry.standing is Standing.INACTIVE:
                 self._answer(announcement)
             elif entry.standing is not Standing.FAILED:
-                self.context.reach(CoverageProbe.WORD_ENDED_BY_MEMBER)
+                self.context.reach(CoverageProbe.PROXY_ENDED_BY_MEMBER)
                 self._close(announcement, "done")
 
     def _answer(self, announcement: ProxyAnnouncement) -> None:

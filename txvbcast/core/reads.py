@@ -1,7 +1,7 @@
-"""Linearizable reads, and the proof that a master is still the master.
+"""Linearizable reads, using the approach of Raft's ReadIndex.
 
-The master asks a majority whether it has promised anything higher; their answers name no
-clock and need no lease.  All reads that wait share one round.
+The master confirms with a majority that no higher epoch has been promised, which needs neither clocks nor leases. All
+waiting reads share one round.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from txvbcast.wire.messages import QuorumCheck, QuorumCheckReply, Read, ReadAt
 
 @attrs.define(eq=False)
 class Round:
-    """A quorum check under way; ``seq`` is what its reads must have applied."""
+    """A quorum check in progress. Its reads may be served once ``seq`` is applied."""
 
     nonce: int
     seq: int
@@ -30,7 +30,7 @@ class Round:
 
 @attrs.define(eq=False)
 class QuorumChecks:
-    """The master's side: rounds of QuorumCheck."""
+    """The master's side of linearizable reads: rounds of QuorumCheck."""
 
     context: ReplicaContext
     journal: Journal
@@ -40,7 +40,7 @@ class QuorumChecks:
     proving: bool = False
 
     def reset(self) -> None:
-        """A new term begins, or this one is over: nodes ask the next master."""
+        """Discard all requests at the start or end of a term. Their senders repeat them to the next master."""
         if self.asked or self.round is not None:
             self.context.reach(CoverageProbe.READS_LOST_WITH_TERM)
         self.asked.clear()
@@ -48,7 +48,7 @@ class QuorumChecks:
         self.proving = False
 
     def on_read(self, term: MasterTerm, peer: int, nonce: int) -> None:
-        """A node asks for a seq; it joins the next round."""
+        """Add a node's read request to the next round."""
         if self.round is not None:
             self.context.reach(CoverageProbe.READ_JOINS_NEXT_ROUND)
         if not term.opened:
@@ -57,7 +57,7 @@ class QuorumChecks:
         self.begin(term)
 
     def prove(self, term: MasterTerm) -> None:
-        """After an own pause: nothing is ordered before a quorum has answered."""
+        """Start a new round to confirm mastership after this node was paused."""
         if self.round is not None:
             self.context.reach(CoverageProbe.PROOF_REPLACES_ROUND)
             self.asked = self.round.reads + self.asked
@@ -66,7 +66,7 @@ class QuorumChecks:
         self.begin(term)
 
     def begin(self, term: MasterTerm) -> None:
-        """Start a round if one is needed and may be had."""
+        """Start a round if one is needed and none is in progress."""
         if self.round is not None or not (self.proving or (self.asked and term.opened)):
             return
         self.nonce += 1
@@ -78,7 +78,7 @@ class QuorumChecks:
         self._finish(term)
 
     def on_reply(self, term: MasterTerm, peer: int, reply: QuorumCheckReply) -> None:
-        """A member has promised nothing higher."""
+        """Count a member's confirmation towards the current round."""
         if self.round is None or reply.nonce != self.round.nonce or reply.epoch != term.epoch:
             if self.round is not None:
                 self.context.reach(CoverageProbe.QUORUM_REPLY_OF_EARLIER_ROUND)
@@ -94,11 +94,11 @@ class QuorumChecks:
         self.proving = False
         for peer, nonce in done.reads:
             self.context.send(peer, ReadAt(nonce, done.seq))
-            term.notify_now(peer)  # it answers when it has applied that much
+            term.notify_now(peer)  # the peer must apply up to that seq before it serves the read
         self.begin(term)
 
     def on_tick(self, term: MasterTerm) -> None:
-        """Ask again: an answer may be lost.  Those who have answered may be enough by now, with fewer voters."""
+        """Repeat the current check in case a message was lost, and recount in case the voter set has shrunk."""
         if self.round is not None:
             self.context.reach(CoverageProbe.QUORUM_ASKED_AGAIN)
             self.context.send_others(QuorumCheck(term.epoch, self.round.nonce))
@@ -107,7 +107,7 @@ class QuorumChecks:
 
 @attrs.define(eq=False)
 class ReadBatch:
-    """Reads of this node that share a question to the master; ``seq`` once it has answered."""
+    """Reads that share one request to the master. ``seq`` is set when the master responds."""
 
     tickets: dict[int, float]
     seq: int | None = None
@@ -115,7 +115,7 @@ class ReadBatch:
 
 @attrs.define(eq=False)
 class Reads:
-    """A node's side: its clients' linearizable reads."""
+    """The linearizable reads of this node's clients."""
 
     context: ReplicaContext
     journal: Journal
@@ -126,11 +126,11 @@ class Reads:
 
     @property
     def pending(self) -> int:
-        """Reads that are not answered."""
+        """The number of reads that are still waiting."""
         return len(self.gathering) + sum(len(batch.tickets) for batch in self.batches.values())
 
     def on_request(self, request: ReadRequested) -> None:
-        """A client wants to read what is committed now."""
+        """Queue a linearizable read, or fail it if too many are pending."""
         limit = self.context.config.limits.pending
         if self.pending >= limit:
             reason = f"{limit} reads are pending on this node (limits.pending)"
@@ -140,7 +140,7 @@ class Reads:
         self.context.need_turn()
 
     def ask(self) -> None:
-        """Put the question for everything that has gathered."""
+        """Send one request to the master for all queued reads."""
         if not self.gathering or not self.master:
             return
         self.nonce += 1
@@ -149,14 +149,14 @@ class Reads:
         self.context.send(self.master, Read(self.nonce))
 
     def on_master(self, master: int) -> None:
-        """Another master (0: none) answers from now on: open questions are put to it."""
+        """Record the new master (0 for none), and send it all unanswered requests."""
         self.master = master
         if master:
             self.on_link(master)
             self.ask()
 
     def on_link(self, peer: int) -> None:
-        """A question over an earlier link may be lost."""
+        """Resend requests that may have been lost with the previous link to the master."""
         if peer != self.master:
             return
         for nonce, batch in self.batches.items():
@@ -165,7 +165,7 @@ class Reads:
                 self.context.send(peer, Read(nonce))
 
     def on_read_at(self, answer: ReadAt) -> None:
-        """The master names the seq."""
+        """Record the seq that the master requires for a batch of reads."""
         batch = self.batches.get(answer.nonce)
         if batch is not None and batch.seq is None:
             batch.seq = answer.seq
@@ -183,7 +183,7 @@ class Reads:
                 self.context.out.extend(ReadReady(ticket, self.journal.applied) for ticket in batch.tickets)
 
     def on_tick(self, hears_master: bool) -> None:
-        """Give up on what has waited too long, in time for the client to hear why."""
+        """Fail reads that have timed out, early enough for the reason to reach the client."""
         unasked = "this node has not caught up with the master yet" if hears_master else "this node knows of no master"
         self._expire(self.gathering, unasked)
         for nonce, batch in tuple(self.batches.items()):
@@ -199,7 +199,5 @@ class Reads:
 
     def _why_late(self, batch: ReadBatch) -> str:
         if batch.seq is None:
-            return "no master answered in time"
-        return (
-            f"this node lags behind: it has performed the log up to {self.journal.applied}, not yet up to {batch.seq}"
-        )
+            return "timed out waiting for the master"
+        return f"this node is lagging: it has applied seq {self.journal.applied}, but the read needs seq {batch.seq}"

@@ -1,7 +1,7 @@
-"""Who belongs to the cluster: an operator's wish, on its way to the log.
+"""Membership changes: add, remove, promote or move one member at a time.
 
-The node that an operator asks repeats the wish to the master until its own log shows that it is fulfilled, or the
-master says why not.  So the master keeps nothing of it, and another one may take over meanwhile.
+The node that receives an operator's request repeats it to the master until its own log shows the change, or the master
+rejects it. The master keeps no state for the request, so it survives a change of master.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from txvbcast.wire.messages import (
     Standing,
 )
 
-#: A wish is given up after this many heartbeat timeouts.
+#: A membership change request times out after this many heartbeat timeouts.
 CHANGE_AFTER_TIMEOUTS = 20
 
 
 def is_fulfilled(change: ChangeMember, table: MembershipTable) -> bool:
-    """Whether the table is as somebody wants it."""
+    """Return whether ``table`` already reflects the requested change."""
     member = table.get(change.member)
     if change.what is MemberChange.REMOVE:
         return member is None and change.member in table.removed
@@ -49,21 +49,21 @@ def is_fulfilled(change: ChangeMember, table: MembershipTable) -> bool:
 
 @attrs.define(eq=False)
 class Reconfiguration:
-    """What operators want of the list of members, here and, on a master, everywhere.
+    """Membership change requests, both on the node that receives them and on the master.
 
-    :ivar wishes: by ticket, and until when each is waited for.
+    :ivar requests: each pending request and its deadline, by ticket.
     """
 
     context: ReplicaContext
     journal: Journal
     disks: DiskRegistry
     election: Election
-    wishes: dict[int, tuple[ChangeMember, float]] = attrs.field(factory=dict)
+    requests: dict[int, tuple[ChangeMember, float]] = attrs.field(factory=dict)
 
-    # --- the node that is asked ------------------------------------------------------------
+    # --- the requesting node ---------------------------------------------------------------
 
     def on_requested(self, event: MemberChangeRequested, master: int) -> None:
-        """An operator wants something of this node."""
+        """Send an operator's request to the master, unless it is already fulfilled or there is no master."""
         change = event.change
         if not master:
             self.context.out.append(MoveAnswered(event.ticket, "this node knows of no master", no_quorum=True))
@@ -71,45 +71,45 @@ class Reconfiguration:
             self.context.out.append(MoveAnswered(event.ticket))
         else:
             until_s = self.context.now_s + CHANGE_AFTER_TIMEOUTS * self.context.config.heartbeat.timeout_s
-            self.wishes[event.ticket] = (change, until_s)
+            self.requests[event.ticket] = (change, until_s)
             self.context.send(master, change)
 
     def on_refused(self, message: ChangeRefused) -> None:
-        """The master says why not."""
-        for ticket, (change, _) in tuple(self.wishes.items()):
+        """Fail the requests that the master has rejected."""
+        for ticket, (change, _) in tuple(self.requests.items()):
             if change == message.change:
                 self._answer(ticket, message.reason)
 
     def on_applied(self) -> None:
-        """The members are others now: somebody may have wished for that."""
-        for ticket, (change, _) in tuple(self.wishes.items()):
+        """Complete the requests that the applied membership table now fulfils."""
+        for ticket, (change, _) in tuple(self.requests.items()):
             if is_fulfilled(change, self.journal.applied_table):
                 self._answer(ticket, "")
 
     def on_tick(self, master: int) -> None:
-        """Repeat what may be lost, or came to a master who could not do it at once."""
-        for ticket, (change, until_s) in tuple(self.wishes.items()):
+        """Time out old requests and resend the others, which may have been lost or reached a busy master."""
+        for ticket, (change, until_s) in tuple(self.requests.items()):
             if until_s <= self.context.now_s:
                 self.context.reach(CoverageProbe.MEMBER_CHANGE_NOT_DONE_IN_TIME)
-                reason = "it was not done in time, and may still be: see 'vbcast members list'"
+                reason = "the membership change timed out, but may still take effect: see 'vbcast members list'"
                 self._answer(ticket, reason, no_quorum=True)
             elif master:
                 self.context.send(master, change)
 
     def _answer(self, ticket: int, refused: str, no_quorum: bool = False) -> None:
-        del self.wishes[ticket]
+        del self.requests[ticket]
         self.context.out.append(MoveAnswered(ticket, refused, no_quorum))
 
     # --- the master ------------------------------------------------------------------------
 
     def on_change(self, peer: int, change: ChangeMember) -> None:
-        """Do it if it may be done now; a wish that has to wait comes again."""
+        """Order or reject a membership change. A busy master ignores the request, which the sender will repeat."""
         term, table = self.election.mastership.term, self.journal.table
-        if term is None or not term.opened or term.waits or self.journal.open_standings:
+        if term is None or not term.opened or term.blocked_reason or self.journal.open_standings:
             self.context.reach(CoverageProbe.MEMBER_CHANGE_HAS_TO_WAIT)
             return
         if is_fulfilled(change, table):
-            return  # whoever asks will see it
+            return  # the requester will see the change in its log
         refused = self._why_not(change, table)
         if refused:
             self.context.send(peer, ChangeRefused(change, refused))
@@ -123,22 +123,22 @@ class Reconfiguration:
         name = f"node {change.member}"
         if change.what is MemberChange.REMOVE:
             self.context.reach(CoverageProbe.MEMBER_REMOVED)
-            entry = MembersEntry((), reason=f"an operator has removed {name}", removed=(change.member,))
+            entry = MembersEntry((), reason=f"an operator removed {name}", removed=(change.member,))
         elif change.what is MemberChange.ADD:
             self.context.reach(CoverageProbe.MEMBER_ADDED)
             entry = MembersEntry(
-                (self._newcomer(change),), reason=f"an operator has added {name}: it has not joined yet"
+                (self._new_member_row(change),), reason=f"an operator added {name}; it has not joined yet"
             )
         elif change.what is MemberChange.SET_ADDRESS:
-            entry = MembersEntry((member.row(peer=change.peer),), reason=f"{name} moves to {change.peer}")
+            entry = MembersEntry((member.row(peer=change.peer),), reason=f"{name} moved to {change.peer}")
         else:
             self.context.reach(CoverageProbe.LEARNER_PROMOTED)
             row = member.row(role=Role.MEMBER, standing=Standing.CATCHING_UP)
-            entry = MembersEntry((row,), reason=f"an operator has promoted {name}: it gets its vote")
+            entry = MembersEntry((row,), reason=f"an operator promoted {name}; it will vote once it has caught up")
         term.order_members(entry)
 
-    def _newcomer(self, change: ChangeMember) -> MemberRow:
-        """A member without a disk: the first one that comes is taken in like any other, and then has its vote."""
+    def _new_member_row(self, change: ChangeMember) -> MemberRow:
+        """Return the row of a new member. It has no disk or vote until it connects and is admitted."""
         return MemberRow(
             node_id=change.member,
             disk_id=NO_DISK,
@@ -152,14 +152,14 @@ class Reconfiguration:
             role=change.role,
         )
 
-    # --- what is refused -------------------------------------------------------------------
+    # --- validation ----- -------------------------------------------------------------------
 
     def _why_not(self, change: ChangeMember, table: MembershipTable) -> str:
-        """Why this cannot be done by that table; empty if it can, or is done."""
+        """Return the reason to reject ``change``, or an empty string if it is allowed or already fulfilled."""
         if table.level < MEMBERS_LEVEL:
             return (
-                f"members cannot change yet: the log of this cluster has level {table.level}, because a node has run "
-                "an older version so far; start every node with the version that this one has"
+                f"cannot change members yet: the cluster is at feature level {table.level} because a node has been "
+                "running an older version; start every node with the same version as this one"
             )
         if change.what is MemberChange.ADD:
             return self._why_not_add(change, table)
@@ -174,49 +174,49 @@ class Reconfiguration:
 
     def _why_not_add(self, change: ChangeMember, table: MembershipTable) -> str:
         if change.member in table.removed:
-            return f"node {change.member} was removed, and its id never comes back: take another one"
+            return f"node {change.member} was removed, and its id cannot be reused: choose another id"
         if is_fulfilled(change, table):
             return ""
         if table.get(change.member) is not None:
-            return f"node {change.member} is a member already: take another id"
+            return f"node {change.member} is already a member: choose another id"
         joining = [member.node_id for member in table.members if _is_joining(member)]
         if joining:
             return (
-                f"node {joining[0]} is joining: one at a time. Start it if it does not run, and wait until it is "
-                f"normal; or take it away with 'vbcast members remove {joining[0]}'"
+                f"node {joining[0]} is still joining, and only one member can join at a time: start it if necessary "
+                f"and wait until it is normal, or remove it with 'vbcast members remove {joining[0]}'"
             )
         return _taken(change, table)
 
     def _why_not_remove(self, node_id: int, table: MembershipTable) -> str:
         voters = set(table.voters) - {node_id}
         if not voters:
-            return f"node {node_id} is the only one with a vote: nobody would be left to decide anything"
-        there = [
+            return f"cannot remove node {node_id}: it is the only voter"
+        available = [
             voter
             for voter in voters
             if table[voter].standing is Standing.NORMAL
-            and self.disks.speaks(voter)
+            and self.disks.is_registered(voter)
             and (voter == self.context.me or voter in self.context.links)
         ]
         if not table.can_lead(voters):
-            return f"without node {node_id} there would be witnesses alone, and none of them can be master"
-        if not is_quorum(voters, there):
-            return f"without node {node_id} only {len(there)} of {len(voters)} voters would be there: no quorum"
+            return f"without node {node_id} only witnesses would remain, and a witness cannot be master"
+        if not is_quorum(voters, available):
+            return f"without node {node_id} only {len(available)} of {len(voters)} voters would be available: no quorum"
         return ""
 
 
 def _is_joining(member: Member) -> bool:
-    """Whether it has not got its first vote yet, or its vote with another disk."""
+    """Return whether a new or re-admitted member is still waiting for its vote."""
     return not member.has_joined or (member.standing is Standing.CATCHING_UP and not member.voter)
 
 
 def _taken(change: ChangeMember, table: MembershipTable) -> str:
-    """Which other member has that name or address."""
+    """Return an error message if another member has the requested name or address, otherwise an empty string."""
     for member in table.members:
         if member.node_id == change.member:
             continue
         if change.name and member.name == change.name:
-            return f"node {member.node_id} is named {change.name!r} already"
+            return f"node {member.node_id} is already named {change.name!r}"
         if member.peer.lower() == change.peer.lower():
-            return f"node {member.node_id} has the address {change.peer} already"
+            return f"node {member.node_id} already has the address {change.peer}"
     return ""

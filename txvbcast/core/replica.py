@@ -1,7 +1,7 @@
-"""The one door of the protocol: :meth:`Replica.step`.
+"""The entry point of the consensus protocol: :meth:`Replica.step`.
 
-Pure: inputs and the time go in, an ordered list of effects comes out.  The replica routes
-between the parts; each part keeps to its own subject.
+The replica does no I/O. It takes an input and the time, and returns an ordered list of effects. It routes inputs,
+messages and signals to the components that implement each part of the protocol.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from txvbcast.core.absence import AbsenceProtocol
 from txvbcast.core.catchup import FetchServer
 from txvbcast.core.checksums import SnapshotChecksums
 from txvbcast.core.compaction import Compaction
-from txvbcast.core.context import NEWS, TICK, TURN, ReplicaContext
+from txvbcast.core.context import COMMIT_NOTIFY, TICK, TURN, ReplicaContext
 from txvbcast.core.coordinator import Coordinator
 from txvbcast.core.coverage import CoverageProbe
 from txvbcast.core.disk_identity import DiskRegistry
@@ -61,7 +61,7 @@ class Replica:
     """One node's protocol state.
 
     :param config: the protocol's part of the configuration.
-    :param stored: what the store knew when it was opened.
+    :param stored: the metadata that the log store returned when it was opened.
     """
 
     def __init__(self, config: ProtocolConfig, stored: StoredState) -> None:
@@ -98,7 +98,7 @@ class Replica:
         self.server = FetchServer(context, journal)
         self.copies = WitnessSnapshots(context, journal, self.following)
         self.compaction = Compaction(context, journal, self.following, self.mastership, self.server, self.copies)
-        self.third_party = ProxyAnnouncements(context, journal, self.peers)
+        self.proxy = ProxyAnnouncements(context, journal, self.peers)
         self.operator_requests = OperatorRequests(context, self.submissions, self.election)
         self.membership = Reconfiguration(context, journal, self.disks, self.election)
         self.checks = QuorumChecks(context, journal)
@@ -129,7 +129,7 @@ class Replica:
             self.checks,
             self.sums,
             self._count_stored,
-            self._go_on_ordering,
+            self._resume_ordering,
         )
         self.members = MemberEvents(
             context,
@@ -143,7 +143,7 @@ class Replica:
             self.mastership,
             self.monitor,
             self.absence,
-            self.third_party,
+            self.proxy,
             self.heartbeats,
             self._reconcile,
         )
@@ -155,7 +155,7 @@ class Replica:
 
     def _input_handlers(self) -> dict[type, Callable[[Any], None]]:
         return {
-            inputs.SnapshotLoaded: self._on_state_loaded,
+            inputs.SnapshotLoaded: self._on_snapshot_loaded,
             inputs.Restored: self._on_restored,
             inputs.Received: self._on_received,
             inputs.PeerUp: self._on_peer_up,
@@ -165,10 +165,10 @@ class Replica:
             inputs.TimerFired: self._on_timer,
             inputs.Persisted: self._on_persisted,
             inputs.LogRead: lambda event: self.server.on_read(event.token, event.entries),
-            inputs.SnapshotRetained: self._on_state_kept,
+            inputs.SnapshotRetained: self._on_snapshot_retained,
             inputs.Checksummed: lambda event: self.sums.checks.on_own(event.state_sum),
-            inputs.SnapshotRead: self.server.on_state_read,
-            inputs.SnapshotChunkStored: self._on_state_taken,
+            inputs.SnapshotRead: self.server.on_snapshot_read,
+            inputs.SnapshotChunkStored: self._on_snapshot_chunk_stored,
             inputs.SnapshotCorrupt: lambda event: self.compaction.on_snapshot_corrupt(),
             inputs.SnapshotUnreadable: lambda event: self.server.on_snapshot_unreadable(event.token),
             inputs.CoveredEntriesCorrupt: lambda event: self.compaction.on_entries_corrupt(event.token),
@@ -178,9 +178,9 @@ class Replica:
             inputs.ChangeBegan: self.absence.on_change_began,
             inputs.ChangeUpdated: self.absence.on_change_updated,
             inputs.ChangeEnded: self._on_change_ended,
-            inputs.MemberAbsent: lambda event: self.third_party.begin(event, self.changes.next_id()),
+            inputs.MemberAbsent: lambda event: self.proxy.begin(event, self.changes.next_id()),
             inputs.PauseSeen: lambda event: self._on_woke(event.pause_s, event.evidence, event.loaded),
-            inputs.DiskUntrusted: lambda event: self._on_doubt(event.evidence),
+            inputs.DiskUntrusted: lambda event: self._on_disk_untrusted(event.evidence),
             inputs.ReplaceRequested: self.operator_requests.on_replace_requested,
             inputs.MemberChangeRequested: lambda event: self.membership.on_requested(event, self.master),
             inputs.MasterMoveRequested: lambda event: self.operator_requests.on_move_requested(event, self.master),
@@ -215,7 +215,7 @@ class Replica:
             messages.Entries: self._on_entries,
             messages.FetchRefused: self._on_fetch_refused,
             messages.FetchSnapshot: self.server.on_fetch,
-            messages.SnapshotChunk: self._on_state_piece,
+            messages.SnapshotChunk: self._on_snapshot_chunk,
             messages.Handoff: self.election.on_handoff,
             messages.MoveMaster: self.operator_requests.on_move_master,
             messages.MoveRefused: self.operator_requests.on_move_refused,
@@ -241,39 +241,41 @@ class Replica:
             signals.ClaimWon: self._on_claim_won,
             signals.TermBegun: self._on_term_begun,
             signals.TermOpened: self._on_term_opened,
-            signals.TermContinues: lambda signal: self._go_on_ordering(),
+            signals.TermContinues: lambda signal: self._resume_ordering(),
             signals.TermEnded: self._on_term_ended,
             signals.HandedOver: self._on_handed_over,
             signals.Advanced: lambda signal: self._apply(),
             signals.SnapshotInstalled: lambda signal: self._on_installed(),
             signals.MembersChanged: lambda signal: self.members.on_members_changed(),
-            signals.IncarnationKept: self.members.on_life_kept,
+            signals.IncarnationKept: self.members.on_incarnation_kept,
             signals.OwnStandingChanged: self.absence.on_own_standing,
             signals.PeerChanged: self.members.on_peer_changed,
         }
 
-    # --- the door ------------------------------------------------------------------
+    # --- entry point---------------------------------------------------------------
 
     def step(self, now_s: float, event: Input) -> list[Effect]:
-        """Let something happen.
+        """Process one input.
 
-        :param now_s: the time on a monotonic clock; never falls.
-        :returns: what is to be done about it, in order.
+        :param now_s: the time on a monotonic clock; must never decrease.
+        :param event: the input.
+        :returns: the effects that the caller must carry out, in order.
+        :raises StateDiffers: this node's data has diverged from the cluster's, and the node must stop.
         """
         context = self.context
         context.now_s = now_s
-        if now_s > self.liveness.stopped_after_s:  # what comes now may have lain here all the time
-            self._on_woke(self.liveness.on_tick(now_s), "its ticks came late")
+        if now_s > self.liveness.stopped_after_s:  # this input may have been queued during the whole pause
+            self._on_woke(self.liveness.on_tick(now_s), "its timer fired late")
             self._settle()
             if _is_heartbeat(event):
-                return context.take_effects()  # it goes with the other datagrams: what it says of this node may be old
+                return context.take_effects()  # dropped like the other queued datagrams, since it may be stale
         try:
             self._on_input[type(event)](event)
         except LogDiverged as error:
             self._on_log_diverged(error.peer, str(error))
         if context.signals or context.loopback:
             self._settle()
-        if context.started and self.watch.look():
+        if context.started and self.watch.check():
             self._settle()
         return context.take_effects()
 
@@ -292,7 +294,7 @@ class Replica:
 
     @property
     def term(self) -> MasterTerm | None:
-        """The present term, while this node is master."""
+        """The current term, or None if this node is not the master."""
         return self.mastership.core.term
 
     @property
@@ -305,8 +307,8 @@ class Replica:
         """Whether this node is, or follows, a master with a quorum."""
         term = self.term
         if term is None:
-            return self.master != 0 and self.journal.is_founded
-        heard = filter(self.disks.speaks, (self.context.me, *self.context.links))
+            return self.master != 0 and self.journal.is_bootstrapped
+        heard = filter(self.disks.is_registered, (self.context.me, *self.context.links))
         return term.opened and is_quorum(self.journal.table.voters, heard)
 
     @property
@@ -316,17 +318,17 @@ class Replica:
 
     # --- start ---------------------------------------------------------------------
 
-    def _on_state_loaded(self, event: inputs.SnapshotLoaded) -> None:
+    def _on_snapshot_loaded(self, event: inputs.SnapshotLoaded) -> None:
         self.journal.begin_with(event.prefix, self.context.now_s - event.age_s)
         self.compaction.on_loaded()
         self._follow_table()
 
-    def _on_state_kept(self, event: inputs.SnapshotRetained) -> None:
-        self.compaction.on_kept(event.seq)
-        self.sums.on_kept(event.state_sum)
+    def _on_snapshot_retained(self, event: inputs.SnapshotRetained) -> None:
+        self.compaction.on_retained(event.seq)
+        self.sums.on_retained(event.state_sum)
 
     def _follow_table(self) -> None:
-        """The log speaks of members in entries that this node never sees: it has their table instead."""
+        """Take the members' standings from a snapshot's table, since this node never sees the compacted entries."""
         self.members.follow_log()
         for member in self.journal.applied_table.members:
             self.members.on_member(member)
@@ -346,7 +348,7 @@ class Replica:
         self.watch.masterless_since_s = now_s
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
         if self.context.stored.doubt:
-            self.disks.tell_doubt(self.context.stored.doubt)
+            self.disks.notify_untrusted(self.context.stored.doubt)
         self.compaction.on_started()
 
     # --- the store, the network, the clock -------------------------------------------
@@ -357,13 +359,13 @@ class Replica:
         term = self.term
         if term is not None and term.epoch == self.journal.log_epoch:
             self._count_stored(term, self.context.me, self.journal.stored)
-            self.election.go_on()
+            self.election.advance()
             return
         if self.following.ahead:
             self.following.drain()
-        if not self.journal.writing:  # else the disk may have more to say in this turn: one STORED tells it all
-            self.following.say_stored()
-        if self.journal.writing or self.following.has_news:
+        if not self.journal.writing:  # otherwise more writes may complete in this turn, and one STORED covers them all
+            self.following.send_stored()
+        if self.journal.writing or self.following.has_new_commits:
             self.context.need_turn()
 
     def _on_received(self, event: inputs.Received) -> None:
@@ -390,11 +392,11 @@ class Replica:
 
     def _on_peer_up(self, event: inputs.PeerUp) -> None:
         self.divergence.on_link(event.peer, event.identity)
-        before, identity = self.disks.heard.get(event.peer, event.identity), event.identity
+        before, identity = self.disks.identities.get(event.peer, event.identity), event.identity
         self.disks.on_link(event.peer, identity)
         if (before.incarnation, before.start) != (identity.incarnation, identity.start):
-            self.election.on_master_gone(event.peer)  # a term does not outlive a start
-        self.context.listen_to(event.peer, identity)
+            self.election.on_master_gone(event.peer)  # a term does not survive a restart
+        self.context.add_link(event.peer, identity)
         self.vms[event.peer] = event.vms
         self.liveness.theirs_s[event.peer] = identity.heartbeat_timeout_ms / 1000
         self.liveness.on_heard(event.peer, self.context.now_s)
@@ -410,9 +412,9 @@ class Replica:
 
     def _on_peer_down(self, event: inputs.PeerDown) -> None:
         self.context.links.pop(event.peer, None)
-        self.context.heed_levels()
+        self.context.update_muted()
         self.submissions.on_link_lost(event.peer)
-        self.election.told.pop(event.peer, None)
+        self.election.blocked_reasons.pop(event.peer, None)
 
     def _on_timer(self, event: inputs.TimerFired) -> None:
         if event.key == TICK:
@@ -420,37 +422,37 @@ class Replica:
         elif event.key == TURN:
             self.context.turn_armed = False
             self._on_turn()
-        elif event.key == NEWS:
+        elif event.key == COMMIT_NOTIFY:
             if self.term is not None:
-                self.term.on_news_due()
+                self.term.on_notify_timer()
         else:
-            raise LocalProtocolError(f"no timer is called {event.key!r}")
+            raise LocalProtocolError(f"unknown timer {event.key!r}")
 
     def _on_turn(self) -> None:
-        """What has gathered in the turn of the event loop that is over goes out."""
+        """Send the work that was batched during the reactor turn that has just ended."""
         if self.own.state == "normal":
             self.submissions.dispatch()
         elif self.election.hears_master():
             self.submissions.forward(self.following.master)
         self.reads.ask()
         if self.term is not None:
-            self.term.tell_whom_it_concerns()
+            self.term.notify_waiting()
         else:
-            self.following.say_stored()
-            self.following.believe()
+            self.following.send_stored()
+            self.following.advance_commit()
 
     def _on_tick(self) -> None:
         self.context.out.append(SetTimer(TICK, self.liveness.tick_s))
         self.liveness.on_tick(self.context.now_s)
         self._ticks += 1
         if self.term is not None:
-            self.term.tell_everybody()
+            self.term.notify_all()
         self.absence.on_tick()
-        self.third_party.on_tick()
+        self.proxy.on_tick()
         for node_id, peer in self.peers.items():
             peer.on_tick(self.journal.table[node_id].standing)
         self.monitor.on_tick()
-        self._reconcile()  # before the quorum is looked at: a last man standing lets the silent go first
+        self._reconcile()  # before the quorum check, so that last_man_standing can remove silent voters first
         self.election.on_tick()
         self.proposals.on_tick()
         self.submissions.on_tick()
@@ -465,24 +467,25 @@ class Replica:
             self.heartbeats.send()
 
     def _on_woke(self, late_s: float, evidence: str, loaded: bool = False) -> None:
-        """This node was stopped: what it knows may be old, so it asks before it acts.
+        """Handle the end of a pause. This node's view may be stale, so it checks with the cluster before it acts.
 
-        :param loaded: what it knows may even be older than what it has said: on new links the others compare that.
+        :param loaded: the VM was restored from a saved state, which may predate messages that it has sent. The links
+            are reset so that peers check its disk again.
         """
         self._reach_woke()
         self.context.out.append(DropDatagrams())
         if loaded or late_s > self.context.config.heartbeat.timeout_s:
-            self._reset_links("this node was stopped for a while")
+            self._reset_links("this node was paused")
         self.mastership.core.quiet_since_s = self.context.now_s
-        self.election.on_master_heard()  # nobody's silence meanwhile counts
-        reason = f"this node was stopped for about {late_s:.1f} s: {evidence}"
+        self.election.on_master_heard()  # the master's silence during the pause does not count
+        reason = f"this node was paused for about {late_s:.1f} s: {evidence}"
         self.context.notify("own_standing", self.context.me, reason, {})
         self.own.machine.woke()
         if self.mastership.core.role in ("probing", "claiming"):
-            self.mastership.machine.stand_down("this node was stopped meanwhile")
+            self.mastership.machine.stand_down("this node was paused")
         term = self.term
         if term is not None and self.mastership.core.role in ("starting", "master"):
-            self.election.cancel_plan("this node was stopped meanwhile")
+            self.election.cancel_plan("this node was paused")
             self.heartbeats.prove(term)
 
     def _reset_links(self, reason: str) -> None:
@@ -492,13 +495,13 @@ class Replica:
             self._on_peer_down(inputs.PeerDown(peer, reason))
 
     def _on_peers_doubt(self, peer: int, message: messages.Doubt) -> None:
-        if message.disk_id == self.context.disk_id:  # else it has another name already
-            self._on_doubt(f"node {peer} says: {message.reason}")
+        if message.disk_id == self.context.disk_id:  # otherwise the disk already has a new id
+            self._on_disk_untrusted(f"node {peer} reports: {message.reason}")
 
-    def _on_doubt(self, evidence: str) -> None:
-        """This node's disk may have forgotten something: it keeps its log, and no promise of it counts any more."""
-        self.mastership.machine.stand_down("this node's disk is in doubt")
-        self.disks.doubt(evidence)
+    def _on_disk_untrusted(self, evidence: str) -> None:
+        """Handle evidence that this node's disk has lost data. It keeps its log, but its promises no longer count."""
+        self.mastership.machine.stand_down("this node's disk is untrusted")
+        self.disks.mark_untrusted(evidence)
         self.own.machine.woke()
 
     def _reach_woke(self) -> None:
@@ -521,7 +524,7 @@ class Replica:
         if candidacy is not None and candidacy.epoch == signal.epoch == self.journal.promised:
             self.mastership.machine.won()
         else:
-            self.context.reach(CoverageProbe.BEST_LOG_ADOPTED_IN_VAIN)
+            self.context.reach(CoverageProbe.BEST_LOG_ADOPTED_TOO_LATE)
 
     def _on_term_begun(self, signal: signals.TermBegun) -> None:
         term = self.term
@@ -529,7 +532,7 @@ class Replica:
             return
         deposed = self.following.master
         self.following.follow(term.epoch)
-        # Followers do not hear each other, so nobody's silence counts yet, but the deposed master's.
+        # Followers do not exchange heartbeats, so restart all silence timers except the deposed master's.
         deposed_heard_s = self.context.now_s - self.liveness.silence_s(deposed, self.context.now_s)
         self.liveness.begin(self.context.now_s, self.context.others)
         if deposed in self.context.others:
@@ -537,24 +540,24 @@ class Replica:
         self.monitor.reset()
         self.checks.reset()
         self.heartbeats.applied.clear()
-        self.sums.heard.clear()
+        self.sums.reported.clear()
         self._count_stored(term, self.context.me, self.journal.stored)
         self._order_waiting()
         self.heartbeats.send()
 
     def _on_term_opened(self, signal: signals.TermOpened) -> None:
-        for peer in self.context.others:  # whose announcement came before this, such as the last master's
+        for peer in self.context.others:  # answer announcements from before this term, such as the last master's
             self.monitor.answer(peer, self.journal.committed_table[peer].absence)
         self._reconcile()
         if self.term is not None:
-            self.checks.begin(self.term)  # reads that came before this
+            self.checks.begin(self.term)  # serve reads that arrived before the term opened
 
     def _on_term_ended(self, signal: signals.TermEnded) -> None:
         self.election.plan = None
         self.monitor.reset()
         self.checks.reset()
         self.proposals.decisions.clear()
-        self.absence.go_on_leaving()
+        self.absence.continue_leaving()
 
     def _on_handed_over(self, signal: signals.HandedOver) -> None:
         if self.mastership.core.role == "handing_over":
@@ -577,19 +580,19 @@ class Replica:
         if self.proposals.on_propose(flight, self._votes):
             self._order(flight.id)
         if self.term is not None and flight.mode.voted:
-            self.term.notify_now(EVERYBODY)  # who lacks what its coordinator has applied does not vote on it
+            self.term.notify_now(EVERYBODY)  # members cannot vote until they have applied as much as the coordinator
         self.following.drain()
 
     def _order_at_once(self, flight: Flight) -> bool:
-        """Put an own flight on which nobody votes in the log, if that is possible now: it need not be held for that."""
+        """Order this master's own broadcast flight directly, without holding it. Return whether that was possible."""
         term = self.term
-        if term is None or term.waits or flight.mode.voted or not self.proposals.may_be_ordered(flight):
+        if term is None or term.blocked_reason or flight.mode.voted or not self.proposals.may_be_ordered(flight):
             return False
         term.order_flight(flight, None)
         return True
 
     def _on_forward(self, peer: int, message: messages.Forward) -> None:
-        """A node that is away has clients, whose transactions are to go on."""
+        """Submit the transactions that an absent node has forwarded, or decline if this node cannot submit either."""
         if self.own.state == "normal" and not self.submissions.refusing:
             self.context.out.append(SubmitForwarded(peer, message))
         else:
@@ -597,7 +600,7 @@ class Replica:
             self.context.send(peer, messages.ForwardRefused(message.id))
 
     def _on_ask_flight(self, peer: int, message: messages.AskFlight) -> None:
-        if self.disks.is_named:  # another disk knows nothing of what the one before has proposed
+        if self.disks.is_self_registered:  # a new disk does not know what the previous one proposed
             self.submissions.on_ask(peer, message.flight)
 
     def _on_decide(self, peer: int, message: messages.Decide) -> None:
@@ -607,7 +610,7 @@ class Replica:
 
     def _order(self, fid: FlightId) -> None:
         term = self.term
-        if term is None or term.waits:
+        if term is None or term.blocked_reason:
             if term is not None:
                 self.context.reach(CoverageProbe.FLIGHT_WAITS_FOR_PAUSED_MASTER)
             return
@@ -615,8 +618,8 @@ class Replica:
         if ready is not None:
             term.order_flight(*ready)
 
-    def _go_on_ordering(self) -> None:
-        """What came while mastership was paused has its turn."""
+    def _resume_ordering(self) -> None:
+        """Order the flights and standing changes that arrived while ordering was suspended."""
         self._order_waiting()
         self._reconcile()
 
@@ -625,7 +628,7 @@ class Replica:
             self._order(fid)
 
     def _on_suspect(self, peer: int, message: messages.Suspect) -> None:
-        reason = f"it has not voted on a flight of node {peer} in time"
+        reason = f"did not vote in time on a flight from node {peer}"
         self.context.notify("mastership", message.member, reason, {"suspect": message.member})
 
     # --- the log ------------------------------------------------------------------------
@@ -648,20 +651,20 @@ class Replica:
 
     @property
     def _is_waiting(self) -> bool:
-        """Whether a client, a vote or a standing here may wait for what is committed next."""
+        """Whether a client, a vote or a standing change on this node may be waiting for the next commit."""
         has_standings = self.journal.table is not self.journal.applied_table
         return bool(self.submissions.in_progress or self.reads.batches or self.proposals.held or has_standings)
 
     def _on_committed(self, peer: int, message: messages.Committed) -> None:
         if self.watch.is_master(peer, message.epoch):
-            self.following.heard(0, message.committed, message.everywhere)
+            self.following.on_watermarks(0, message.committed, message.everywhere)
             self.following.drain()
 
     def _on_entries(self, peer: int, message: messages.Entries) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None and candidacy.transfer.source == peer:
             if candidacy.transfer.take(message):
-                self.mastership.go_on()
+                self.mastership.advance()
         else:
             self.following.on_entries(message)
 
@@ -669,23 +672,23 @@ class Replica:
         self.election.on_fetch_refused(message)
         self.following.on_fetch_refused(message)
 
-    def _on_state_piece(self, peer: int, message: messages.SnapshotChunk) -> None:
+    def _on_snapshot_chunk(self, peer: int, message: messages.SnapshotChunk) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None and candidacy.transfer.source == peer:
-            self.mastership.on_state_piece(candidacy.transfer, message)
-        elif not self.copies.on_piece(peer, message):
-            self.following.on_state_piece(message)
+            self.mastership.on_snapshot_chunk(candidacy.transfer, message)
+        elif not self.copies.on_chunk(peer, message):
+            self.following.on_snapshot_chunk(message)
 
-    def _on_state_taken(self, event: inputs.SnapshotChunkStored) -> None:
+    def _on_snapshot_chunk_stored(self, event: inputs.SnapshotChunkStored) -> None:
         candidacy = self.mastership.core.candidacy
         if candidacy is not None and candidacy.transfer is not None:
-            self.mastership.on_state_taken(candidacy, event)
-        elif not self.copies.on_taken(event):
-            self.following.on_state_taken(event)
+            self.mastership.on_snapshot_chunk_stored(candidacy, event)
+        elif not self.copies.on_chunk_stored(event):
+            self.following.on_snapshot_chunk_stored(event)
 
     def _on_installed(self) -> None:
-        """The state of another node has taken the place of this node's log."""
-        self.context.reach(CoverageProbe.STATE_INSTALLED)
+        """Update all components after another node's snapshot has replaced this node's log."""
+        self.context.reach(CoverageProbe.SNAPSHOT_INSTALLED)
         self.compaction.on_loaded()
         self.submissions.on_installed()
         self.proposals.on_installed()
@@ -699,7 +702,7 @@ class Replica:
     def _on_stored(self, peer: int, message: messages.Stored) -> None:
         term = self.term
         if term is not None and message.epoch == term.epoch:
-            if self.disks.heeds(peer, message.disk_id):
+            if self.disks.accepts(peer, message.disk_id):
                 self._count_stored(term, peer, message.seq)
         elif term is not None:
             self.context.reach(CoverageProbe.STORED_OF_ANOTHER_EPOCH)
@@ -709,12 +712,12 @@ class Replica:
         if not term.opened and self.mastership.core.role == "starting" and term.has_majority():
             self.mastership.machine.opened()
         if self.election.plan is not None:
-            self.election.go_on()
+            self.election.advance()
         if term.opened and self.journal.table[node_id].standing is Standing.CATCHING_UP:
             self._reconcile()
 
     def _apply(self) -> None:
-        """Perform what is committed; whoever waits for it hears of it."""
+        """Apply the committed entries, and advance the flights, reads and votes that were waiting for them."""
         standings_changed = False
         level = self.journal.applied_table.level
         for entry, dead in self.journal.take_applicable():
@@ -740,25 +743,25 @@ class Replica:
         if self.reads.batches:
             self.reads.on_applied()
         if self.proposals.held and self._votes:
-            self.proposals.go_on_voting()
+            self.proposals.resume_voting()
         if term is not None and standings_changed:
-            term.count()  # other members are counted now
-            self._go_on_ordering()
+            term.count()  # the set of members that count has changed
+            self._resume_ordering()
 
     # --- absence ---------------------------------------------------------------------------
 
     def _on_change_ended(self, event: inputs.ChangeEnded) -> None:
-        if event.change_id in self.third_party.announcements:
-            self.third_party.end(event.change_id, event.outcome)
+        if event.change_id in self.proxy.announcements:
+            self.proxy.end(event.change_id, event.outcome)
         else:
             self.absence.end_change(event.change_id, event.outcome)
 
     def _reconcile(self) -> None:
         term = self.term
-        if term is None or not term.opened or term.waits:
+        if term is None or not term.opened or term.blocked_reason:
             return
         self.monitor.reconcile(term)
-        self.absence.check_told_normal(self.journal.tail)
+        self.absence.check_normal_without_entry(self.journal.tail)
 
 
 def _is_heartbeat(event: Input) -> bool:

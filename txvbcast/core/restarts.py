@@ -1,8 +1,8 @@
-"""Absences in which the node's process has ended: a restart of the machine, say.
+"""Complete the records of absences during which the node's process exited, such as a reboot.
 
-Nobody is there to see such an absence end.  So a record is written when any absence begins, and the node's next life
-makes one of the whole absence out of it.  Both clocks that a process could measure by begin anew with the machine, so
-the length rests on the wall clock: it is as good as that clock was at both ends.
+No process sees such an absence end. So a record is written whenever an absence begins, and the next incarnation
+completes it. Monotonic clocks restart with the machine, so the duration is measured by the wall clock and is only as
+accurate as that clock.
 """
 
 from __future__ import annotations
@@ -20,18 +20,20 @@ BEGUN: Final = "begun"
 
 
 def unfinished(records: Sequence[PastAbsence]) -> list[PastAbsence]:
-    """The absences that had begun when the process ended: no record has followed theirs.
+    """Return the absences that were in progress when the process exited: the trailing ``BEGUN`` records.
 
-    :param records: oldest first.
+    :param records: the stored records, oldest first.
     """
     return list(takewhile(lambda record: record.outcome == BEGUN, reversed(records)))[::-1]
 
 
 def concluded(begun: PastAbsence, now_unix_s: float, margin: float, unsafe: str) -> PastAbsence:
-    """The record of an absence that ends now: it has ``failed``, and teaches nothing, if the clock was put back since.
+    """Return the final record of an absence that ends now.
 
-    :param margin: ``inactivity.margin``: what took longer than the others believe in is ``overdue``.
-    :param unsafe: why the cluster could not afford it, or empty.
+    If the wall clock has gone backwards, the outcome is ``failed``, so that estimates ignore the record.
+
+    :param margin: the value of ``inactivity.margin``. An absence that exceeds its estimate times this is ``overdue``.
+    :param unsafe: the reason why the absence was unsafe, or an empty string.
     """
     actual_s = now_unix_s - begun.began_unix_s
     outcome = "done" if actual_s <= margin * begun.expected_s else "overdue"

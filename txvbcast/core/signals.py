@@ -1,4 +1,4 @@
-"""What one part of a replica tells the others; routed by :class:`~txvbcast.core.replica.Replica`."""
+"""Signals between the components of a replica, routed by :class:`~txvbcast.core.replica.Replica`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txvbcast.wire.messages import HandoverWhy, Standing, StandingEntry
 
 
 class ClaimWon(msgspec.Struct, frozen=True):
-    """The candidate's log is the best one and durable under ``epoch``: it may start."""
+    """The candidate has durably adopted the best log under ``epoch``, and may start its term."""
 
     epoch: int
 
@@ -22,54 +22,54 @@ class TermBegun(msgspec.Struct, frozen=True):
 
 
 class TermOpened(msgspec.Struct, frozen=True):
-    """A majority holds the log of ``epoch``: standings may be ordered, reads answered."""
+    """A majority has stored the log of ``epoch``, so the master may order standing changes and serve reads."""
 
     epoch: int
 
 
 class TermContinues(msgspec.Struct, frozen=True):
-    """Nothing keeps this master from ordering any longer."""
+    """The master may resume ordering."""
 
 
 class TermEnded(msgspec.Struct, frozen=True):
-    """This node is master no more."""
+    """This node is no longer the master."""
 
     reason: str
 
 
 class HandedOver(msgspec.Struct, frozen=True):
-    """The successor's promise is durable and HANDOFF is on its way."""
+    """The promise to the successor is durable, and HANDOFF has been sent."""
 
     to: int
     why: HandoverWhy
 
 
 class Advanced(msgspec.Struct, frozen=True):
-    """``committed`` or ``everywhere`` rose."""
+    """The commit watermark or the fully replicated watermark has risen."""
 
 
 class SnapshotInstalled(msgspec.Struct, frozen=True):
-    """The log goes on from a state: what is under way may be in it, or dead by it."""
+    """A snapshot has replaced the log. It may cover or fence outstanding flights."""
 
 
 class MembersChanged(msgspec.Struct, frozen=True):
-    """Others belong to the cluster than before, or elsewhere."""
+    """The list of members, or a member's address, has changed."""
 
 
 class IncarnationKept(msgspec.Struct, frozen=True):
-    """The disk has the incarnation that the log gives it."""
+    """The incarnation that the log assigned to this node's disk is durable."""
 
     incarnation: int
 
 
 class OwnStandingChanged(msgspec.Struct, frozen=True):
-    """This node's own life went on to another state."""
+    """This node's own state machine has entered ``state``."""
 
     state: str
 
 
 class PeerChanged(msgspec.Struct, frozen=True):
-    """A member is seen in another standing than before; ``entry``, at ``seq``, when the log said so."""
+    """A member's standing has changed. If a log entry caused the change, ``entry`` and ``seq`` identify it."""
 
     node_id: int
     standing: Standing

@@ -1,6 +1,6 @@
-"""Whose the transactions are that travel together, as far as they are not answered.
+"""Track which submissions the unanswered transactions of a flight belong to.
 
-A row of shares, each with the place of its first transaction among all that travel, rising.
+``Unanswered`` is a list of (offset in the flight, submission slice) pairs, in ascending order of offset.
 """
 
 from __future__ import annotations
@@ -13,18 +13,18 @@ from txvbcast.core.effects import SubmissionSlice
 Unanswered = list[tuple[int, SubmissionSlice]]
 
 
-def placed(shares: Sequence[SubmissionSlice]) -> Unanswered:
-    """All of ``shares``, one behind the other."""
-    return list(zip(accumulate([share.count for share in shares], initial=0), shares, strict=False))
+def placed(tx_slices: Sequence[SubmissionSlice]) -> Unanswered:
+    """Lay out ``tx_slices`` consecutively, and return each with its offset."""
+    return list(zip(accumulate([tx_slice.count for tx_slice in tx_slices], initial=0), tx_slices, strict=False))
 
 
 def count(unanswered: Unanswered) -> int:
-    """How many transactions these are."""
-    return sum([share.count for _, share in unanswered])
+    """Return the number of transactions in ``unanswered``."""
+    return sum([tx_slice.count for _, tx_slice in unanswered])
 
 
 def take(unanswered: Unanswered, begin: int, end: int) -> Unanswered:
-    """Remove the transactions from the place ``begin`` up to ``end``; those of them that were not answered."""
+    """Remove and return the unanswered transactions at offsets from ``begin`` up to, but excluding, ``end``."""
     start = 0
     while start < len(unanswered) and _end(*unanswered[start]) <= begin:
         start += 1
@@ -32,19 +32,19 @@ def take(unanswered: Unanswered, begin: int, end: int) -> Unanswered:
     taken: Unanswered = []
     left: Unanswered = []
     while stop < len(unanswered) and unanswered[stop][0] < end:
-        first, share = unanswered[stop]
-        cut = (first, max(first, begin), min(_end(first, share), end), _end(first, share))
-        before, found, behind = (_part(first, share, *piece) for piece in zip(cut, cut[1:], strict=False))
+        first, tx_slice = unanswered[stop]
+        cut = (first, max(first, begin), min(_end(first, tx_slice), end), _end(first, tx_slice))
+        before, found, after = (_part(first, tx_slice, *bounds) for bounds in zip(cut, cut[1:], strict=False))
         taken += found
-        left += before + behind
+        left += before + after
         stop += 1
     unanswered[start:stop] = left
     return taken
 
 
-def _end(first: int, share: SubmissionSlice) -> int:
-    return first + share.count
+def _end(first: int, tx_slice: SubmissionSlice) -> int:
+    return first + tx_slice.count
 
 
-def _part(first: int, share: SubmissionSlice, begin: int, end: int) -> Unanswered:
-    return [(begin, share.part(begin - first, end - first))] if begin < end else []
+def _part(first: int, tx_slice: SubmissionSlice, begin: int, end: int) -> Unanswered:
+    return [(begin, tx_slice.part(begin - first, end - first))] if begin < end else []

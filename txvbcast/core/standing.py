@@ -1,8 +1,8 @@
-"""Who is here and who is away: a node's own life, and every member's as this node sees it.
+"""State machines for standings: one for each member as this node sees it, and one for this node itself.
 
-Section 5 of the protocol.  The log is the authority on standings; an announcement is
-believed at once, before the log says the same, and what the log says about an older
-absence does not overrule it.
+A standing is a member's status: normal, inactive, catching up or failed. The log is authoritative, but an announcement
+takes effect at once, before the log records it. An entry about an older absence does not override an announcement. See
+``docs/design/absences.md``.
 """
 
 from __future__ import annotations
@@ -21,41 +21,41 @@ from txvbcast.wire.messages import SELF, AbsenceOver, Inactive, Standing, Standi
 
 
 class PeerInputs(Protocol):
-    """What a node can learn about a member."""
+    """The inputs of the state machine that tracks a member's standing."""
 
     def announced(self, message: Inactive, deadline_s: float) -> None:
-        """Its first message, or a new estimate: away until ``deadline_s`` at the latest."""
+        """Accept an announcement or a new estimate: the member is away until ``deadline_s`` at the latest."""
 
     def ordered_inactive(self, entry: StandingEntry, deadline_s: float) -> None:
-        """The log says inactive."""
+        """Follow a log entry that marks the member inactive."""
 
     def ordered_catching_up(self, entry: StandingEntry) -> None:
-        """The log says catching_up."""
+        """Follow a log entry that marks the member as catching up."""
 
     def ordered_normal(self, entry: StandingEntry) -> None:
-        """The log says normal."""
+        """Follow a log entry that marks the member normal."""
 
     def ordered_failed(self, entry: StandingEntry) -> None:
-        """The log says failed."""
+        """Follow a log entry that marks the member failed."""
 
     def returned(self) -> None:
-        """Its third message: it serves again, so its timeouts are the default ones."""
+        """Restore the default timeouts, because the member reports that it is normal again."""
 
-    def taken_back(self) -> None:
-        """The time that a third party announced for it is over, and the log has never heard of that absence."""
+    def proxy_expired(self) -> None:
+        """Drop a proxy announcement that ended without being recorded in the log."""
 
 
 @attrs.define(eq=False)
 class PeerCore:
-    """What is kept about a member.
+    """The data of the state machine that tracks a member's standing.
 
-    :ivar standing: as this node sees it.
-    :ivar absence: (incarnation, change_id) of the latest absence heard or read of.
-    :ivar revision: of the latest announcement of that absence; -1 when only the log has spoken of it.
-    :ivar over: the latest absence that the log has as ended: an announcement of it was on its way for long.
-    :ivar deadline_s: while an announcement lasts, when it is overdue.
-    :ivar since_s: since when it is seen in this standing.
-    :ivar seq: of the latest entry that speaks of it.
+    :ivar standing: the member's standing as this node sees it.
+    :ivar absence: the (incarnation, change_id) of the latest absence that was announced or logged.
+    :ivar revision: the revision of the latest announcement of that absence, or -1 if it is only known from the log.
+    :ivar over: the latest absence that the log records as ended. Late announcements of it are ignored.
+    :ivar deadline_s: when the current announcement becomes overdue, or None.
+    :ivar since_s: when the member entered this standing.
+    :ivar seq: the seq of the latest entry about the member.
     """
 
     context: ReplicaContext
@@ -73,7 +73,7 @@ class PeerCore:
     seq: int = 0
 
     def enter(self, standing: Standing, entry: StandingEntry | None) -> None:
-        """The one place where a member's standing changes."""
+        """Set the member's standing, and signal if it has changed. All standing changes go through this method."""
         changed = standing is not self.standing
         self.standing = standing
         if changed:
@@ -81,18 +81,18 @@ class PeerCore:
             self.context.signal(PeerChanged(self.node_id, standing, entry, self.seq if entry is not None else 0))
 
     def remember(self, entry: StandingEntry) -> tuple[int, int]:
-        """Take over what the log says of its absence; which one that is."""
+        """Record the absence that ``entry`` refers to, and return its key."""
         key = (entry.incarnation, entry.change_id)
         if key > self.absence:
             self.absence, self.revision = key, -1
         return key
 
     def remember_end(self, entry: StandingEntry) -> None:
-        """The log says that it is back from that absence."""
+        """Record that the absence which ``entry`` refers to has ended."""
         self.over = max(self.over, self.remember(entry))
 
     def end_announcement(self) -> None:
-        """Timeouts return to their defaults."""
+        """Restore the member's default timeouts."""
         self.deadline_s = None
 
 
@@ -104,9 +104,9 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     failed = builder.state("failed")
     states = (normal, inactive, catching_up, failed)
 
-    normal.upon(PeerInputs.taken_back).loop().returns(None)
-    catching_up.upon(PeerInputs.taken_back).loop().returns(None)
-    failed.upon(PeerInputs.taken_back).loop().returns(None)
+    normal.upon(PeerInputs.proxy_expired).loop().returns(None)
+    catching_up.upon(PeerInputs.proxy_expired).loop().returns(None)
+    failed.upon(PeerInputs.proxy_expired).loop().returns(None)
     normal.upon(PeerInputs.returned).loop().returns(None)
     inactive.upon(PeerInputs.returned).loop().returns(None)
     failed.upon(PeerInputs.returned).loop().returns(None)
@@ -121,7 +121,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
         elif core.standing is Standing.FAILED:
             core.context.reach(CoverageProbe.ANNOUNCED_WHILE_FAILED)
         elif core.standing is Standing.INACTIVE:
-            core.context.reach(CoverageProbe.ANNOUNCED_ANEW)
+            core.context.reach(CoverageProbe.ANNOUNCED_AGAIN)
         core.absence = (message.incarnation, message.change_id)
         core.revision = message.revision
         core.kind, core.source, core.expected_ms = message.kind, message.source, message.expected_ms
@@ -149,7 +149,7 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
     @failed.upon(PeerInputs.ordered_catching_up).to(catching_up)
     def on_ordered_catching_up(inputs: PeerInputs, core: PeerCore, entry: StandingEntry) -> None:
         if core.standing is Standing.CATCHING_UP:
-            core.context.reach(CoverageProbe.CATCHES_UP_ANEW)
+            core.context.reach(CoverageProbe.CATCH_UP_RESTARTED)
         core.remember_end(entry)
         core.enter(Standing.CATCHING_UP, entry)
 
@@ -169,12 +169,12 @@ def _peer_machine() -> TypeMachine[PeerInputs, PeerCore]:
 
     @catching_up.upon(PeerInputs.returned).loop()
     def on_returned(inputs: PeerInputs, core: PeerCore) -> None:
-        core.context.reach(CoverageProbe.THIRD_MESSAGE_BEFORE_LOG)
-        core.end_announcement()  # its own word came before the log did
+        core.context.reach(CoverageProbe.NORMAL_BEFORE_LOG)
+        core.end_announcement()  # the member's NORMAL arrived before the log entry
 
-    @inactive.upon(PeerInputs.taken_back).to(normal)
-    def on_taken_back(inputs: PeerInputs, core: PeerCore) -> None:
-        core.context.reach(CoverageProbe.WORD_WITHOUT_EFFECT)
+    @inactive.upon(PeerInputs.proxy_expired).to(normal)
+    def on_proxy_expired(inputs: PeerInputs, core: PeerCore) -> None:
+        core.context.reach(CoverageProbe.PROXY_NEVER_LOGGED)
         core.end_announcement()
         core.enter(Standing.NORMAL, None)
 
@@ -192,26 +192,26 @@ PeerMachine = _peer_machine()
 
 @attrs.define(eq=False)
 class Peer:
-    """A member in this node's eyes: the machine and what it keeps."""
+    """This node's view of a member's standing: the state machine and its data."""
 
     core: PeerCore
     machine: PeerInputs
 
     @classmethod
     def make(cls, context: ReplicaContext, node_id: int) -> Peer:
-        """A member of whom nothing is known yet: normal, as in a fresh table."""
+        """Create the machine for a member, starting as normal like the rows of a new membership table."""
         core = PeerCore(context, node_id)
         return cls(core, PeerMachine(core))
 
     def forget(self) -> None:
-        """It is as if nothing were known of it."""
+        """Reset the machine and its data to their initial values."""
         fresh = PeerCore(self.core.context, self.core.node_id)
         for field in attrs.fields(PeerCore):
             setattr(self.core, field.name, getattr(fresh, field.name))
         self.machine = PeerMachine(self.core)
 
     def on_announcement(self, message: Inactive, deadline_s: float) -> bool:
-        """Believe a first message unless it is late or repeated; True if it said something new."""
+        """Accept an announcement unless it is stale or a duplicate. Return whether it was accepted."""
         core, key = self.core, (message.incarnation, message.change_id)
         if key <= core.over or (*key, message.revision) <= (*core.absence, core.revision):
             if key <= core.over:
@@ -221,25 +221,25 @@ class Peer:
         return True
 
     def on_over(self, message: AbsenceOver) -> None:
-        """A third party takes its word back; if the member itself has spoken since, that counts."""
-        if self._by_third_party and self.core.absence == (message.incarnation, message.change_id):
-            self.core.context.reach(CoverageProbe.THIRD_PARTY_OVER)
+        """End a proxy announcement, unless the member has since announced the absence itself."""
+        if self._is_proxy_announced and self.core.absence == (message.incarnation, message.change_id):
+            self.core.context.reach(CoverageProbe.PROXY_ENDED)
             self.core.end_announcement()
 
     def on_tick(self, logged: Standing) -> None:
-        """A third party's word of which nothing has come, by the log, holds no longer than its time."""
+        """Return the member to normal if a proxy announcement has ended without being recorded in the log."""
         core = self.core
         past = core.deadline_s is None or core.deadline_s <= core.context.now_s
-        if core.standing is Standing.INACTIVE and logged is Standing.NORMAL and self._by_third_party and past:
-            self.machine.taken_back()
+        if core.standing is Standing.INACTIVE and logged is Standing.NORMAL and self._is_proxy_announced and past:
+            self.machine.proxy_expired()
 
     @property
-    def _by_third_party(self) -> bool:
-        """Whether somebody else has spoken of its latest absence, and it has not."""
+    def _is_proxy_announced(self) -> bool:
+        """Whether only a proxy, and not the member itself, has announced its latest absence."""
         return self.core.revision <= 0 and self.core.source != SELF
 
     def on_entry(self, entry: StandingEntry, deadline_s: float, seq: int = 0) -> None:
-        """Follow the log, except where it speaks of an absence that is older than the one announced."""
+        """Follow a standing entry, unless it concerns an older absence than the one currently announced."""
         self.core.seq = seq
         if (entry.incarnation, entry.change_id) < self.core.absence and self.core.deadline_s is not None:
             self.core.context.reach(CoverageProbe.LOG_BEHIND_ANNOUNCEMENT)
@@ -255,7 +255,7 @@ class Peer:
 
 
 class Peers(dict[int, Peer]):
-    """Everybody who is a member, or was one; of whoever is none nothing is remembered."""
+    """The :class:`Peer` of each current or former member, by node id. Other ids yield a fresh, unstored one."""
 
     def __init__(self, context: ReplicaContext) -> None:
         super().__init__()
@@ -266,7 +266,7 @@ class Peers(dict[int, Peer]):
         return Peer.make(self._context, node_id)
 
     def follow(self) -> frozenset[int]:
-        """The members may be others now; who of those known here is none."""
+        """Add new members and reset former ones. Return the ids of the former members."""
         members = [member.id for member in self._context.members]
         others = frozenset(self.keys() - set(members))
         for node_id in others:
@@ -277,46 +277,47 @@ class Peers(dict[int, Peer]):
         return others
 
 
-# --- a node's own life -------------------------------------------------------------------
+# --- this node's standing----------------------------------------------------------------
 
 
 class OwnInputs(Protocol):
-    """What can happen to a node itself."""
+    """The inputs of the state machine for this node's own standing."""
 
     def change_began(self) -> None:
-        """A configuration change begins on this node."""
+        """Start leaving, because a VM change has begun on this node."""
 
     def changes_over(self) -> None:
-        """The last change under way has ended."""
+        """Start returning, because the last VM change has ended."""
 
     def cleared(self) -> None:
-        """Flights are drained and mastership is handed over: nothing keeps the node."""
+        """Become inactive, because flights are drained and mastership is handed over."""
 
     def woke(self) -> None:
-        """The node was stopped without knowing."""
+        """Recheck this node's standing after an unannounced pause."""
 
-    def told_normal(self) -> None:
-        """The log, as this node has applied it, has it as normal."""
+    def marked_normal(self) -> None:
+        """Become normal, because the applied log marks this node normal."""
 
-    def told_catching_up(self) -> None:
-        """The log or the master has it as catching up."""
+    def marked_catching_up(self) -> None:
+        """Start catching up, because the log or the master marks this node as catching up."""
 
-    def told_absent(self) -> None:
-        """The log or the master has it as inactive or failed, or as in an earlier life."""
+    def marked_absent(self) -> None:
+        """Start returning, because the cluster lists this node as inactive, failed or in an earlier incarnation."""
 
     def _was_announced(self) -> None:
-        """The changes are over after the others were told."""
+        """Start returning, because the VM changes ended after they were announced."""
 
     def _was_silent(self) -> None:
-        """The changes are over before anybody was told."""
+        """Go straight back to normal, because the VM changes ended before they were announced."""
 
 
 @attrs.define(eq=False)
 class OwnCore:
-    """:ivar state: for the other parts and for people.
+    """The data of the state machine for this node's own standing.
 
-    :ivar announced: the others were told of the absence under way.
-    :ivar announced_number: the latest change that they were told of.
+    :ivar state: the name of the machine's state, for other components and for ``status``.
+    :ivar announced: whether the current absence has been announced.
+    :ivar announced_number: the number of the latest announced VM change.
     """
 
     context: ReplicaContext
@@ -325,7 +326,7 @@ class OwnCore:
     announced_number: int = 0
 
     def enter(self, state: str, reason: str) -> None:
-        """The one place where a node's own state changes."""
+        """Change the state and emit an ``own_standing`` event. All state changes go through this method."""
         self.context.notify("own_standing", self.context.me, reason, {"state": state, "before": self.state})
         self.state = state
         self.context.signal(OwnStandingChanged(state))
@@ -340,23 +341,23 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
     inactive = builder.state("inactive")
 
     returning.upon(OwnInputs.woke).loop().returns(None)
-    returning.upon(OwnInputs.told_absent).loop().returns(None)
-    catching_up.upon(OwnInputs.told_catching_up).loop().returns(None)
-    normal.upon(OwnInputs.told_normal).loop().returns(None)
+    returning.upon(OwnInputs.marked_absent).loop().returns(None)
+    catching_up.upon(OwnInputs.marked_catching_up).loop().returns(None)
+    normal.upon(OwnInputs.marked_normal).loop().returns(None)
     leaving.upon(OwnInputs.change_began).loop().returns(None)
     leaving.upon(OwnInputs.woke).loop().returns(None)
-    leaving.upon(OwnInputs.told_normal).loop().returns(None)
-    leaving.upon(OwnInputs.told_catching_up).loop().returns(None)
-    leaving.upon(OwnInputs.told_absent).loop().returns(None)
+    leaving.upon(OwnInputs.marked_normal).loop().returns(None)
+    leaving.upon(OwnInputs.marked_catching_up).loop().returns(None)
+    leaving.upon(OwnInputs.marked_absent).loop().returns(None)
     inactive.upon(OwnInputs.change_began).loop().returns(None)
     inactive.upon(OwnInputs.woke).loop().returns(None)
-    inactive.upon(OwnInputs.told_normal).loop().returns(None)
-    inactive.upon(OwnInputs.told_catching_up).loop().returns(None)
-    inactive.upon(OwnInputs.told_absent).loop().returns(None)
+    inactive.upon(OwnInputs.marked_normal).loop().returns(None)
+    inactive.upon(OwnInputs.marked_catching_up).loop().returns(None)
+    inactive.upon(OwnInputs.marked_absent).loop().returns(None)
 
     @normal.upon(OwnInputs.change_began).to(leaving)
     def on_change(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("leaving", "a configuration change begins")
+        core.enter("leaving", "a VM change began")
 
     @returning.upon(OwnInputs.change_began).to(inactive)
     @catching_up.upon(OwnInputs.change_began).to(inactive)
@@ -365,11 +366,11 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
         core.context.reach(
             CoverageProbe.CHANGE_WHILE_RETURNING if returning else CoverageProbe.CHANGE_WHILE_CATCHING_UP
         )
-        core.enter("inactive", "a configuration change begins before the return from the last absence")
+        core.enter("inactive", "a VM change began before this node had returned from its last absence")
 
     @leaving.upon(OwnInputs.cleared).to(inactive)
     def on_cleared(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("inactive", "own flights are drained and mastership, if any, is handed over")
+        core.enter("inactive", "finished draining flights and handing over mastership, if any")
 
     @leaving.upon(OwnInputs.changes_over).loop()
     def on_over_while_leaving(inputs: OwnInputs, core: OwnCore) -> None:
@@ -382,39 +383,39 @@ def _own_machine() -> TypeMachine[OwnInputs, OwnCore]:
 
     @leaving.upon(OwnInputs._was_silent).to(normal)
     def on_over_silently(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("normal", "the change ended before it was announced")
+        core.enter("normal", "the VM change ended before it was announced")
 
     @leaving.upon(OwnInputs._was_announced).to(returning)
     @inactive.upon(OwnInputs.changes_over).to(returning)
     def on_over(inputs: OwnInputs, core: OwnCore) -> None:
         core.announced = False
-        core.enter("returning", "the configuration change is over")
+        core.enter("returning", "the VM change ended")
 
     @normal.upon(OwnInputs.woke).to(returning)
     @catching_up.upon(OwnInputs.woke).to(returning)
     def on_woke(inputs: OwnInputs, core: OwnCore) -> None:
         normal = core.state == "normal"
         core.context.reach(CoverageProbe.WOKE_WHILE_NORMAL if normal else CoverageProbe.WOKE_WHILE_CATCHING_UP)
-        core.enter("returning", "this node was stopped for a while and asks the master before it acts")
+        core.enter("returning", "this node was paused and is checking its standing with the master")
 
-    @normal.upon(OwnInputs.told_absent).to(returning)
-    @catching_up.upon(OwnInputs.told_absent).to(returning)
-    def on_told_absent(inputs: OwnInputs, core: OwnCore) -> None:
+    @normal.upon(OwnInputs.marked_absent).to(returning)
+    @catching_up.upon(OwnInputs.marked_absent).to(returning)
+    def on_marked_absent(inputs: OwnInputs, core: OwnCore) -> None:
         normal = core.state == "normal"
         core.context.reach(
-            CoverageProbe.TOLD_ABSENT_WHILE_NORMAL if normal else CoverageProbe.TOLD_ABSENT_WHILE_CATCHING_UP
+            CoverageProbe.MARKED_ABSENT_WHILE_NORMAL if normal else CoverageProbe.MARKED_ABSENT_WHILE_CATCHING_UP
         )
-        core.enter("returning", "the cluster has this node as absent")
+        core.enter("returning", "the cluster has marked this node absent")
 
-    @returning.upon(OwnInputs.told_catching_up).to(catching_up)
-    @normal.upon(OwnInputs.told_catching_up).to(catching_up)
-    def on_told_catching_up(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("catching_up", "the master sends what this node has missed")
+    @returning.upon(OwnInputs.marked_catching_up).to(catching_up)
+    @normal.upon(OwnInputs.marked_catching_up).to(catching_up)
+    def on_marked_catching_up(inputs: OwnInputs, core: OwnCore) -> None:
+        core.enter("catching_up", "fetching missed entries")
 
-    @returning.upon(OwnInputs.told_normal).to(normal)
-    @catching_up.upon(OwnInputs.told_normal).to(normal)
-    def on_told_normal(inputs: OwnInputs, core: OwnCore) -> None:
-        core.enter("normal", "this node has applied all it missed")
+    @returning.upon(OwnInputs.marked_normal).to(normal)
+    @catching_up.upon(OwnInputs.marked_normal).to(normal)
+    def on_marked_normal(inputs: OwnInputs, core: OwnCore) -> None:
+        core.enter("normal", "applied all missed entries")
 
     return builder.build()
 
@@ -424,18 +425,18 @@ OwnMachine = _own_machine()
 
 @attrs.define(eq=False)
 class OwnStanding:
-    """This node's own standing: the machine and what it keeps."""
+    """This node's own standing: the state machine and its data."""
 
     core: OwnCore
     machine: OwnInputs
 
     @classmethod
     def make(cls, context: ReplicaContext) -> OwnStanding:
-        """A node that has just started takes itself for absent until told otherwise."""
+        """Create the machine in the ``returning`` state, since a node that has just started may have missed entries."""
         core = OwnCore(context)
         return cls(core, OwnMachine(core))
 
     @property
     def state(self) -> str:
-        """normal, leaving, inactive, returning or catching_up."""
+        """The current state: ``normal``, ``leaving``, ``inactive``, ``returning`` or ``catching_up``."""
         return self.core.state

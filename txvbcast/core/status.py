@@ -1,4 +1,4 @@
-"""A replica's state for people and programs: the document behind ``GET /v1/status``."""
+"""Build the JSON object that ``GET /v1/status`` returns from a replica's state."""
 
 from __future__ import annotations
 
@@ -19,10 +19,9 @@ OWN_STANDINGS = {
 
 
 def status(replica: Replica) -> dict[str, Any]:
-    """Everything that ``status`` shows; times in milliseconds, sizes in bytes.
+    """Return the replica's status as a JSON object, with times in milliseconds and sizes in bytes.
 
-    ``stored``, ``applied`` and the queue of other members are known to the master only
-    and null elsewhere.
+    Only the master knows ``stored``, ``applied`` and the queue size of other members; elsewhere they are null.
     """
     journal, term = replica.journal, replica.term
     voters = journal.table.voters
@@ -58,13 +57,13 @@ def status(replica: Replica) -> dict[str, Any]:
             "voters": list(voters),
             "needed": needed(voters),
             "ok": replica.has_quorum,
-            "hindrance": replica.election.hindrance,
+            "hindrance": replica.election.blocked_reason,
         },
     }
 
 
 def absence_of(replica: Replica, member: int) -> str:
-    """Names the latest absence of a member, as ``member.incarnation.number``; empty if there was none."""
+    """Return the id of a member's latest absence as ``member.incarnation.number``, or an empty string."""
     incarnation, number = replica.peers[member].core.absence
     if member == replica.context.me:
         incarnation, number = replica.context.incarnation, replica.changes.last_number
@@ -97,7 +96,7 @@ def _member(replica: Replica, line: MemberLine) -> dict[str, object]:
         "heartbeat_timeout_ms": round(timeout_s * 1000),
         "response_timeout_ms": round((response.normal_s if waited else response.inactive_s) * 1000),
         "has_joined": member.has_joined,
-        "has_named_disk": replica.journal.tail == 0 or replica.disks.speaks(node_id),
+        "has_named_disk": replica.journal.tail == 0 or replica.disks.is_registered(node_id),
         "linked": node_id == replica.context.me or node_id in replica.context.links,
         "vms": list(replica.vms.get(node_id, ())),
         **_queue(replica, node_id),

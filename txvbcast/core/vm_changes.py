@@ -1,4 +1,7 @@
-"""The configuration changes under way on this node, and the one absence they add up to."""
+"""Track the VM changes in progress on this node, which together form one absence.
+
+A VM change (the patent's "configuration change") is a hypervisor operation that may pause the node.
+"""
 
 from __future__ import annotations
 
@@ -13,21 +16,23 @@ from txvbcast.core.estimator import Estimate, estimate
 from txvbcast.core.inputs import ChangeBegan, ChangeUpdated
 from txvbcast.wire.messages import SELF
 
-#: Estimates on these grounds look at what is still to be done; the others know no more than at the beginning.
+#: Estimate bases that reflect the remaining work. The others know no more than they did at the start.
 FROM_NOW_ON = ("platform", "formula", "learned")
-#: A new estimate is told the others if the end moves by this part of the time that remains, or more.
+#: A new estimate is announced only if it moves the end by at least this fraction of the remaining time.
 REFINE_RATIO = 0.2
 
 
 @attrs.define(eq=False)
 class VmChange:
-    """A change under way.
+    """A VM change in progress.
 
-    :ivar change_id: the driver's name for it; number: the others' (``change_id`` in messages and the log).
-    :ivar facts: all that its source has said.
-    :ivar told: by an operator or another node how long it takes, so that facts do not count.
-    :ivar third_party: another node has spoken of it, and marks the announcement with its source.
-    :ivar ends_s: when it is expected to end; overdue_s: when it is taken for ended.
+    :ivar change_id: the id by which the driver knows the change.
+    :ivar number: the id by which other members know it (``change_id`` in messages and in the log).
+    :ivar facts: all facts that its source has reported.
+    :ivar explicit: whether an operator or another node gave the duration, which overrides the facts.
+    :ivar proxy: whether the change came from another node's proxy announcement.
+    :ivar ends_s: when the change is expected to end.
+    :ivar overdue_s: when the change times out.
     """
 
     change_id: int
@@ -36,8 +41,8 @@ class VmChange:
     source: str
     holdable: bool
     facts: dict[str, object]
-    told: bool
-    third_party: bool
+    explicit: bool
+    proxy: bool
     began_s: float
     ends_s: float = 0.0
     overdue_s: float = 0.0
@@ -46,11 +51,11 @@ class VmChange:
 
 @attrs.define(eq=False)
 class VmChanges:
-    """All changes under way; the node stays inactive until the last of them ends.
+    """All VM changes in progress. The node stays inactive until the last one ends.
 
-    :ivar last_id: the latest that the driver knows of in this life of the node; 0 for none.
-    :ivar last_number: the latest that others know of, or may come to know of.
-    :ivar revision: rises with everything that is announced anew.
+    :ivar last_id: the latest change id given to the driver by this process, or 0.
+    :ivar last_number: the latest change number that other members know or may learn.
+    :ivar revision: a counter that increases whenever the announcement changes.
     """
 
     context: ReplicaContext
@@ -68,16 +73,16 @@ class VmChanges:
         return bool(self.in_progress)
 
     def next_id(self) -> int:
-        """A name for the driver."""
+        """Allocate a change id for the driver."""
         self.last_id += 1
         return self.last_id
 
-    def begin(self, began: ChangeBegan, third_party_number: int | None = None) -> VmChange:
-        """Take note of a change; the asker hears its name and how long it is expected to take.
+    def begin(self, began: ChangeBegan, proxy_number: int | None = None) -> VmChange:
+        """Record a new VM change, and report its id and estimate to the requester.
 
-        :param third_party_number: the number under which another node has spoken of it.
+        :param proxy_number: the absence number that another node has already announced for this change, if any.
         """
-        self.last_number = self.last_number + 1 if third_party_number is None else third_party_number
+        self.last_number = self.last_number + 1 if proxy_number is None else proxy_number
         change = VmChange(
             self.next_id(),
             self.last_number,
@@ -85,8 +90,8 @@ class VmChanges:
             began.source,
             began.holdable,
             dict(began.facts),
-            told=began.expected_s is not None,
-            third_party=third_party_number is not None,
+            explicit=began.expected_s is not None,
+            proxy=proxy_number is not None,
             began_s=self.context.now_s,
         )
         found = self._estimate(change, began.expected_s)
@@ -107,45 +112,45 @@ class VmChanges:
         return change
 
     def skip_to(self, number: int) -> None:
-        """Others know of an absence of this node under that number: its next one has a higher."""
+        """Make sure that the next change's number exceeds ``number``, which other members already know."""
         self.last_number = max(self.last_number, number)
 
-    def by_third_party(self, number: int) -> VmChange | None:
-        """The change of which another node has spoken under that number."""
-        spoken = (change for change in self.in_progress.values() if change.third_party and change.number == number)
-        return next(spoken, None)
+    def by_proxy(self, number: int) -> VmChange | None:
+        """Return the change that another node announced under ``number``, or None."""
+        matching = (change for change in self.in_progress.values() if change.proxy and change.number == number)
+        return next(matching, None)
 
     def update(self, updated: ChangeUpdated) -> bool:
-        """New facts, or a new estimate; whether the others should hear of it."""
+        """Update a change's facts or estimate. Return whether the new estimate must be announced."""
         change = self.in_progress.get(updated.change_id)
         if change is None:
             return False
         change.facts.update(updated.facts)
-        if updated.expected_s is None and change.told:
+        if updated.expected_s is None and change.explicit:
             return False
-        change.told = updated.expected_s is not None
+        change.explicit = updated.expected_s is not None
         now_s, before_s = self.context.now_s, change.ends_s
         found = self._estimate(change, updated.expected_s)
-        if not change.told and found.basis not in FROM_NOW_ON:
-            return False  # nothing is known of how far it has got
+        if not change.explicit and found.basis not in FROM_NOW_ON:
+            return False  # this estimate does not reflect the change's progress
         moved_s = abs(now_s + found.expected_s - before_s)
-        if not change.told and moved_s < REFINE_RATIO * max(before_s - now_s, self.config.heartbeat.interval_s):
+        if not change.explicit and moved_s < REFINE_RATIO * max(before_s - now_s, self.config.heartbeat.interval_s):
             return False
         self._expect(change, found.expected_s)
         self.revision += 1
         self.context.out.append(ChangeEstimated(change.change_id, found.expected_s, found.basis))
         return True
 
-    def _estimate(self, change: VmChange, told_s: float | None) -> Estimate:
+    def _estimate(self, change: VmChange, explicit_s: float | None) -> Estimate:
         elapsed_s = self.context.now_s - change.began_s
-        return estimate_of(self.context, change.kind, change.source, change.facts, told_s, elapsed_s)
+        return estimate_of(self.context, change.kind, change.source, change.facts, explicit_s, elapsed_s)
 
     def _expect(self, change: VmChange, length_s: float) -> None:
         change.ends_s = self.context.now_s + length_s
         change.overdue_s = self._overdue_s(length_s)
 
     def end(self, change_id: int, outcome: str) -> bool:
-        """A change is over; False if there is no such change."""
+        """End a VM change and record its duration. Return False if there is no such change."""
         change = self.in_progress.pop(change_id, None)
         if change is None:
             return False
@@ -156,11 +161,11 @@ class VmChanges:
         return True
 
     def overdue(self) -> tuple[int, ...]:
-        """Changes whose source has not said that they ended, long after they should have."""
+        """Return the ids of the changes that have exceeded their estimate times ``inactivity.margin``."""
         return tuple(change.change_id for change in self.in_progress.values() if change.overdue_s <= self.context.now_s)
 
     def answer(self, upto_number: int, unsafe: str) -> None:
-        """The master's word on the absence that the change of that number began or prolonged."""
+        """Report the master's verdict to the requesters of all changes up to ``upto_number``."""
         for change in self.in_progress.values():
             if change.number <= upto_number:
                 self._answer(change, ChangeAnswered(change.change_id, not unsafe, unsafe))
@@ -171,22 +176,22 @@ class VmChanges:
             self.context.out.append(answer)
 
     def _overdue_s(self, length_s: float) -> float:
-        # A heartbeat timeout sooner than for the others, so that they hear of the end before they give up.
+        # One heartbeat timeout before the other members' deadline, so that they learn of the end before it passes.
         return self.context.now_s + length_s * self.config.inactivity.margin
 
     @property
     def unanswered(self) -> bool:
-        """Whether an asker still waits for the master's word."""
+        """Whether any change is still waiting for the master's verdict."""
         return any(not change.answered for change in self.in_progress.values())
 
     @property
     def holdable(self) -> bool:
-        """Whether all changes under way can be held back."""
+        """Whether all changes in progress are deferrable."""
         return all(change.holdable for change in self.in_progress.values())
 
     @property
     def remaining_ms(self) -> int:
-        """Until the latest expected end, from now."""
+        """The time until the last change is expected to end."""
         ends_s = max((change.ends_s for change in self.in_progress.values()), default=self.context.now_s)
         return max(0, round((ends_s - self.context.now_s) * 1000))
 
@@ -202,9 +207,9 @@ class VmChanges:
 
     @property
     def source(self) -> str:
-        """Who has spoken of it: ``self``, or a third party."""
+        """The source to announce for the change that ends last: its proxy, or ``self``."""
         latest = self._latest
-        return latest.source if latest and latest.third_party else SELF
+        return latest.source if latest and latest.proxy else SELF
 
 
 def estimate_of(
@@ -212,20 +217,20 @@ def estimate_of(
     kind: str,
     source: str,
     facts: Mapping[str, object],
-    told_s: float | None,
+    explicit_s: float | None,
     elapsed_s: float = 0.0,
 ) -> Estimate:
-    """How long a change takes from now on: as somebody has said, or as the estimator finds.
+    """Return the remaining duration of a change: ``explicit_s`` if given, otherwise the estimator's result.
 
-    :param elapsed_s: how long it has taken already: of earlier ones only those count that took longer.
+    :param elapsed_s: how long the change has lasted so far. Only earlier changes that lasted longer are considered.
     """
     config = context.config
-    if told_s is not None:
-        return Estimate(min(told_s, config.inactivity.max_s), "told")
+    if explicit_s is not None:
+        return Estimate(min(explicit_s, config.inactivity.max_s), "told")
     past_s = [past_s - elapsed_s for past_s in context.past_s.get((kind, source), ()) if past_s > elapsed_s]
     return estimate(kind, facts, past_s, config.estimates_s, config.inactivity.max_s)
 
 
 def silence_timeout_s(config: ProtocolConfig, expected_s: float) -> float:
-    """How long an absence of ``expected_s`` is believed in before it is overdue."""
+    """Return how long other members wait for an absence of ``expected_s`` before it is overdue."""
     return expected_s * config.inactivity.margin + config.heartbeat.timeout_s

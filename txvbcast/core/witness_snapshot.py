@@ -1,7 +1,7 @@
-"""A witness keeps the log and performs nothing, so it cannot say what that has led to.
+"""Copy snapshots to a witness, which stores the log but applies nothing and so cannot take its own.
 
-It may drop the log only below a state that it holds: if every other disk with that part were lost, it would be the last
-to know it.  So it keeps the latest state of another member, as a file that it never looks into.
+A witness may compact its log only up to a snapshot that it holds, because it could be the last member with that data.
+So it keeps another member's latest snapshot as an opaque file.
 """
 
 from __future__ import annotations
@@ -18,16 +18,19 @@ from txvbcast.core.inputs import SnapshotChunkStored
 from txvbcast.core.journal import Journal
 from txvbcast.wire.messages import FetchSnapshot, SnapshotChunk
 
-#: After so many heartbeat timeouts without an answer another member is asked.
+#: Number of heartbeat timeouts without a response after which the next member is asked.
 PATIENCE_TIMEOUTS = 10
 
 
 @attrs.define(eq=False)
 class WitnessSnapshots:
-    """A copy of another member's state, on its way to this node's disk.
+    """A witness's download of another member's snapshot.
 
-    :ivar is_wanted: the log has grown since the last one.
-    :ivar source: whose; name, offset: which one, and how much of it is here; asked_s: when a piece was asked for last.
+    :ivar is_wanted: whether a new snapshot is needed.
+    :ivar source: the member that serves the snapshot.
+    :ivar name: the snapshot's name.
+    :ivar offset: the number of bytes received so far.
+    :ivar asked_s: when the last chunk was requested.
     """
 
     context: ReplicaContext
@@ -40,11 +43,11 @@ class WitnessSnapshots:
     asked_s: float = -inf
 
     def want(self) -> None:
-        """It is time for another one."""
+        """Schedule the download of a new snapshot."""
         self.is_wanted = True
 
     def on_tick(self) -> None:
-        """Ask for one, or for the rest, of another member if the last one does not answer."""
+        """Start a needed download, or restart it with the next member if the source has stopped responding."""
         patience_s = PATIENCE_TIMEOUTS * self.context.config.heartbeat.timeout_s
         if not self.is_wanted or self._is_busy or self.context.now_s - self.asked_s < patience_s:
             return
@@ -56,7 +59,7 @@ class WitnessSnapshots:
 
     @property
     def _is_busy(self) -> bool:
-        """Whether this node gets the log itself, or has none of a present master."""
+        """Whether this node is fetching the log, or has not adopted the current master's log."""
         return self.following.transfer is not None or not self.following.adopted
 
     def _ask(self) -> None:
@@ -65,21 +68,21 @@ class WitnessSnapshots:
             self.source, FetchSnapshot(self.journal.promised, self.journal.log_epoch, self.name, self.offset)
         )
 
-    def on_piece(self, peer: int, piece: SnapshotChunk) -> bool:
-        """A part of a state has come; False if it was not asked for here."""
+    def on_chunk(self, peer: int, chunk: SnapshotChunk) -> bool:
+        """Handle a snapshot chunk. Return False if it does not belong to this download."""
         if not self.is_wanted or peer != self.source or self._is_busy:
             return False
-        if piece.name != self.name and not piece.offset:
-            self.name, self.offset = piece.name, 0
-        is_next = (piece.name, piece.offset) == (self.name, self.offset)
+        if chunk.name != self.name and not chunk.offset:
+            self.name, self.offset = chunk.name, 0
+        is_next = (chunk.name, chunk.offset) == (self.name, self.offset)
         # The log may be dropped up to the present snapshot at any moment, so an older one would leave a gap.
-        if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= piece.seq <= self.journal.applied:
-            self.offset += len(piece.data)
-            self.context.out.append(ReceiveSnapshotChunk(piece))
+        if is_next and max(self.journal.begin, self.journal.snapshot_seq) <= chunk.seq <= self.journal.applied:
+            self.offset += len(chunk.data)
+            self.context.out.append(ReceiveSnapshotChunk(chunk))
         return True
 
-    def on_taken(self, event: SnapshotChunkStored) -> bool:
-        """A piece is on disk, or all of it; False if it is not from here."""
+    def on_chunk_stored(self, event: SnapshotChunkStored) -> bool:
+        """Continue after a chunk was stored. Return False if the chunk does not belong to this download."""
         if not self.is_wanted or event.name != self.name or self._is_busy:
             return False
         if event.is_corrupt:
@@ -87,7 +90,7 @@ class WitnessSnapshots:
         elif event.state is None:
             self._ask()
         else:
-            self.context.reach(CoverageProbe.STATE_COPIED)
+            self.context.reach(CoverageProbe.SNAPSHOT_COPIED)
             self.is_wanted, self.name, self.offset = False, "", 0
             self.context.out.append(RetainSnapshot())
         return True

@@ -312,7 +312,7 @@ class Cluster:
         if reading:
             found.append(f"{reading} reads wait for an answer")
         for node in self.alive:
-            if node.driver.replica.membership.wishes:
+            if node.driver.replica.membership.requests:
                 found.append(f"an operator waits for node {node.node_id}")
             if node.recorder.prepared:
                 found.append(f"node {node.node_id} still holds {next(iter(node.recorder.prepared))}")

@@ -112,7 +112,7 @@ class FaultInjector:
         present = self.world.present.values()
         asked = [node for node in present if node.node_id not in strangers]
         node = max(asked or present, key=_log_of)
-        if not node.driver.replica.journal.tail or not node.driver.replica.election.hindrance:
+        if not node.driver.replica.journal.tail or not node.driver.replica.election.blocked_reason:
             return
         for member in strangers - {node.node_id}:
             self.world.given_up.add(member)

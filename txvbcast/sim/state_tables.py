@@ -134,7 +134,7 @@ def _transition(state: str, name: str, to: str, outputs: Sequence[str]) -> Cell:
 # --- what cannot happen ------------------------------------------------------------------
 
 _COORDINATOR_LATER = (
-    "voted", "excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "died", "passed_over",
+    "voted", "excused", "expired", "sent_again", "applied", "applied_here", "everywhere", "fenced", "passed_over",
 )  # fmt: skip
 
 FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
@@ -166,7 +166,7 @@ FORBIDDEN: Mapping[str, tuple[Never, ...]] = {
         ),
         Never(
             ("applied",),
-            ("applied", "applied_here", "died"),
+            ("applied", "applied_here", "fenced"),
             "The log performs a flight once, and only flights that it does not hold yet are told that they are dead.",
         ),
         Never(

@@ -33,12 +33,15 @@ class LimitCheck(Check):
 
     def _on_submitted(self, node: SimNode, event: Submitted) -> None:
         submissions = node.driver.replica.submissions
-        waiting = [each for queue in submissions.making.values() for each in queue]
-        gathered, gathered_bytes = sum(each.share.count for each in waiting), sum(each.flight_bytes for each in waiting)
+        waiting = [each for queue in submissions.queued.values() for each in queue]
+        gathered, gathered_bytes = (
+            sum(each.tx_slice.count for each in waiting),
+            sum(each.flight_bytes for each in waiting),
+        )
         flying = sum(flight.core.waiting_clients for flight in submissions.in_progress.values())
         forwarded = submissions.forwarding.waiting_clients
         _check(node, "clients' transactions", gathered + flying + forwarded, node.driver.config.limits.pending)
-        if (gathered, gathered_bytes) != (submissions.gathered, submissions.gathered_bytes):
+        if (gathered, gathered_bytes) != (submissions.queued_count, submissions.queued_bytes):
             raise Violation(f"node {node.node_id} has counted its waiting transactions wrongly")
 
     def _on_read(self, node: SimNode, event: ReadRequested) -> None:

@@ -181,7 +181,7 @@ class Observations:
         self.views: dict[int, LogView] = {}
         self.terms: dict[int, ObservedTerm] = {}
 
-    def begin_life(self, node: SimNode) -> None:
+    def begin_incarnation(self, node: SimNode) -> None:
         """A process of a node begins with what its disk holds."""
         configured = MembersView.first([member.id for member in node.driver.config.members])
         if not self.views:

@@ -55,7 +55,7 @@ class Steps(Watcher):
 
     def on_life(self, node: SimNode) -> None:
         """The facts about a node begin with what its disk holds."""
-        self._facts.begin_life(node)
+        self._facts.begin_incarnation(node)
 
     def on_step(self, node: SimNode, event: Input, effects: Sequence[Effect]) -> None:
         """Show it to whom it concerns."""

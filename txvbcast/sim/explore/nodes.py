@@ -17,7 +17,7 @@ from zlib_ng.zlib_ng import crc32
 
 from txvbcast.core import effects, inputs
 from txvbcast.core.compacted_prefix import CompactedPrefix, SnapshotInfo
-from txvbcast.core.context import NEWS, TICK, TURN
+from txvbcast.core.context import COMMIT_NOTIFY, TICK, TURN
 from txvbcast.core.effects import Persist, ReadLog, SubmissionSlice
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import members_of
@@ -82,7 +82,7 @@ class Durable:
         numbers = {name: value for name in KEPT if (value := getattr(write, name)) is not None}
         return attrs.evolve(self, entries=kept + write.entries, **numbers)
 
-    def is_named(self, node_id: int) -> bool:
+    def is_self_registered(self, node_id: int) -> bool:
         """Whether its own log says that it is the disk of that node: else it was touched, and is not taken in yet."""
         rows = [row for entry in self.entries if entry.members for row in entry.members.rows if row.node_id == node_id]
         return bool(rows) and rows[-1].disk_id == self.disk_id
@@ -289,15 +289,15 @@ class NodeStep:
     def tick(self, late_s: float = 0.0) -> None:
         """The next tick comes, and before it what is due sooner."""
         while self._holds_news() and not late_s:
-            self.do(inputs.TimerFired(NEWS))
+            self.do(inputs.TimerFired(COMMIT_NOTIFY))
         self.now_s += TICK_S + late_s
         if self._holds_news():
-            self._inputs.append(inputs.TimerFired(NEWS))
+            self._inputs.append(inputs.TimerFired(COMMIT_NOTIFY))
         self.do(inputs.TimerFired(TICK))
 
     def _holds_news(self) -> bool:
         term = self.replica.term
-        return term is not None and term.news_at is not None
+        return term is not None and term.notify_timer_seq is not None
 
     def sync(self) -> None:
         """The disk answers everything that it was asked for so far."""

@@ -306,7 +306,9 @@ class Search:
         """A node that is down gets another disk, if an untouched one elsewhere has all that was ever performed."""
         log = tuple(entry for entry, _ in self.pasts[state[-2]].log)
         others = [
-            local for local in self.nodes(state) if local.node_id != node_id and local.durable.is_named(local.node_id)
+            local
+            for local in self.nodes(state)
+            if local.node_id != node_id and local.durable.is_self_registered(local.node_id)
         ]
         if not any(local.durable.entries[: len(log)] == log for local in others):
             return state

@@ -49,7 +49,7 @@ _CONSTANT = frozenset({"config", "heartbeat", "theirs_s", "wait_s"})
 #: What only people see, and what decides nothing without a flood.
 _UNSEEN = frozenset({"reached", "moved_s", "lenient_until_s"})
 #: Dictionaries whose order decides something.
-_ORDERED = frozenset({"making", "grants"})
+_ORDERED = frozenset({"queued", "grants"})
 _PLAIN: frozenset[type] = frozenset({int, str, bool, bytes, type(None)})
 _CODE = (types.FunctionType, types.MethodType)
 
