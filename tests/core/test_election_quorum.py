@@ -14,7 +14,7 @@ from txvbcast.core.mastership import MastershipCore
 from txvbcast.core.membership_table import NO_DISK, RESTORED
 from txvbcast.wire.messages import Entry, MemberRow, MembersEntry, Standing
 
-EVERYBODY = frozenset({1, 2, 3})
+ALL_MEMBERS = frozenset({1, 2, 3})
 NAMED = {1: "new-1", 2: "new-2", 3: "new-3"}
 #: Quorum rules for a running log, a log that ends with a bootstrap entry, and an empty log.
 RUNNING = ElectionQuorum((1, 2, 3), NAMED, is_empty=False)
@@ -66,13 +66,13 @@ class QuorumTests(unittest.TestCase):
             (EMPTY, "own own old", False),
         ]
         for election_quorum, present, expected in cases:
-            bootstrap_members = election_quorum.bootstrap_members(grantors(present), EVERYBODY)
-            self.assertEqual(bootstrap_members, EVERYBODY if expected else frozenset(), (election_quorum, present))
+            bootstrap_members = election_quorum.bootstrap_members(grantors(present), ALL_MEMBERS)
+            self.assertEqual(bootstrap_members, ALL_MEMBERS if expected else frozenset(), (election_quorum, present))
 
     def test_old_versions_bootstrap_only_if_no_disk_is_marked_as_new(self) -> None:
-        old = {node_id: Grantor(f"disk-{node_id}") for node_id in EVERYBODY}
-        self.assertEqual(EMPTY.bootstrap_members(old, EVERYBODY), EVERYBODY)
-        self.assertEqual(EMPTY.bootstrap_members({**old, 3: Grantor("new-3", level=2)}, EVERYBODY), frozenset())
+        old = {node_id: Grantor(f"disk-{node_id}") for node_id in ALL_MEMBERS}
+        self.assertEqual(EMPTY.bootstrap_members(old, ALL_MEMBERS), ALL_MEMBERS)
+        self.assertEqual(EMPTY.bootstrap_members({**old, 3: Grantor("new-3", level=2)}, ALL_MEMBERS), frozenset())
 
     def test_log_without_registered_disks_accepts_only_unmarked_ones(self) -> None:
         cases = [
@@ -90,16 +90,16 @@ class QuorumTests(unittest.TestCase):
     def test_restored_log_is_bootstrapped_by_all_members_like_an_empty_one(self) -> None:
         shared = context()
         log = journal(shared)
-        rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, 2) for each in sorted(EVERYBODY))
+        rows = tuple(MemberRow(each, RESTORED, True, Standing.NORMAL, 0, 0, 2) for each in sorted(ALL_MEMBERS))
         log.append((entry(1), Entry(2, E1_1, members=MembersEntry(rows))))
         restored = ElectionQuorum.of_log(log)
         grant = MastershipCore(shared, log, DiskRegistry(shared, log)).own_grant(E1_1)
         self.assertEqual(ElectionQuorum.of_grant(grant), restored)
         self.assertFalse(restored.has_quorum(grantors("own own own")))
-        self.assertEqual(restored.bootstrap_members(grantors("own other copy"), EVERYBODY), EVERYBODY)
-        self.assertEqual(restored.bootstrap_members(grantors("own other -"), EVERYBODY), frozenset())
+        self.assertEqual(restored.bootstrap_members(grantors("own other copy"), ALL_MEMBERS), ALL_MEMBERS)
+        self.assertEqual(restored.bootstrap_members(grantors("own other -"), ALL_MEMBERS), frozenset())
         waits = "all members must be online to bootstrap the cluster: node 3 is not connected yet"
-        self.assertEqual(restored.blocked_reason(grantors("own other -"), EVERYBODY), waits)
+        self.assertEqual(restored.blocked_reason(grantors("own other -"), ALL_MEMBERS), waits)
 
     def test_disk_may_bootstrap_under_any_of_its_former_ids(self) -> None:
         twice = Grantor("new-c", was="new-a new-b")
@@ -107,7 +107,7 @@ class QuorumTests(unittest.TestCase):
             self.assertEqual(ElectionQuorum((2,), {2: named}, is_empty=False).may_bootstrap(2, twice), expected, named)
 
     def test_lost_members_are_left_out_of_a_bootstrap_but_still_count_as_voters(self) -> None:
-        rest = EVERYBODY - {3}
+        rest = ALL_MEMBERS - {3}
         self.assertEqual(RUNNING.bootstrap_members(grantors("own copy -"), rest), rest)
         self.assertEqual(RUNNING.bootstrap_members(grantors("own copy own"), rest), rest)
         self.assertFalse(RUNNING.has_quorum(grantors("own copy -")))
@@ -151,7 +151,7 @@ class BlockedReasonTests(unittest.TestCase):
             ("own old old", f"nodes 2, 3 are {upgrade}"),
         ]
         for present, expected in cases:
-            self.assertEqual(EMPTY.blocked_reason(grantors(present), EVERYBODY), expected, present)
+            self.assertEqual(EMPTY.blocked_reason(grantors(present), ALL_MEMBERS), expected, present)
 
     def test_missing_quorum_gives_the_count_and_each_members_problem(self) -> None:
         copy, old = "a copied or rolled-back disk", "running an older version"
@@ -174,7 +174,7 @@ class BlockedReasonTests(unittest.TestCase):
         ]
         for election_quorum, present, count, facts in cases:
             expected = f"too few members are connected with their registered disks ({count} are needed): {facts}"
-            self.assertEqual(election_quorum.blocked_reason(grantors(present), EVERYBODY), expected, present)
+            self.assertEqual(election_quorum.blocked_reason(grantors(present), ALL_MEMBERS), expected, present)
 
     def test_old_version_is_named_if_it_is_the_only_obstacle(self) -> None:
         present = {1: Grantor("disk-1", level=2), 2: Grantor("disk-2", level=1)}
@@ -185,7 +185,7 @@ class BlockedReasonTests(unittest.TestCase):
         for present in map(" ".join, product(("own", "copy", "other", "old", "-"), repeat=3)):
             for election_quorum in (RUNNING, BOOTSTRAPPING, EMPTY, attrs.evolve(RUNNING, voters=(1, 2))):
                 found = grantors(present)
-                elect = election_quorum.has_quorum(found) or bool(election_quorum.bootstrap_members(found, EVERYBODY))
+                elect = election_quorum.has_quorum(found) or bool(election_quorum.bootstrap_members(found, ALL_MEMBERS))
                 self.assertEqual(
-                    election_quorum.blocked_reason(found, EVERYBODY) == "", elect, (election_quorum.voters, present)
+                    election_quorum.blocked_reason(found, ALL_MEMBERS) == "", elect, (election_quorum.voters, present)
                 )

@@ -37,12 +37,12 @@ ALL = frozenset({1, 2, 3})
 
 
 #: The test flight's slices: two transactions from the middle of one submission, and all of another.
-EVERYBODY = (SubmissionSlice(101, 5, 2), SubmissionSlice(102, 0, 1))
+ALL_SLICES = (SubmissionSlice(101, 5, 2), SubmissionSlice(102, 0, 1))
 
 
 def place(number: int) -> SubmissionSlice:
     """Return the slice for the single transaction at offset ``number`` of the flight."""
-    return SubmissionSlice(101, 5 + number, 1) if number < 2 else EVERYBODY[1]
+    return SubmissionSlice(101, 5 + number, 1) if number < 2 else ALL_SLICES[1]
 
 
 class CoordinatorCase(unittest.TestCase):
@@ -223,7 +223,7 @@ class VotingTests(CoordinatorCase):
         self.assertEqual(
             self.led_to(),
             [
-                ReplyAborted(EVERYBODY, "no answer in time", (2, 3)),
+                ReplyAborted(ALL_SLICES, "no answer in time", (2, 3)),
                 Send(2, withdraw),
                 Send(3, withdraw),
                 withdraw,
@@ -244,7 +244,7 @@ class VotingTests(CoordinatorCase):
         self.machine.fenced()
         self.assertEqual(self.led_to(), [ReplyAborted((place(2),), "no 2 at 3", (3,))])
         self.assert_phase("done")
-        self.assertEqual((self.core.returned, self.core.unanswered), (True, [(0, EVERYBODY[0])]))
+        self.assertEqual((self.core.returned, self.core.unanswered), (True, [(0, ALL_SLICES[0])]))
 
     def test_full_replication_is_ignored_during_voting(self) -> None:
         self.propose(THREE_PHASE)
@@ -301,7 +301,7 @@ class DecidedTests(CoordinatorCase):
     def test_timeout_reports_an_unknown_outcome_once(self) -> None:
         self.decide()
         self.machine.expired("no answer in time")
-        self.assertEqual(self.led_to(), [ReplyUnknown(EVERYBODY, "no answer in time")])
+        self.assertEqual(self.led_to(), [ReplyUnknown(ALL_SLICES, "no answer in time")])
         self.machine.expired("no answer in time")
         self.assert_silent("decided")
         self.machine.applied(12)
@@ -311,7 +311,7 @@ class DecidedTests(CoordinatorCase):
         self.decide()
         self.machine.fenced()
         self.assert_silent("done")
-        self.assertEqual((self.core.returned, self.core.take_slices()), (True, EVERYBODY))
+        self.assertEqual((self.core.returned, self.core.take_slices()), (True, ALL_SLICES))
         self.decide()
         self.machine.expired("no answer in time")
         self.machine.fenced()
@@ -321,7 +321,7 @@ class DecidedTests(CoordinatorCase):
         for mode in (BROADCAST, TWO_PHASE):
             self.decide(mode)
             self.machine.applied(12)
-            self.assertEqual(self.led_to(), [ReplyCommitted(EVERYBODY, (0, 2), self.flight.id, 12)])
+            self.assertEqual(self.led_to(), [ReplyCommitted(ALL_SLICES, (0, 2), self.flight.id, 12)])
             self.assert_phase("done")
             self.assertFalse(self.core.returned)
 
@@ -350,7 +350,7 @@ class ThirdPhaseTests(CoordinatorCase):
 
     def test_full_replication_reports_success(self) -> None:
         self.machine.everywhere()
-        self.assertEqual(self.led_to(), [ReplyCommitted(EVERYBODY, (0, 2), self.flight.id, 12)])
+        self.assertEqual(self.led_to(), [ReplyCommitted(ALL_SLICES, (0, 2), self.flight.id, 12)])
         self.assert_phase("done")
 
     def test_late_votes_excuses_and_resends_are_ignored(self) -> None:
@@ -361,7 +361,7 @@ class ThirdPhaseTests(CoordinatorCase):
 
     def test_timeout_reports_an_unknown_outcome_once(self) -> None:
         self.machine.expired("no answer in time")
-        self.assertEqual(self.led_to(), [ReplyUnknown(EVERYBODY, "no answer in time")])
+        self.assertEqual(self.led_to(), [ReplyUnknown(ALL_SLICES, "no answer in time")])
         self.machine.expired("no answer in time")
         self.assert_silent("applied")
         self.machine.everywhere()

@@ -232,23 +232,23 @@ class WorldTests(unittest.SynchronousTestCase):
         self.assertEqual(first.answer, second.answer)
         self.assertEqual(third.answer, fourth.answer)
         self.assertIsInstance(third.answer, Committed)
-        performed = [payload for _, payload in world.nodes[3].recorder.performed]
-        self.assertEqual(performed, [b"first", b"third"])
+        applied = [payload for _, payload in world.nodes[3].recorder.performed]
+        self.assertEqual(applied, [b"first", b"third"])
 
     def test_result_is_reported_only_after_the_forwarding_node_has_applied_it(self) -> None:
         world = self.begin()
         self.announce(world, 3)
         recorder, driver = world.nodes[3].recorder, world.nodes[3].driver
         for mode in Mode:
-            performed = driver.submit("recorder", mode.value.encode(), mode)
-            performed.addCallback(
+            applied = driver.submit("recorder", mode.value.encode(), mode)
+            applied.addCallback(
                 lambda committed: (
                     (committed.seq, committed.result)
                     in [(seq, b"done " + payload) for seq, payload in recorder.performed]
                 )
             )
             world.run(0.02)
-            self.assertTrue(self.successResultOf(performed))
+            self.assertTrue(self.successResultOf(applied))
 
     def test_transactions_with_request_ids_are_retried_once_if_the_submitter_crashes(self) -> None:
         world = self.begin()

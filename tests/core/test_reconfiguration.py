@@ -156,7 +156,7 @@ class RemovalTests(MembersCase):
             world = self.world()
             self.change(world, asked, ChangeMember(REMOVE, 1))
             world.run_until(lambda world=world: 1 in world.removed, 10, "node 1 has learned of its removal")
-            world.run_until(world.quiet, 10, "the others go on")
+            world.run_until(world.quiet, 10, "the other nodes have settled")
             self.assertEqual(self.members(world), {2: [2, 3], 3: [2, 3]})
             self.write(world, 3)
             world.check()

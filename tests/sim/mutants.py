@@ -681,7 +681,7 @@ def log_epoch_raised_with_first_piece() -> Iterator[None]:
     """A node has the log epoch of START as soon as it has the first piece of that log."""
 
     def replace(self: Journal, match: int, entries: Sequence[Entry], state: SnapshotInfo | None) -> None:
-        self.adopt(match, entries, self.promised, state=state)
+        self.adopt(match, entries, self.promised, snapshot=state)
 
     with sent_entry_by_entry(), replaced(Journal, "replace", replace):
         yield

@@ -15,7 +15,11 @@ SLOW = 5000.0
 def attempts(world: World) -> list[float]:
     """When a master stopped ordering because it wanted to hand mastership to node 1."""
     reasons = [(at_s, str(event["reason"])) for at_s, _, event in world.events]
-    return [at_s for at_s, reason in reasons if reason.startswith(("to node 1: handback", "no handover to node 1"))]
+    return [
+        at_s
+        for at_s, reason in reasons
+        if reason.startswith(("handing over to node 1: handback", "cancelled the handover to node 1"))
+    ]
 
 
 class HandbackTests(unittest.SynchronousTestCase):

@@ -111,7 +111,7 @@ class PageTests(unittest.TestCase):
             "| `voted` | `on_vote` | ignored | ignored | never (4) |",
             "\n4. A flight that is done is taken off",
             "\n    [*] --> returning\n",
-            "\n    voting --> done : expired, died, _refused\n",
+            "\n    voting --> done : expired, fenced, _refused\n",
             "| `_refused` | Nothing is left of it. |",
         ):
             self.assertIn(words, text)

@@ -22,7 +22,7 @@ from txvbcast.wire import messages
 from txvbcast.wire.messages import Entry, Flight, MembersEntry, Mode, Order, StandingEntry, Start
 
 #: A pseudo node id that stands for all members.
-EVERYBODY = 0
+ALL_MEMBERS = 0
 #: Minimum interval between commit notifications to members that are not waiting for one but may have watchers. None is
 #: sent while ORDERs carry the same information.
 NOTIFY_INTERVAL_S = 0.005
@@ -41,7 +41,7 @@ class MasterTerm:
     :ivar opened: whether a majority of the voters (or all bootstrap members) has stored the log up to ``start_last``.
     :ivar paused: the reason why ordering is suspended, or an empty string.
     :ivar sticky: whether an operator chose this master, which disables automatic handback.
-    :ivar at_commit: (seq, node id or ``EVERYBODY``) pairs to notify when that seq is committed.
+    :ivar at_commit: (seq, node id or ``ALL_MEMBERS``) pairs to notify when that seq is committed.
     :ivar at_everywhere: such pairs to notify when that seq is fully replicated.
     :ivar to_notify: the members to notify at the end of this reactor turn.
     :ivar notify_timer_seq: the commit watermark when the notification timer was armed, or None if it is not armed.
@@ -73,8 +73,8 @@ class MasterTerm:
     def open(self) -> None:
         """Open the term once a majority has stored its initial log, and notify all members."""
         self.opened = True
-        self.at_everywhere.appendleft((self.start_last, EVERYBODY))
-        self.notify_now(EVERYBODY)
+        self.at_everywhere.appendleft((self.start_last, ALL_MEMBERS))
+        self.notify_now(ALL_MEMBERS)
         if self.bootstrap_members:
             self.count()
             if self.founding is not None:
@@ -96,7 +96,7 @@ class MasterTerm:
         entry = Entry(self.journal.tail + 1, self.epoch, flight=accepted_part(flight, accepted))
         # Members must apply earlier entries before they vote. For a broadcast, only the coordinator is waiting.
         if flight.mode.voted:
-            self.at_commit.append((entry.seq, EVERYBODY))
+            self.at_commit.append((entry.seq, ALL_MEMBERS))
         elif flight.id.origin != self.context.me:
             self.at_commit.append((entry.seq, flight.id.origin))
         if flight.mode is Mode.THREE_PHASE:
@@ -111,7 +111,7 @@ class MasterTerm:
     def order_standing(self, standing: StandingEntry) -> None:
         """Append a change of a member's standing to the log, and send the ORDER to all members."""
         entry = Entry(self.journal.tail + 1, self.epoch, standing=standing)
-        self.at_commit.append((entry.seq, EVERYBODY))
+        self.at_commit.append((entry.seq, ALL_MEMBERS))
         self._order(entry, Order(self.epoch, entry.seq, *self._watermarks(), standing=standing))
 
     def order_members(self, members: MembersEntry) -> None:
@@ -120,7 +120,7 @@ class MasterTerm:
         for row in members.rows:
             if not is_same_disk(self.journal.table[row.node_id].disk_id, row.disk_id):
                 self.stored.pop(row.node_id, None)  # that seq was stored on its previous disk
-        self.at_commit.append((entry.seq, EVERYBODY))
+        self.at_commit.append((entry.seq, ALL_MEMBERS))
         self._order(entry, Order(self.epoch, entry.seq, *self._watermarks(), members=members))
 
     def _order(self, entry: Entry, order: Order) -> None:
@@ -157,7 +157,7 @@ class MasterTerm:
             if self.notify_timer_seq is None:
                 self._arm_notify_timer()
                 if self.journal.bytes_above(self.sent_committed) <= NOTIFY_BYTES_MAX:
-                    self.notify_now(EVERYBODY)
+                    self.notify_now(ALL_MEMBERS)
             if self._is_awaited():
                 self.context.need_turn()
 
@@ -195,7 +195,7 @@ class MasterTerm:
     # --- commit notifications------------------------------------------------------
 
     def notify_now(self, node_id: int) -> None:
-        """Schedule a commit notification to a member, or to ``EVERYBODY``, for the end of the reactor turn."""
+        """Schedule a commit notification to a member, or to ``ALL_MEMBERS``, for the end of the reactor turn."""
         self.to_notify.add(node_id)
         self.context.need_turn()
 
@@ -212,7 +212,7 @@ class MasterTerm:
             self._arm_notify_timer()
         elif self.journal.committed > self.sent_committed:
             self._arm_notify_timer()
-            self.notify_now(EVERYBODY)
+            self.notify_now(ALL_MEMBERS)
 
     def notify_waiting(self) -> None:
         """Send COMMITTED to the members that are waiting for it."""
@@ -222,7 +222,7 @@ class MasterTerm:
         for waiting, reached in self._awaited():
             while waiting and waiting[0][0] <= reached:
                 recipients.add(waiting.popleft()[1])
-        if EVERYBODY in recipients or recipients.issuperset(self.context.others):
+        if ALL_MEMBERS in recipients or recipients.issuperset(self.context.others):
             self.notify_all()
         elif self._has_unsent_watermarks():
             for node_id in sorted(recipients - {self.context.me}):

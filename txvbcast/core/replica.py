@@ -38,7 +38,7 @@ from txvbcast.core.heartbeats import Heartbeats
 from txvbcast.core.inputs import Identity, Input, StoredState
 from txvbcast.core.journal import Journal, LogDiverged
 from txvbcast.core.liveness import TICKS_PER_HEARTBEAT, Liveness
-from txvbcast.core.master_term import EVERYBODY, MasterTerm
+from txvbcast.core.master_term import ALL_MEMBERS, MasterTerm
 from txvbcast.core.master_watch import MasterWatch
 from txvbcast.core.mastership import Mastership
 from txvbcast.core.member_events import MemberEvents
@@ -580,7 +580,7 @@ class Replica:
         if self.proposals.on_propose(flight, self._votes):
             self._order(flight.id)
         if self.term is not None and flight.mode.voted:
-            self.term.notify_now(EVERYBODY)  # members cannot vote until they have applied as much as the coordinator
+            self.term.notify_now(ALL_MEMBERS)  # members cannot vote until they have applied as much as the coordinator
         self.following.drain()
 
     def _order_at_once(self, flight: Flight) -> bool:
