@@ -115,7 +115,8 @@ class TraceTests(unittest.SynchronousTestCase):
         texts = [f"{each.node_id} {each.text}" for each in trace.happenings]
         for text in (
             "2 is stopped", "2 goes on", "3 is killed", "3 begins its life 2", "0 isolated at node 1",
-            "0 parted: 1 | 2, 3", "0 every node can reach every other", "1 sees node 3 failed: missed the heartbeat timeout",
+            "0 parted: 1 | 2, 3", "0 every node can reach every other",
+            "1 sees node 3 failed: missed the heartbeat timeout",
             "2 a client hands in a<b>&\x00=1 (2pc)", "2 the client of a<b>&\x00=1 hears committed",
         ):  # fmt: skip
             self.assertIn(text, texts)
