@@ -1,4 +1,4 @@
-"""The design pages agree with the code."""
+"""Tests that the design pages agree with the code."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import re
 
 from twisted.trial import unittest
 
+from tests import ROOT
 from tests.docs.pages import DOCS, rows
 from txvbcast.config import CHANGE_KINDS
 from txvbcast.core.catchup import WINDOW_BYTES, WINDOW_ENTRIES
@@ -14,36 +15,51 @@ from txvbcast.core.follower import AHEAD_MAX
 from txvbcast.core.journal import RUNS_MAX
 
 
-class MissionTests(unittest.TestCase):
-    """``docs/design/patent.md``."""
+class PatentPageTests(unittest.SynchronousTestCase):
+    """Tests for ``docs/design/patent.md``."""
 
-    def test_rows(self) -> None:
-        """Every element has code, and a test that shows it."""
-        table = rows((DOCS / "design/patent.md").read_text(), "# The mission, element by element")
-        self.assertEqual([row[0] for row in table], [str(number) for number in range(1, 25)])
-        for number, _, _, where, shown in table:
-            self.assertTrue(all(path.startswith("txvbcast/") for path in re.findall("`([^`]+)`", where)), number)
-            self.assertTrue(all(path.startswith("tests/") for path in re.findall("`([^`]+)`", shown)), number)
-            self.assertIn("`", where)
-            self.assertIn("`", shown)
+    def setUp(self) -> None:
+        """Read the table of the patent's elements."""
+        self.elements = rows((DOCS / "design/patent.md").read_text(), "## Elements")
 
-    def test_kinds(self) -> None:
-        """Every kind of change is named, and its estimate in the protocol."""
-        row = rows((DOCS / "design/patent.md").read_text(), "# The mission, element by element")[4]
-        self.assertEqual(tuple(re.findall("`([^`]+)`", row[2])), CHANGE_KINDS)
-        protocol = " ".join((DOCS / "design/replication.md").read_text().split())
-        self.assertIn(", ".join(f"{kind} {FIXED_S[kind]:g}" for kind in CHANGE_KINDS), protocol)
+    def test_every_element_names_code_and_tests(self) -> None:
+        """Each of the 24 elements lists at least one source path and one test path."""
+        self.assertEqual([row[0] for row in self.elements], [str(number) for number in range(1, 25)])
+        for number, _, _, code, tests in self.elements:
+            self.assertTrue(all(path.startswith("txvbcast/") for path in re.findall("`([^`]+)`", code)), number)
+            self.assertTrue(all(path.startswith("tests/") for path in re.findall("`([^`]+)`", tests)), number)
+            self.assertIn("`", code)
+            self.assertIn("`", tests)
+
+    def test_element_five_lists_every_change_kind(self) -> None:
+        """The listed kinds of VM change are those that the configuration accepts."""
+        self.assertEqual(tuple(re.findall("`([^`]+)`", self.elements[4][2])), CHANGE_KINDS)
 
 
-class ProtocolTests(unittest.SynchronousTestCase):
-    """The bounds that no key of the configuration changes."""
+class ReplicationPageTests(unittest.SynchronousTestCase):
+    """Tests for ``docs/design/replication.md``."""
 
-    def test_bounds(self) -> None:
-        """Each is the one that the core keeps."""
-        page = (DOCS / "design/replication.md").read_text()
+    def setUp(self) -> None:
+        """Read the page, both as written and with its line breaks removed."""
+        self.page = (DOCS / "design/replication.md").read_text()
+        self.unwrapped = " ".join(self.page.split())
+
+    def test_default_estimates_match_the_estimator(self) -> None:
+        """The page gives the default duration of every kind of VM change."""
+        self.assertIn(", ".join(f"{kind} {FIXED_S[kind]:g}" for kind in CHANGE_KINDS), self.unwrapped)
+
+    def test_fixed_limits_match_the_core(self) -> None:
+        """The documented limits equal the core's constants."""
         window = f"{WINDOW_ENTRIES} entries"
-        table = dict(rows(page, "## 10. Defaults"))
+        table = dict(rows(self.page, "## Limits and defaults"))
         self.assertEqual(table["one ENTRIES"], f"{window}, about {WINDOW_BYTES >> 10} KiB")
-        self.assertIn(f"up to {window} or about {WINDOW_BYTES >> 10} KiB at a time", page)
-        self.assertEqual(table["orders held that cannot be appended yet"], f"{AHEAD_MAX:,}".replace(",", " "))
-        self.assertEqual(table["runs of epochs in GRANT and START"], str(RUNS_MAX))
+        self.assertIn(f"up to {window} or about {WINDOW_BYTES >> 10} KiB at a time", self.unwrapped)
+        self.assertEqual(table["ORDERs buffered after a gap"], f"{AHEAD_MAX:,}")
+        self.assertEqual(table["epoch runs in GRANT and START"], str(RUNS_MAX))
+
+    def test_listed_invariants_are_those_that_the_simulator_cites(self) -> None:
+        """Every invariant number in a violation message is listed, and every listed number is in use."""
+        section = self.page.partition("## Invariants\n")[2].partition("\n## ")[0]
+        listed = [int(number) for number in re.findall(r"^(\d+)\. ", section, re.MULTILINE)]
+        source = "".join(path.read_text() for path in (ROOT / "txvbcast/sim").rglob("*.py"))
+        self.assertEqual(listed, sorted({int(number) for number in re.findall(r"invariant (\d+):", source)}))
