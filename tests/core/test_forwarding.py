@@ -179,7 +179,7 @@ class SinkTests(unittest.SynchronousTestCase):
         failed = self.sent[1]
         assert isinstance(failed, ForwardFailed)
         self.assertEqual((failed.places, failed.kind), ((6,), ForwardFailure.OUTCOME_UNKNOWN))
-        self.assertIn("it is committed at seq 40, index 3", failed.reason)
+        self.assertIn("committed at seq 40, index 3", failed.reason)
 
 
 class InvalidForwardTests(DriverCase):
@@ -188,9 +188,9 @@ class InvalidForwardTests(DriverCase):
     def test_invalid_forward_is_aborted_with_a_reason_and_does_not_halt_the_node(self) -> None:
         ledger = (Label(1, "ledger"),)
         invalid = {
-            "no resource manager": ((b"a",), (Label(1, "notes"),)),
-            "labels of 1": ((b"a", b"b"), ledger),
-            "above limits.payload": ((b"123456789",), ledger),
+            "unknown resource manager": ((b"a",), (Label(1, "notes"),)),
+            "labels cover 1": ((b"a", b"b"), ledger),
+            "exceeds limits.payload": ((b"123456789",), ledger),
         }
         for reason, (items, labels) in invalid.items():
             self.around.done.clear()
@@ -274,7 +274,7 @@ class WorldTests(unittest.SynchronousTestCase):
         world.network.break_link(4, 1, "for the test")
         world.run(1.0)
         self.assertEqual(outcome.kind, "OutcomeUnknown")
-        self.assertIn("and now it has failed: full", str(outcome.answer))
+        self.assertIn("may already have submitted the transaction: full", str(outcome.answer))
 
     def test_forwarded_flights_obey_the_limit_on_outstanding_flights(self) -> None:
         world = self.begin(flight_bytes=1000, flights=2)
