@@ -1,4 +1,4 @@
 """Clusters of real ``twistd vbcast`` processes that are attacked from outside.
 
-``python -m tests.blackbox --seed N --minutes M`` runs a session; ``docs/contributing/blackbox.md`` tells what it does.
+``python -m tests.blackbox --seed N --minutes M`` runs a session; ``docs/contributing/testing.md`` tells what it does.
 """

@@ -1,5 +1,5 @@
 """Clusters of real processes under attack, with every check of what they leave behind;
-``docs/contributing/blackbox.md``."""
+``docs/contributing/testing.md``."""
 
 from __future__ import annotations
 

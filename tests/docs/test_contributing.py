@@ -1,4 +1,4 @@
-"""The pages for contributors agree with the project."""
+"""Check that the contributor guide agrees with the project."""
 
 from __future__ import annotations
 
@@ -12,12 +12,13 @@ from tests.docs.pages import DOCS, rows
 
 
 class DependencyTests(unittest.TestCase):
-    """``docs/contributing/dependencies.md``."""
+    """The dependency tables in ``docs/contributing/README.md``."""
 
-    def test_every_one_has_its_reason(self) -> None:
+    def test_tables_list_exactly_the_declared_dependencies(self) -> None:
         project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
         wanted = [*project["dependencies"], *project["optional-dependencies"]["dev"]]
         names = {re.split(r"[\[<>=]", text)[0].lower() for text in wanted}
-        page = (DOCS / "contributing/dependencies.md").read_text()
-        told = [row[0] for heading in ("why", "only:") for row in rows(page, heading)]
-        self.assertEqual({name for cell in told for name in cell.lower().split(", ")}, names)
+        page = (DOCS / "contributing/README.md").read_text()
+        headings = ("### Runtime dependencies", "### Development dependencies")
+        documented = [row[0] for heading in headings for row in rows(page, heading)]
+        self.assertEqual({name for cell in documented for name in cell.lower().split(", ")}, names)

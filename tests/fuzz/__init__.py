@@ -1,4 +1,4 @@
-"""Coverage-guided fuzzing of whatever reads bytes from outside; ``docs/contributing/fuzzing.md`` tells how to run it.
+"""Coverage-guided fuzzing of whatever reads bytes from outside; ``docs/contributing/testing.md`` tells how to run it.
 
 Each module in :data:`TARGETS` has ``check(data)``, which raises if ``data`` breaks a property, and
 ``mutate(data, bytes_max, seed, blind)``, which makes another input of one: mostly one that still gets past

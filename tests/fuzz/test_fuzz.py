@@ -1,6 +1,6 @@
 """The fuzzer: a minute for each target, its corpus, and whether it finds what was planted.
 
-What is fuzzed, and how, is in ``docs/contributing/fuzzing.md``.  A fuzzer ends its process: each runs in one of its
+What is fuzzed, and how, is in ``docs/contributing/testing.md``.  A fuzzer ends its process: each runs in one of its
 own.
 """
 
