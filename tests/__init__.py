@@ -1,9 +1,9 @@
-"""The tests of txvbcast, in folders like those of the source; ``cluster`` has those of real processes."""
+"""The tests of txvbcast. The folders mirror those of the source, and ``cluster`` has the tests of real processes."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-#: Of the project.
+#: The root directory of the checkout.
 ROOT: Final = Path(__file__).parent.parent

@@ -1,6 +1,6 @@
-"""Bounds for the child processes of tests that give way to others (docs/contributing/testing.md).
+"""Timeouts for the child processes of low-priority tests (docs/contributing/testing.md).
 
-Beside busy nodes such a child gets a hundredth of a processor.  So the time for which it waits for one does not count.
+Next to busy nodes, such a child gets about 1% of a CPU, so the time that it spends waiting for a CPU does not count.
 """
 
 from __future__ import annotations
@@ -15,21 +15,21 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-#: How often it is looked how long a child has waited.
+#: The interval at which a child's CPU wait time is read.
 POLL_INTERVAL_S: Final = 0.2
 
 
 def run(command: Sequence[str], seconds: float, **options: Any) -> subprocess.CompletedProcess[Any]:
-    """Run a command and take what it prints, as :func:`communicate` does."""
+    """Run a command and capture its output, with the timeout of :func:`communicate`."""
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, **options) as child:
         stdout, stderr = communicate(child, seconds)
     return subprocess.CompletedProcess(command, child.returncode, stdout, stderr)
 
 
 def communicate(child: subprocess.Popen[Any], seconds: float) -> tuple[Any, Any]:
-    """What a child prints until it ends.
+    """Wait for a child to exit, and return its stdout and stderr.
 
-    :raises subprocess.TimeoutExpired: it had to be killed.
+    :raises subprocess.TimeoutExpired: if the child had to be killed.
     """
     with killed_after(child, seconds):
         stdout, stderr = child.communicate()
@@ -40,7 +40,7 @@ def communicate(child: subprocess.Popen[Any], seconds: float) -> tuple[Any, Any]
 
 @contextlib.contextmanager
 def killed_after(child: subprocess.Popen[Any], seconds: float) -> Iterator[None]:
-    """Meanwhile, kill a child and what it has started once they have had so much time."""
+    """Kill a child and its descendants if the context lasts longer than ``seconds``, not counting CPU wait time."""
     over = threading.Event()
     watchdog = threading.Thread(target=_watch, args=(child.pid, seconds, over), daemon=True)
     watchdog.start()
@@ -70,13 +70,13 @@ def _family(pid: int) -> list[int]:
 
 
 def _waited_s(pid: int) -> float:
-    """For how long a process was ready to run, and had no processor."""
+    """Return the total time that a process was runnable but had no CPU."""
     _, waited_ns, _ = _numbers(pid, "schedstat") or (0, 0, 0)
     return waited_ns / 1e9
 
 
 def _numbers(pid: int, name: str) -> list[int]:
-    """What Linux says of a process's first thread; nothing once that is gone."""
+    """Return the numbers in a ``/proc`` file of a process's main thread, or an empty list if it has exited."""
     try:
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/{name}").read_text().split()]
     except OSError:

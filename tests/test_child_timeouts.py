@@ -1,4 +1,4 @@
-"""The bounds for child processes."""
+"""Timeouts for child processes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from twisted.trial import unittest
 from tests import child_timeouts
 from tests.tiers import extended
 
-#: Keeps one processor busy until it has had so many seconds of it.
+#: A script that spins on the given CPU until it has used the given CPU time.
 BUSY = """\
 import os, sys, time
 os.sched_setaffinity(0, [int(sys.argv[1])])
@@ -25,16 +25,16 @@ def busy(seconds: float) -> list[str]:
     return [sys.executable, "-S", "-c", BUSY, str(min(os.sched_getaffinity(0))), str(seconds)]
 
 
-class PatienceTests(unittest.TestCase):
-    def test_endless(self) -> None:
-        """Whether it sleeps or computes; and what it has started ends, too, or its output would not."""
+class ChildTimeoutTests(unittest.TestCase):
+    def test_sleeping_or_busy_child_is_killed_with_its_descendants(self) -> None:
+        """A surviving descendant would keep the output pipe open."""
         for command in (["sleep", "1000"], busy(1000)):
             with self.assertRaises(subprocess.TimeoutExpired):
                 child_timeouts.run(["sh", "-c", '"$@"; echo done', "sh", *command], 0.3)
 
     @extended
-    def test_to_wait_for_a_processor_does_not_count(self) -> None:
-        """It gets a tenth of one, and so needs twice its bound."""
+    def test_time_waiting_for_a_cpu_does_not_count(self) -> None:
+        """The child gets a tenth of a CPU, so it takes twice as long as its timeout."""
         with subprocess.Popen(busy(100), stdout=subprocess.PIPE) as other:
             try:
                 other.stdout.readline()

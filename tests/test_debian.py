@@ -1,4 +1,4 @@
-"""The Debian package, as ``scripts/deb`` builds it: installed, upgraded, removed and purged on a machine of its own."""
+"""Install, upgrade, remove and purge the Debian package from ``scripts/deb``, in an isolated copy of this machine."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests import ROOT, child_timeouts
 from tests.blackbox import machine
 from tests.tiers import extended
 
-#: The root file system with a layer of its own above it: what is changed there is gone with the mount.
+#: Mounts an overlay on the root file system, so that all changes disappear with the mount.
 SETUP = """\
 mount -t tmpfs tmpfs {folder}
 mkdir {folder}/upper {folder}/work {folder}/root
@@ -35,12 +35,12 @@ ip link set lo up
 exec chroot . sh -c 'echo ready; exec sleep infinity'
 """
 
-#: Writes down what it is asked.
+#: A fake systemctl that records its arguments.
 SYSTEMCTL = '#!/bin/sh\necho "$*" >>/tmp/asked'
 
 
 def lack() -> str:
-    """What is missing here for such a machine; empty if nothing is."""
+    """Return why this machine cannot run the test, or an empty string if it can."""
     if os.geteuid() != 0:
         return "only root can install packages"
     missing = [name for name in ("dpkg-deb", "adduser", "py3compile", "unshare", "ip") if shutil.which(name) is None]
@@ -50,42 +50,42 @@ def lack() -> str:
 
 
 class Machine:
-    """This machine once more, with its own files, processes and network."""
+    """A copy of this machine with its own files, processes and network."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir()
         command = machine.isolated("sh", "-ec", SETUP.format(folder=folder))
         self._outer = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
         assert self._outer.stdout is not None
-        said = self._outer.stdout.readline()
-        assert said == "ready\n", said + self._outer.stdout.read()
+        line = self._outer.stdout.readline()
+        assert line == "ready\n", line + self._outer.stdout.read()
         (self._first,) = Path(f"/proc/{self._outer.pid}/task/{self._outer.pid}/children").read_text().split()
 
     def command(self, script: str) -> list[str]:
-        """The words that run a script there."""
+        """Return the command line that runs a script in the machine."""
         inside = ("nsenter", "--target", self._first, "--mount", "--net", "--pid", "--root", "--wd")
         return [*inside, "env", "-i", "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "bash", "-euc", script]
 
     def run(self, script: str) -> str:
-        """What a script prints there, which has to go well."""
+        """Run a script that must succeed, and return its output."""
         done = child_timeouts.run(self.command(script), 300, text=True)
         assert done.returncode == 0, f"{script}: {done.returncode}\n{done.stdout}{done.stderr}"
         return done.stdout + done.stderr
 
-    def holds(self, script: str) -> bool:
-        """Whether a script ends well there."""
+    def succeeds(self, script: str) -> bool:
+        """Run a script, and return whether it succeeded."""
         return child_timeouts.run(self.command(script), 300).returncode == 0
 
     def end(self) -> None:
-        """All in it ends with it."""
-        self._outer.kill()  # unshare heeds nothing else
+        """Kill all processes in the machine."""
+        self._outer.kill()  # unshare ignores other signals
         self._outer.communicate()
 
 
 def last_stage(containerfile: str) -> dict[str, str]:
-    """The instructions of the last image, by their names; of several of one name the last."""
+    """Return the instructions of the last build stage, by name. The last instruction of each name wins."""
     lines = re.sub(r"(?m)^#.*\n|\\\n", "", containerfile).splitlines()
-    begin = max(place for place, line in enumerate(lines) if line.startswith("FROM "))
+    begin = max(index for index, line in enumerate(lines) if line.startswith("FROM "))
     return dict(line.split(" ", 1) for line in lines[begin:] if line)
 
 
@@ -108,11 +108,8 @@ def turn(times: int) -> None:
     """
 
 
-class ManualTests(unittest.SynchronousTestCase):
-    """Manual pages, as roff."""
-
-    def test_page(self) -> None:
-        """Nothing of a help text is taken for a request, and its tables stay as they are."""
+class ManPageTests(unittest.SynchronousTestCase):
+    def test_roff_control_characters_are_escaped_and_tables_are_kept(self) -> None:
         pages = runpy.run_path(str(ROOT / "debian/manpages.py"))
         (inner,) = pages["inner_contexts"](click.Context(keys, info_name="vbcast keys"))
         page = pages["page"](turn, inner)
@@ -124,8 +121,6 @@ class ManualTests(unittest.SynchronousTestCase):
 
 @extended
 class DebianTests(unittest.TestCase):
-    """One package, and one that stands for the version before."""
-
     timeout = 600
     folder: ClassVar[Path]
 
@@ -142,7 +137,7 @@ class DebianTests(unittest.TestCase):
         self.addCleanup(self.machine.end)
 
     def make_before(self, folder: Path) -> Path:
-        """The same with a lower version, and a file that the later one does not have."""
+        """Build a copy of the package with a lower version and one extra file."""
         subprocess.run(["dpkg-deb", "--raw-extract", self.package, folder], check=True)
         control = folder / "DEBIAN/control"
         control.write_text(re.sub("(?m)^Version: .*", "Version: 0.0.1", control.read_text()))
@@ -151,7 +146,7 @@ class DebianTests(unittest.TestCase):
         return folder.with_suffix(".deb")
 
     def install(self, package: Path) -> None:
-        """Have dpkg do it, which has nothing to complain about."""
+        """Install a package, and check that dpkg prints no warning."""
         shutil.copy(package, f"/proc/{self.machine._first}/root/tmp/a.deb")
         self.assertNotIn("warning", self.machine.run("dpkg --install /tmp/a.deb"))
 
@@ -161,23 +156,22 @@ class DebianTests(unittest.TestCase):
         user, command = (re.findall(f"(?m)^{key}=(.*)$", unit)[0] for key in ("User", "ExecStart"))
         as_user = f"exec setpriv --reuid={user} --regid={user} --init-groups"
         node = subprocess.Popen(self.machine.command(f"{as_user} {command} >/tmp/log 2>&1"))
-        self.wait(lambda: self.machine.holds("vbcast status | grep 'node1) is normal; master is node 1'"))
+        self.wait(lambda: self.machine.succeeds("vbcast status | grep 'node1) is normal; master is node 1'"))
         return node
 
     def wait(self, condition: Callable[[], bool]) -> None:
-        """Until it holds; trial's own timeout would not end this."""
+        """Poll until ``condition`` holds. This needs its own timeout, because trial's cannot interrupt it."""
         until_s = time.monotonic() + 60
         while not condition():
             self.assertLess(time.monotonic(), until_s, self.machine.run("cat /tmp/log"))
             time.sleep(0.1)
 
     def stop(self, node: subprocess.Popen[bytes]) -> None:
-        """As systemd would."""
+        """Stop the node with SIGTERM, as systemd would."""
         self.machine.run("kill $(cat /var/lib/txvbcast/node1/lock)")
         self.assertEqual(node.wait(60), 0)
 
-    def test_life(self) -> None:
-        """Installed, run, upgraded, removed, purged."""
+    def test_package_can_be_installed_run_upgraded_removed_and_purged(self) -> None:
         run = self.machine.run
         self.install(self.before)
         run(
@@ -205,22 +199,22 @@ class DebianTests(unittest.TestCase):
         run("dpkg --purge txvbcast; test ! -e /etc/txvbcast; test ! -e /var/lib/txvbcast")
 
     def check_container(self) -> None:
-        """The package is what the container has: what Containerfile says of the user and of the process works here."""
-        said = last_stage((ROOT / "Containerfile").read_text())
-        command = [*json.loads(said["ENTRYPOINT"]), *json.loads(said["CMD"])]
-        as_user = ["setpriv", f"--reuid={said['USER']}", f"--regid={said['USER']}", "--init-groups"]
+        """Check the Containerfile's user, command and health check against the package, which the image also uses."""
+        stage = last_stage((ROOT / "Containerfile").read_text())
+        command = [*json.loads(stage["ENTRYPOINT"]), *json.loads(stage["CMD"])]
+        as_user = ["setpriv", f"--reuid={stage['USER']}", f"--regid={stage['USER']}", "--init-groups"]
         as_first = shlex.join(["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", *as_user, *command])
         node = subprocess.Popen(self.machine.command(f"exec {as_first} >/tmp/log 2>&1"))
-        healthy = shlex.join([*as_user, *json.loads(said["HEALTHCHECK"].partition("CMD ")[2])])
-        self.wait(lambda: self.machine.holds(f"export {said['ENV']}; {healthy}"))
+        healthy = shlex.join([*as_user, *json.loads(stage["HEALTHCHECK"].partition("CMD ")[2])])
+        self.wait(lambda: self.machine.succeeds(f"export {stage['ENV']}; {healthy}"))
         self.machine.run("kill $(pgrep --full '^/usr/lib/txvbcast/bin/python3 .*/twistd ')")
         self.assertEqual(node.wait(60), 0)
 
     def check_with_systemd(self) -> None:
-        """Nodes that run are started again by an upgrade, and stopped before the package is removed."""
+        """Check that an upgrade restarts running nodes, and that removal stops them first."""
         run = self.machine.run
         run(f"echo '{SYSTEMCTL}' >/usr/local/bin/systemctl; chmod 755 /usr/local/bin/systemctl")
-        run("mkdir -p /run/systemd/system; rm -f /usr/sbin/policy-rc.d")  # which keeps services of this machine down
+        run("mkdir -p /run/systemd/system; rm -f /usr/sbin/policy-rc.d")  # policy-rc.d would block service actions
         nodes, reloaded = "txvbcast@*.service", "--system daemon-reload"
         self.install(self.package)
         self.assertEqual(run("cat /tmp/asked; rm /tmp/asked").splitlines(), [reloaded, f"try-restart {nodes}"])

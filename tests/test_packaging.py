@@ -25,7 +25,7 @@ from tests.tiers import extended
 
 
 def imported(path: Path) -> set[str]:
-    """The modules, and names in modules, that a file imports."""
+    """Return the modules and qualified names that a file imports."""
     names = set()
     for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
@@ -36,22 +36,22 @@ def imported(path: Path) -> set[str]:
 
 
 class PluginTests(unittest.TestCase):
-    """twistd finds ``vbcast``, whatever state txvbcast is in."""
+    """twistd must find ``vbcast`` even if txvbcast cannot be imported."""
 
-    def test_found(self) -> None:
+    def test_twisted_finds_the_plugin(self) -> None:
         makers = [maker for maker in getPlugins(IServiceMaker) if maker.tapname == "vbcast"]
         self.assertEqual([maker.module for maker in makers], ["txvbcast.tap"])
 
-    def test_imports_nothing_of_ours(self) -> None:
+    def test_plugin_does_not_import_txvbcast(self) -> None:
         path = ROOT / "twisted" / "plugins" / "txvbcast_plugin.py"
         self.assertEqual(imported(path), {"twisted.application.service.ServiceMaker"})
 
-    def test_the_folders_are_no_packages(self) -> None:
+    def test_plugin_folders_are_not_packages(self) -> None:
         """An ``__init__.py`` there would hide or overwrite Twisted's own."""
         self.assertEqual(list((ROOT / "twisted").rglob("__init__.py")), [])
 
 
-#: What is no part of the source: what tests, tools and builds leave there.
+#: Patterns for the files that tests, tools and builds leave in the source tree.
 LEFTOVERS = (
     ".git", ".venv", "__pycache__", "dropin.cache", "build", "dist", "*.egg-info", "_trial_temp*", ".*_cache",
     ".hypothesis", "*.log", "*.pid",
@@ -59,18 +59,16 @@ LEFTOVERS = (
 
 
 def files_below(folder: Path) -> set[str]:
-    """Their paths, from there."""
+    """Return the relative paths of all files below ``folder``."""
     return {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
 
 
 @extended
 class ArchiveTests(unittest.TestCase):
-    """The source archive has everything, and the wheel is built from that."""
-
     timeout = 300
 
     def build(self, kind: str, source: Path) -> Path:
-        """What setuptools makes of a folder."""
+        """Build an sdist or a wheel from ``source``, and return its path."""
         target = Path(self.mktemp()).absolute()
         build = f"from setuptools.build_meta import build_{kind}; build_{kind}({str(target)!r})"
         made = subprocess.run([sys.executable, "-c", build], cwd=source, capture_output=True, text=True)
@@ -78,7 +76,7 @@ class ArchiveTests(unittest.TestCase):
         (archive,) = target.iterdir()
         return archive
 
-    def test_archives(self) -> None:
+    def test_sdist_has_all_sources_and_builds_a_complete_wheel(self) -> None:
         source, unpacked = Path(self.mktemp()), Path(self.mktemp())
         shutil.copytree(ROOT, source, ignore=shutil.ignore_patterns(*LEFTOVERS))
         expected = files_below(source)
@@ -91,7 +89,7 @@ class ArchiveTests(unittest.TestCase):
         self.check_wheel(self.build("wheel", folder), expected)
 
     def check_wheel(self, wheel: Path, expected: set[str]) -> None:
-        """The package, the plugin and the command."""
+        """Check that the wheel contains exactly the package and the plugin, and declares the command."""
         with zipfile.ZipFile(wheel) as archive:
             names = {name for name in archive.namelist() if ".dist-info/" not in name}
             (entry_points,) = (name for name in archive.namelist() if name.endswith("entry_points.txt"))
@@ -99,7 +97,7 @@ class ArchiveTests(unittest.TestCase):
         self.assertEqual(names, {name for name in expected if name.startswith(("txvbcast/", "twisted/"))})
 
     def check_description(self, path: Path) -> None:
-        """An index takes it, and its links lead somewhere from there."""
+        """Check that the metadata is valid, and that the description has no relative links."""
         described = Metadata.from_email(path.read_bytes(), validate=True)
         self.assertEqual(described.description_content_type, "text/markdown")
         text = described.description or ""
@@ -110,7 +108,7 @@ class ArchiveTests(unittest.TestCase):
 
 
 class PinsTests(unittest.TestCase):
-    """requirements.txt and pyproject.toml go together."""
+    """requirements.txt must be consistent with pyproject.toml."""
 
     def setUp(self) -> None:
         self.project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -120,20 +118,19 @@ class PinsTests(unittest.TestCase):
         self.pins = {pin.name: str(pin.specifier) for pin, _ in pins}
         self.hashes = {pin.name: hashes for pin, hashes in pins}
 
-    def test_every_range_holds_its_pin(self) -> None:
+    def test_every_dependency_is_pinned_within_its_range(self) -> None:
         pins = {canonicalize_name(name): version.removeprefix("==") for name, version in self.pins.items()}
         for text in [*self.project["dependencies"], *self.project["optional-dependencies"]["dev"]]:
             wanted = Requirement(text)
             self.assertIn(canonicalize_name(wanted.name), pins)
             self.assertTrue(wanted.specifier.contains(pins[canonicalize_name(wanted.name)]), text)
 
-    def test_only_pins(self) -> None:
+    def test_every_requirement_is_an_exact_pin(self) -> None:
         for name, version in self.pins.items():
             self.assertRegex(f"{name}{version}", r"^[A-Za-z0-9._-]+==[0-9][0-9A-Za-z.]*$")
         self.assertNotIn("txvbcast", self.pins)
 
-    def test_hashes(self) -> None:
-        """Each file that is installed is one that the tests were run with."""
+    def test_every_pin_has_sha256_hashes(self) -> None:
         for name, hashes in self.hashes.items():
             self.assertTrue(hashes, name)
             for found in hashes:
@@ -141,13 +138,13 @@ class PinsTests(unittest.TestCase):
 
 
 class LayersTests(unittest.TestCase):
-    """The one rule about layers that import contracts cannot say: they see Twisted as a whole."""
+    """A layering rule that import contracts cannot express, because they treat Twisted as one module."""
 
-    def test_no_reactor_in_the_simulator(self) -> None:
+    def test_simulator_does_not_import_the_reactor(self) -> None:
         for path in sorted((ROOT / "txvbcast" / "sim").rglob("*.py")):
             self.assertNotIn("twisted.internet.reactor", imported(path), str(path))
 
-    def test_the_rule_is_looked_for(self) -> None:
+    def test_reactor_import_inside_a_function_is_detected(self) -> None:
         path = Path(self.mktemp())
         path.write_text("def f():\n    from twisted.internet import reactor\n")
         self.assertIn("twisted.internet.reactor", imported(path))
@@ -214,8 +211,7 @@ class ScriptTests(unittest.TestCase):
         self.with_program("pkg-config", "echo 9.8.7")
         self.assertEqual([installs(), installs()], [3, 0])
 
-    def test_the_chosen_python(self) -> None:
-        """PYTHON names the interpreter of a new environment; one that will not do is refused, and no other taken."""
+    def test_python_variable_selects_the_interpreter_without_a_fallback(self) -> None:
         shutil.rmtree(self.root / ".venv")
         chosen = self.root / "a python"
         environment = {**os.environ, "PYTHON": str(chosen)}
@@ -238,13 +234,12 @@ class ScriptTests(unittest.TestCase):
         (folder / name).chmod(0o755)
         self.patch(os, "environ", {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}"})
 
-    def test_libvirt_that_cannot_be_built(self) -> None:
-        """Its tests are skipped, and nothing else."""
+    def test_tests_still_run_if_libvirt_python_cannot_be_built(self) -> None:
         stub = self.root / ".venv" / "bin" / "python"
         stub.write_text(STUB.replace("\ncase", '\ncase "$*" in *libvirt-python==9.8.7*) exit 1 ;; esac\ncase', 1))
         self.with_program("pkg-config", "echo 9.8.7")
         self.assertEqual(self.run_script(), ("<-m><tests.runner>\n", 0))
 
-    def test_can_be_run(self) -> None:
+    def test_scripts_are_executable(self) -> None:
         for name in ("scripts/test", "scripts/demo", ".ci/run"):
             self.assertTrue(os.access(ROOT / name, os.X_OK), name)

@@ -1,4 +1,4 @@
-"""Clusters of real ``twistd vbcast`` processes that are attacked from outside.
+"""Black-box fault injection against clusters of real ``twistd vbcast`` processes.
 
-``python -m tests.blackbox --seed N --minutes M`` runs a session; ``docs/contributing/testing.md`` tells what it does.
+``python -m tests.blackbox --seed N --minutes M`` runs a session. See ``docs/contributing/testing.md``.
 """

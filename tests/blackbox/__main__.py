@@ -1,6 +1,6 @@
-"""``python -m tests.blackbox --seed N --minutes M``: a session in namespaces of its own.
+"""``python -m tests.blackbox --seed N --minutes M``: run a session in its own namespaces.
 
-The exit status is 0 if all was well, 1 if not, 2 if this machine cannot do it.
+The exit status is 0 if all checks pass, 1 if any fails, and 2 if this machine cannot run a session.
 """
 
 from __future__ import annotations
@@ -13,35 +13,37 @@ from pathlib import Path
 from typing import Final
 
 from tests.blackbox import machine, nemesis
-from tests.blackbox.scenarios import STORIES
+from tests.blackbox.scenarios import SCENARIOS
 from tests.blackbox.session import Plan, Report, Session
 
 REPORT: Final = "report.json"
-#: What the inner of the two processes is called with, besides what the outer was.
+#: The extra argument with which the command runs itself inside the namespaces.
 _INSIDE: Final = "--inside"
-_CANNOT: Final = 2
+_UNSUPPORTED: Final = 2
 
 
 def _parser() -> argparse.ArgumentParser:
-    parser = argparse.ArgumentParser(prog="python -m tests.blackbox", description="Attack a cluster of real processes.")
-    parser.add_argument("--story", default="attack", choices=("attack", *STORIES), help="what is done (default attack)")
-    parser.add_argument("--seed", type=int, default=1, help="what is done to the cluster follows from it (default 1)")
-    parser.add_argument("--nodes", type=int, default=3, choices=range(3, 8), help="3 to 7 (default 3)")
-    parser.add_argument("--episodes", type=int, help="how many disturbances, or pairs of them, at most")
-    parser.add_argument("--minutes", type=float, help="how long it may take, without the checks at the end")
+    parser = argparse.ArgumentParser(prog="python -m tests.blackbox", description="Inject faults into a real cluster.")
+    parser.add_argument(
+        "--story", default="attack", choices=("attack", *SCENARIOS), help="scenario (default: attack, random faults)"
+    )
+    parser.add_argument("--seed", type=int, default=1, help="seed that determines the faults (default: 1)")
+    parser.add_argument("--nodes", type=int, default=3, choices=range(3, 8), help="number of nodes (default: 3)")
+    parser.add_argument("--episodes", type=int, help="maximum number of episodes, each with one or two faults")
+    parser.add_argument("--minutes", type=float, help="maximum duration, excluding the final checks")
     kinds = [kind.__name__ for kind in nemesis.KINDS]
-    parser.add_argument("--only", action="append", choices=kinds, help="a kind of disturbance; may be given repeatedly")
-    parser.add_argument("--directory", type=Path, help="where files are left (default: a new one in the system's)")
+    parser.add_argument("--only", action="append", choices=kinds, help="inject only this kind of fault; repeatable")
+    parser.add_argument("--directory", type=Path, help="output directory (default: a new temporary directory)")
     parser.add_argument(_INSIDE, action="store_true", help=argparse.SUPPRESS)
     return parser
 
 
 def main() -> int:
-    """Run the outer process, or the inner one in its namespaces."""
+    """Re-execute this command inside new namespaces, or run the session if already inside them."""
     parser = _parser()
     options = parser.parse_args()
     if options.story == "attack" and options.episodes is None and options.minutes is None:
-        parser.error("say when it is enough: --minutes M or --episodes E")
+        parser.error("a limit is required: --minutes M or --episodes E")
     directory = options.directory or Path(tempfile.mkdtemp(prefix="txvbcast-blackbox-")) / "session"
     if options.inside:
         only = frozenset(options.only or [kind.__name__ for kind in nemesis.KINDS])
@@ -59,13 +61,13 @@ def main() -> int:
             str(directory.absolute()),
         ]
         words = machine.isolated(*again)
-        os.execvp(words[0], words)  # whoever ends this process ends the session and all that it has started
-    _tell(f"this machine cannot do it: {why}")
-    return _CANNOT
+        os.execvp(words[0], words)  # killing this process then kills the session and all its children
+    _print(f"this machine cannot run a session: {why}")
+    return _UNSUPPORTED
 
 
 def _inside(plan: Plan) -> int:
-    report = Session(plan, _tell).run()
+    report = Session(plan, _print).run()
     report.save(plan.directory / REPORT)
     _summarize(plan, report)
     return 1 if report.complaints else 0
@@ -73,17 +75,17 @@ def _inside(plan: Plan) -> int:
 
 def _summarize(plan: Plan, report: Report) -> None:
     for need, why in report.missing.items():
-        _tell(f"left out, for want of {need}: {why}")
-    for lie, noticed in report.lies.items():
-        _tell(f"planted and noticed: {lie}: {noticed[:200]}")
-    _tell(f"kinds: {dict(report.kinds)}")
-    _tell(f"{len(report.episodes)} episodes, {report.lives} lives of {report.nodes} nodes, {report.outcomes}")
+        _print(f"skipped the faults that need {need}: {why}")
+    for anomaly, noticed in report.lies.items():
+        _print(f"detected the injected anomaly: {anomaly}: {noticed[:200]}")
+    _print(f"kinds: {dict(report.kinds)}")
+    _print(f"{len(report.episodes)} episodes, {report.lives} incarnations of {report.nodes} nodes, {report.outcomes}")
     for complaint in report.complaints:
-        _tell(f"WRONG: {complaint}")
-    _tell(f"seed {plan.seed}: {'FAILED' if report.complaints else 'all is well'}; files in {plan.directory}")
+        _print(f"VIOLATION: {complaint}")
+    _print(f"seed {plan.seed}: {'FAILED' if report.complaints else 'passed'}; files in {plan.directory}")
 
 
-def _tell(line: str) -> None:
+def _print(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 

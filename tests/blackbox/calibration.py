@@ -1,6 +1,6 @@
-"""Shows that the checks of a session can fail: a real cluster's history, with one lie planted in it.
+"""Prove that a session's checks can fail, by injecting one anomaly at a time into the real operation history.
 
-A check that lets a lie pass is worth nothing, so every session does this with its own history.
+Every session does this with its own history.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 import attrs
 import msgspec
 
-from tests.blackbox.history import Evidence, Opinion, judge, writes_in
+from tests.blackbox.history import CheckResult, Evidence, judge, writes_in
 from tests.blackbox.lab import Lab
 from tests.blackbox.partitions import Split
 from txvbcast.cli.exit_codes import CommandError
@@ -24,7 +24,10 @@ _KEY = "calibration"
 
 
 def stale_read(lab: Lab) -> list[ClientCall]:
-    """Three operations on a real cluster, the last a lie: a local read at a node that is cut off, as a linearizable."""
+    """Return two writes and a stale read from the real cluster.
+
+    The read is a local read on a partitioned node, but is recorded as linearizable.
+    """
     cut_off, healthy = min(lab.nodes), max(lab.nodes)
     history = [_put(lab, healthy, "calibration/old")]
     lab.wait("the value is everywhere", lambda: _read_locally(lab, cut_off, "").answer == _found(history[0]))
@@ -70,13 +73,13 @@ def _read_locally(lab: Lab, node_id: int, name: str) -> ClientCall:
     return ClientCall(name, Get(_KEY), called, time.monotonic(), found, (applied, AFTER_ALL))
 
 
-# --- lies that are planted afterwards ---------------------------------------------------
+# --- anomalies that are injected into the evidence afterwards ---
 
 
-def lost_write(evidence: Evidence, chance: random.Random) -> Evidence:
-    """An answered write is in no log."""
+def lost_write(evidence: Evidence, rng: random.Random) -> Evidence:
+    """Remove an acknowledged write from every log."""
     answered = {asked.name for asked in evidence.asked if isinstance(asked.request, Set) and asked.place is not None}
-    lost = chance.choice([write for write in writes_in(evidence.logs[min(evidence.logs)]) if write.name in answered])
+    lost = rng.choice([write for write in writes_in(evidence.logs[min(evidence.logs)]) if write.name in answered])
 
     def without(log: Sequence[Entry]) -> list[Entry]:
         return [_without(entry, lost.place[1]) if entry.seq == lost.place[0] else entry for entry in log]
@@ -92,19 +95,19 @@ def _without(entry: Entry, index: int) -> Entry:
     return msgspec.structs.replace(entry, flight=flight)
 
 
-def reordered_delivery(evidence: Evidence, chance: random.Random) -> Evidence:
-    """One node has performed two neighbours the other way round."""
-    k = chance.choice(list(evidence.delivered))
-    lives = dict(evidence.delivered[k])
-    life = max(lives, key=lambda name: len(lives[name]))
-    lines = list(lives[life])
-    place = chance.randrange(len(lines) - 1)
+def reordered_delivery(evidence: Evidence, rng: random.Random) -> Evidence:
+    """Swap two adjacent transactions in one node's apply order."""
+    k = rng.choice(list(evidence.delivered))
+    incarnations = dict(evidence.delivered[k])
+    incarnation = max(incarnations, key=lambda name: len(incarnations[name]))
+    lines = list(incarnations[incarnation])
+    place = rng.randrange(len(lines) - 1)
     lines[place : place + 2] = reversed(lines[place : place + 2])
-    return attrs.evolve(evidence, delivered={**evidence.delivered, k: {**lives, life: lines}})
+    return attrs.evolve(evidence, delivered={**evidence.delivered, k: {**incarnations, incarnation: lines}})
 
 
-def old_answer(evidence: Evidence, chance: random.Random) -> Evidence:
-    """One read was answered from a value that had been overwritten before the read began."""
+def old_answer(evidence: Evidence, rng: random.Random) -> Evidence:
+    """Make one read return a value that was overwritten before the read began."""
     relied_on = {
         (asked.request.key, asked.request.if_version) for asked in evidence.asked if isinstance(asked.request, Set)
     }
@@ -115,19 +118,19 @@ def old_answer(evidence: Evidence, chance: random.Random) -> Evidence:
         and asked.answer.value is not None
         and (asked.request.key, asked.answer.version) not in relied_on
     ]
-    chance.shuffle(reads)
+    rng.shuffle(reads)
     overwritten = _overwritten(evidence.asked)
     for read in reads:
         assert isinstance(read.request, Get)
         older = [found for found, until in overwritten.get(read.request.key, ()) if until < read.called]
         if older:
-            lie = attrs.evolve(read, answer=older[-1])
-            return attrs.evolve(evidence, asked=[lie if asked is read else asked for asked in evidence.asked])
+            stale_call = attrs.evolve(read, answer=older[-1])
+            return attrs.evolve(evidence, asked=[stale_call if asked is read else asked for asked in evidence.asked])
     raise AssertionError("no value was overwritten before a read: the session was too short to be calibrated")
 
 
 def _overwritten(asked: Sequence[ClientCall]) -> dict[str, list[tuple[GetResult, float]]]:
-    """By key: values that were surely gone, and from when on: a later read had found another."""
+    """Return each key's overwritten values, with the time at which a later read returned a different value."""
     found: dict[str, list[tuple[GetResult, float]]] = {}
     last: dict[str, GetResult] = {}
     for each in sorted(asked, key=lambda one: one.returned):
@@ -139,30 +142,30 @@ def _overwritten(asked: Sequence[ClientCall]) -> dict[str, list[tuple[GetResult,
     return found
 
 
-LIES: Mapping[str, Callable[[Evidence, random.Random], Evidence]] = {
+ANOMALIES: Mapping[str, Callable[[Evidence, random.Random], Evidence]] = {
     "a lost write": lost_write,
     "a reordered delivery": reordered_delivery,
     "an old answer": old_answer,
 }
 
 
-def calibrate(evidence: Evidence, stale: Sequence[ClientCall], seed: int) -> dict[str, Opinion]:
-    """The opinion on each lie.
+def calibrate(evidence: Evidence, stale: Sequence[ClientCall], seed: int) -> dict[str, CheckResult]:
+    """Return the checks' result for each anomaly.
 
-    :param stale: what :func:`stale_read` has brought; the log has its writes.
+    :param stale: the stale read from :func:`stale_read`. The evidence must contain the two writes.
     """
-    told = attrs.evolve(evidence, asked=[*evidence.asked, *stale])
-    chance = random.Random(seed)
-    opinions = {name: judge(plant(evidence, chance)) for name, plant in LIES.items()}
-    return {"a stale read": judge(told), **opinions}
+    with_stale_read = attrs.evolve(evidence, asked=[*evidence.asked, *stale])
+    rng = random.Random(seed)
+    results = {name: judge(inject(evidence, rng)) for name, inject in ANOMALIES.items()}
+    return {"a stale read": judge(with_stale_read), **results}
 
 
-def unnoticed(opinions: Mapping[str, Opinion]) -> list[str]:
-    """The lies that a check has let pass which should have caught them."""
+def undetected(results: Mapping[str, CheckResult]) -> list[str]:
+    """Return a message for each anomaly that a check should have detected but did not."""
     by_search = ("a stale read", "an old answer")
-    passed = [f"{name} was not noticed" for name, opinion in opinions.items() if opinion.is_good]
+    passed = [f"{name} was not detected" for name, result in results.items() if result.is_good]
     return passed + [
-        f"{name}: the search says: {opinions[name].finding}"
+        f"{name}: the linearizability search returned: {results[name].finding}"
         for name in by_search
-        if opinions[name].finding.verdict is not Linearizability.NOT_LINEARIZABLE
+        if results[name].finding.verdict is not Linearizability.NOT_LINEARIZABLE
     ]

@@ -1,4 +1,4 @@
-"""Clients of all nodes at once: they read and write keys by the HTTP interface and keep a record of what they heard."""
+"""Concurrent HTTP clients that read and write keys on all nodes and record an operation history."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from txvbcast.sim.history_check import AFTER_ALL, Answer, ClientCall, Get, GetRe
 from txvbcast.sim.linearizability import NEVER
 from txvbcast.wire.kv import decode_result, delete_payload, put_payload
 
-#: How long a node may think about a request, and how long the client waits for its word.
+#: The timeout that is sent with each request, and the client's own timeouts.
 TIMEOUT_S = 2.0
 ANSWER_S = TIMEOUT_S + 2.0
 CONNECT_S = 1.0
-#: How often a client that insists hands its write in.
+#: The maximum number of attempts for a write that is retried.
 ATTEMPTS = 4
-#: Keys that are written all the time, and those that get much attention for a while.
+#: Cold keys are used throughout the session. Hot keys are heavily contended, and change with each era.
 COLD_KEYS = 300
 HOT_KEYS = 6
 
-#: The part of all requests before which a client turns to another node: also one that stands still has to be asked.
+#: The probability of switching nodes before a request, so that frozen nodes also receive requests.
 _ROAMING = 0.03
 
-#: Kinds of problem documents that say that nothing happened and nothing will.
+#: Kinds of problem documents which guarantee that the request has no effect.
 _REFUSALS = frozenset({"aborted", "overloaded", "no-quorum"})
 
 
 @attrs.frozen
-class Heard:
-    """What came of one request: an answer, a refusal, or neither.
+class Outcome:
+    """The outcome of one request: a result, a rejection, or unknown.
 
-    :ivar sent: whether a node can have got it.
+    :ivar sent: whether a node may have received the request.
     """
 
     sent: bool = True
@@ -52,25 +52,26 @@ class Heard:
     place: Place | None = None
 
 
-UNREACHABLE = Heard(sent=False)
-UNKNOWN = Heard()
-REFUSED = Heard(refused=True)
+UNREACHABLE = Outcome(sent=False)
+UNKNOWN = Outcome()
+REFUSED = Outcome(refused=True)
 
 
 class Unexpected(Exception):
-    """A node answered what no node may answer."""
+    """A node sent a response that is never allowed."""
 
 
 class Clients:
-    """Some clients in a thread of their own; each waits for its answer before it asks again.
+    """A group of clients on a background thread. Each client has one request outstanding at a time.
 
-    Use it as a context manager; when the block is left every request has its answer, or never will have.
+    Use it as a context manager, which waits on exit until every request has finished or timed out.
 
-    :param addresses: the HTTP interface of each node; tls: of their operator.
-    :param pause_s: how long a client rests between two requests, on average.
-    :ivar history: everything that was asked, in the order of the ends.
-    :ivar era: the hot keys of each era are others.
-    :ivar is_paused: nothing new is asked for now.
+    :param addresses: the HTTP address of each node.
+    :param tls: the operator's TLS context.
+    :param pause_s: the mean pause between two requests of a client.
+    :ivar history: all operations, in the order in which they finished.
+    :ivar era: the number that selects the current hot keys.
+    :ivar is_paused: whether the clients refrain from new requests.
     """
 
     def __init__(
@@ -98,15 +99,12 @@ class Clients:
         self.is_over = True
         self._thread.join(ATTEMPTS * (CONNECT_S + ANSWER_S) + ANSWER_S)
         if self._thread.is_alive():
-            raise TimeoutError("the clients did not end")
+            raise TimeoutError("the clients did not stop")
         if self._failure is not None and error is None:
             raise self._failure
 
     def answered(self) -> int:
-        """How many requests have been answered so far.
-
-        :raises Unexpected: a client met something that it may not meet, and all have stopped.
-        """
+        """Return the number of successful requests so far, or raise the error that has stopped the clients."""
         if self._failure is not None:
             raise self._failure
         return sum(asked.answer is not None for asked in self.history)
@@ -125,19 +123,19 @@ class Clients:
 
 
 class Client:
-    """One client.  It stays with one node for as long as that one answers, and a little longer or shorter."""
+    """A client that switches nodes after a failed request, and occasionally at random."""
 
-    def __init__(self, clients: Clients, number: int, chance: random.Random) -> None:
+    def __init__(self, clients: Clients, number: int, rng: random.Random) -> None:
         self._clients = clients
         self._name = f"client{number}"
-        self._chance = chance
-        self._asked = 0
+        self._chance = rng
+        self._request_count = 0
         self._nodes = list(clients.addresses)
         self._node_id = self._nodes[number % len(self._nodes)]
         self._connections: dict[int, Connection] = {}
 
     async def run(self) -> None:
-        """Ask until the clients' time is over."""
+        """Send requests until the group is stopped."""
         while not self._clients.is_over:
             await asyncio.sleep(self._chance.uniform(0.0, 2.0 * self._clients.pause_s))
             if not self._clients.is_paused:
@@ -168,55 +166,55 @@ class Client:
         return f"hot/{self._clients.era}/{self._chance.randrange(HOT_KEYS)}"
 
     def _new_name(self) -> str:
-        self._asked += 1
-        return f"{self._name}/{self._asked}"
+        self._request_count += 1
+        return f"{self._name}/{self._request_count}"
 
     def _move(self) -> None:
         self._node_id = self._chance.choice([k for k in self._nodes if k != self._node_id] or self._nodes)
 
-    def _record(self, name: str, request: Request, called: float, heard: Heard) -> None:
-        answered = heard.answer is not None
+    def _record(self, name: str, request: Request, called: float, outcome: Outcome) -> None:
+        answered = outcome.answer is not None
         returned = time.monotonic() if answered else NEVER
         self._clients.history.append(
-            ClientCall(name, request, called, returned, heard.answer, heard.place, refused=heard.refused)
+            ClientCall(name, request, called, returned, outcome.answer, outcome.place, refused=outcome.refused)
         )
 
     async def _read(self, key: str) -> GetResult | None:
-        """A linearizable read; what was found, None if there was no answer (then it says nothing)."""
+        """Do a linearizable read, and return its result. A failed read returns None and is not recorded."""
         name, request, called = self._new_name(), Get(key), time.monotonic()
-        heard = await self._submit_validated(name, request)
-        if heard.answer is None:
+        outcome = await self._send(name, request)
+        if outcome.answer is None:
             self._move()
             return None
-        self._record(name, request, called, heard)
-        assert isinstance(heard.answer, GetResult)
-        return heard.answer
+        self._record(name, request, called, outcome)
+        assert isinstance(outcome.answer, GetResult)
+        return outcome.answer
 
     async def _write(self, make: Any) -> None:
-        """A write, handed in again under its name where the outcome is unknown, if this client insists."""
+        """Do a write. About half of all writes are retried, with the same request ID, if the outcome is unknown."""
         name = self._new_name()
         request: Set = make(name)
         attempts = self._chance.choice((1, ATTEMPTS))
         called = time.monotonic()
         may_have_happened = False
-        heard = UNREACHABLE
+        outcome = UNREACHABLE
         for _ in range(attempts):
-            heard = await self._submit_validated(name, request)
-            if heard.answer is not None:
+            outcome = await self._send(name, request)
+            if outcome.answer is not None:
                 break
-            may_have_happened |= heard.sent and not heard.refused
+            may_have_happened |= outcome.sent and not outcome.refused
             self._move()
             if not may_have_happened:
                 break
-        if heard.answer is None:
-            heard = UNKNOWN if may_have_happened else REFUSED
-        self._record(name, request, called, heard)
+        if outcome.answer is None:
+            outcome = UNKNOWN if may_have_happened else REFUSED
+        self._record(name, request, called, outcome)
 
-    async def _submit_validated(self, name: str, request: Request) -> Heard:
+    async def _send(self, name: str, request: Request) -> Outcome:
         try:
             async with asyncio.timeout(CONNECT_S):
                 connection = await self._connection()
-        except OSError:  # TimeoutError is one
+        except OSError:  # includes TimeoutError
             return UNREACHABLE
         method, target, body = self._to_http(name, request)
         try:
@@ -226,7 +224,7 @@ class Client:
             connection.close()
             return UNKNOWN
         self._connections[self._node_id] = connection
-        return understand(request, method, status, headers, content)
+        return parse_response(request, method, status, headers, content)
 
     async def _connection(self) -> Connection:
         connection = self._connections.pop(self._node_id, None)
@@ -243,7 +241,7 @@ class Client:
         if request.value is not None and request.if_version is None and self._chance.random() < 0.5:
             query = urlencode({"request_id": name, "mode": mode, "timeout_ms": timeout_ms})
             return "PUT", f"/v1/kv/{quote(request.key)}?{query}", request.value
-        # By this way the answer tells the place of what did nothing, too.
+        # Unlike /v1/kv, /v1/tx also returns the log position of a write whose condition failed.
         document = {
             "rm": "kv",
             "payload_b64": base64.b64encode(payload_of(request)).decode(),
@@ -255,25 +253,25 @@ class Client:
 
 
 def payload_of(request: Set) -> bytes:
-    """The transaction of the key-value store."""
+    """Encode a write as a key-value transaction."""
     if request.value is None:
         return delete_payload(request.key, request.if_version)
     return put_payload(request.key, request.value, request.if_version)
 
 
-def understand(request: Request, method: str, status: int, headers: Mapping[str, str], content: bytes) -> Heard:
-    """What an answer says.
+def parse_response(request: Request, method: str, status: int, headers: Mapping[str, str], content: bytes) -> Outcome:
+    """Convert an HTTP response to an outcome.
 
-    :raises Unexpected: no node may answer this.
+    :raises Unexpected: if a node must never send this response.
     """
     if method == "GET" and status == 200:
         found = GetResult(content, int(headers["vbcast-version"]))
-        return Heard(answer=found, place=(int(headers["vbcast-applied"]), AFTER_ALL))
+        return Outcome(answer=found, place=(int(headers["vbcast-applied"]), AFTER_ALL))
     document: dict[str, Any] = json.loads(content)
     if method == "GET" and status == 404:
-        return Heard(answer=GetResult(None, 0), place=(document["applied"], AFTER_ALL))
+        return Outcome(answer=GetResult(None, 0), place=(document["applied"], AFTER_ALL))
     if status == 200:
-        return Heard(answer=_done(document), place=(document["seq"], document["index"]))
+        return Outcome(answer=_done(document), place=(document["seq"], document["index"]))
     kind = str(document["type"]).removeprefix(TYPE_PREFIX)
     if kind in _REFUSALS:
         return REFUSED

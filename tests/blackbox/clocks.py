@@ -1,4 +1,4 @@
-"""Disturbances of the wall clock of nodes that run."""
+"""Faults that step the wall clocks of running nodes."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
 from txvbcast.cli.exit_codes import CommandError
 
-#: Seconds: a leap, a bad server, a battery that was empty.
+#: Clock steps in seconds, as caused by a small correction, a bad time server or an empty battery.
 STEPS_S: Final = (-86_400, -600, -30, -5, 5, 30, 600, 86_400)
 
-#: How exactly a node's clock can be read: in whole seconds, some of which pass meanwhile.
-_EXACT_S: Final = 2.0
+#: The tolerance for reading a node's clock. The Date header has whole seconds, and the request takes time.
+_TOLERANCE_S: Final = 2.0
 
 
 def set_clock(lab: Lab, node_id: int, ahead_s: int) -> None:
-    """Let the wall clock of a node be ``ahead_s`` before the machine's; returns when the node has it so."""
+    """Set a node's wall clock ``ahead_s`` ahead of the machine's, and wait until the step has taken effect."""
     node = lab[node_id]
     assert node.offset_file is not None
     beside = node.offset_file.with_suffix(".new")
@@ -36,7 +36,7 @@ def _is_ahead(node: LabNode, ahead_s: int) -> bool:
         date = node.api.get("/v1/status").headers["date"]
     except CommandError:
         return False
-    return abs(parsedate_to_datetime(date).timestamp() - time.time() - ahead_s) <= _EXACT_S
+    return abs(parsedate_to_datetime(date).timestamp() - time.time() - ahead_s) <= _TOLERANCE_S
 
 
 @attrs.define(eq=False)
@@ -48,17 +48,15 @@ class StepClock(Disturbance):
     ahead_s: int
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """The lowest node, the highest, or both: no others have a clock of their own."""
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Choose the lowest node, the highest, or both. Only these have a wall clock that can be stepped."""
         lowest, highest = min(node_ids), max(node_ids)
-        return cls(chance.choice(((lowest,), (highest,), (lowest, highest))), chance.choice(STEPS_S))
+        return cls(rng.choice(((lowest,), (highest,), (lowest, highest))), rng.choice(STEPS_S))
 
     def begin(self, lab: Lab) -> None:
-        """Step."""
         for k in self.nodes:
             set_clock(lab, k, self.ahead_s)
 
     def heal(self, lab: Lab) -> None:
-        """Step back."""
         for k in self.nodes:
             set_clock(lab, k, 0)

@@ -1,4 +1,4 @@
-"""A key-value store that writes down what it performs: what a node has really delivered, in each of its lives."""
+"""A key-value store that records the transactions that a node applies, in one file per incarnation."""
 
 from __future__ import annotations
 
@@ -13,19 +13,18 @@ from zope.interface import implementer
 from txvbcast.interfaces import IResourceManager, IResourceManagerFactory, Run, Tx
 from txvbcast.kv.manager import KeyValueManager
 
-#: A transaction as it was performed: its seq, its place in its flight, its request id.
+#: An applied transaction: its seq, its index in the flight, and its request ID.
 Line = tuple[int, int, str | None]
 
 
 class DiaryManager(KeyValueManager):
-    """The key-value store, with a line in ``file`` for each transaction before it is performed."""
+    """A key-value store that writes a line to ``file`` before it applies each transaction."""
 
     def __init__(self, name: str, file: int) -> None:
         super().__init__(name)
         self._file = file
 
     def commit_many(self, run: Run) -> list[bytes]:
-        """Write them down, each before it is performed."""
         return [self._commit_one(tx) for tx in run]
 
     def _commit_one(self, tx: Tx) -> bytes:
@@ -36,12 +35,11 @@ class DiaryManager(KeyValueManager):
 
 @implementer(IPlugin, IResourceManagerFactory)
 class DiaryFactory:
-    """Its option ``directory`` gets a file for each life of the node."""
+    """The factory for :class:`DiaryManager`. It creates a file per incarnation in the option ``directory``."""
 
     plugin = "diary-kv"
 
     def make(self, name: str, options: Mapping[str, object]) -> IResourceManager:
-        """A new, empty store."""
         directory = Path(str(options["directory"]))
         path = directory / f"life{len(list(directory.iterdir())) + 1}"
         manager: IResourceManager = DiaryManager(name, os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY))
@@ -49,9 +47,9 @@ class DiaryFactory:
 
 
 def read_diaries(directory: Path) -> dict[str, list[Line]]:
-    """What a node has performed, by life; a line that its death cut short is left out."""
-    lives = {}
+    """Return the transactions that a node applied, by incarnation. A line truncated by a crash is ignored."""
+    incarnations = {}
     for path in sorted(directory.iterdir()):
         whole, _, _ = path.read_text().rpartition("\n")
-        lives[path.name] = [tuple(json.loads(line)) for line in whole.splitlines()]
-    return lives
+        incarnations[path.name] = [tuple(json.loads(line)) for line in whole.splitlines()]
+    return incarnations

@@ -1,7 +1,7 @@
-"""Disturbances of disks: slow ones, full ones, and some that fail while they are asked to make writes durable.
+"""Faults that make disks slow, full or failing.
 
-A node whose disk fails must end, say why in one line, and have told nobody that what it could not write is durable.
-One whose disk is full must go, and come back by itself.
+A node whose disk fails must exit, log the reason in one line, and never report a failed write as durable. A node whose
+disk is full must stop, and restart automatically once there is free space.
 """
 
 from __future__ import annotations
@@ -21,34 +21,33 @@ from tests.blackbox.disturbance import Disturbance, Violation
 from tests.blackbox.lab import SMALL_DISK_MIB, Lab, LabNode
 from tests.store.samples import SYNCS
 
-#: As SQLite and as the system say it.
+#: SQLite's and the operating system's messages for EIO.
 _IO_ERROR: Final = "disk I/O error|Input/output error"
-#: Which calls fail, with which error, and what the node must say of it.
+#: The system calls that fail, their error code, and a pattern for the node's log message.
 _WAYS_TO_FAIL: Final = (
     (SYNCS, "EIO", _IO_ERROR),
     ("pwrite64,pwritev2", "EIO", _IO_ERROR),
     ("pwrite64,pwritev2", "ENOSPC", "full"),
 )
-#: How long a node may take to need its disk.
+#: How long to wait for a node to hit the disk error.
 _END_S: Final = 60.0
 
 
 @attrs.define(eq=False)
 class Tracer:
-    """strace on a running node: changes what the kernel answers it."""
+    """An strace process that injects faults into the system calls of a running node."""
 
     _process: subprocess.Popen[bytes] | None = None
 
     def attach(self, lab: Lab, node: LabNode, calls: str, injection: str) -> None:
-        """Let ``injection`` happen at ``calls`` of every thread; returns when all are traced."""
+        """Apply ``injection`` to ``calls`` in every thread, and wait until all threads are traced."""
         command = ["strace", "-f", "-qq", "-o", os.devnull, f"-etrace={calls}", f"-einject={calls}:{injection}"]
         pid = node.pid
         self._process = subprocess.Popen([*command, "-p", str(pid)], stderr=subprocess.DEVNULL)
-        # A node that is killed by what is injected may be gone before it is seen to be traced, at any moment of this.
+        # The injected fault may kill the node before it is seen to be traced.
         lab.wait(f"node {node.node_id} is traced", lambda: not node.runs or _is_traced(pid))
 
     def detach(self) -> None:
-        """Let the node go."""
         assert self._process is not None
         self._process.send_signal(signal.SIGTERM)
         self._process.wait()
@@ -58,97 +57,92 @@ def _is_traced(pid: int) -> bool:
     try:
         tasks = list(Path(f"/proc/{pid}/task").iterdir())
         return all("TracerPid:\t0\n" not in (task / "status").read_text() for task in tasks)
-    except (FileNotFoundError, ProcessLookupError):  # a thread, or the node, has just ended
+    except (FileNotFoundError, ProcessLookupError):  # a thread or the node has just exited
         return False
 
 
 @attrs.define(eq=False)
 class _Traced(Disturbance):
-    """A disturbance by strace."""
+    """A fault that strace injects into one node."""
 
     needs: ClassVar[tuple[str, ...]] = ("tracing",)
     nodes: tuple[int, ...]
     _tracer: Tracer = attrs.field(factory=Tracer, init=False, repr=False)
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Any node."""
-        return cls((chance.choice(node_ids),))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),))
 
 
 @attrs.define(eq=False)
 class SlowDisk(_Traced):
-    """Each time a node makes something durable, that takes long."""
+    """Every sync call of a node is delayed."""
 
     delay_ms: int = 100
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Any node; up to longer than it takes to be missed."""
-        return cls((chance.choice(node_ids),), chance.choice((20, 100, 300, 1200)))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Choose a node and a delay, which may exceed the heartbeat timeout."""
+        return cls((rng.choice(node_ids),), rng.choice((20, 100, 300, 1200)))
 
     def begin(self, lab: Lab) -> None:
-        """Delay."""
         self._tracer.attach(lab, lab[self.nodes[0]], SYNCS, f"delay_enter={self.delay_ms * 1000}")
 
     def heal(self, lab: Lab) -> None:
-        """Delay no more."""
         self._tracer.detach()
 
 
 @attrs.define(eq=False)
 class KillAtSync(_Traced):
-    """A node is killed when it makes something durable for the ``number``-th time from now."""
+    """A node is killed at its ``number``-th sync call from now."""
 
     alone: ClassVar[bool] = True
     number: int = 1
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Any node."""
-        return cls((chance.choice(node_ids),), chance.randint(1, 6))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),), rng.randint(1, 6))
 
     def begin(self, lab: Lab) -> None:
-        """Wait until it is dead: clients keep it writing."""
+        """Inject the signal, and wait until client writes have triggered it."""
         node = lab[self.nodes[0]]
         self._tracer.attach(lab, node, SYNCS, f"signal=SIGKILL:when={self.number}")
         lab.wait(f"node {node.node_id} has been killed at a sync", lambda: not node.runs)
         node.reap()
 
     def heal(self, lab: Lab) -> None:
-        """Start it."""
         self._tracer.detach()
         lab[self.nodes[0]].start()
 
 
-def await_end(lab: Lab, node: LabNode, reason: str) -> None:
-    """Wait until a node has ended because of its disk, as an operator would want it to.
+def await_exit(lab: Lab, node: LabNode, reason: str) -> None:
+    """Wait until a node exits because of a disk error.
 
-    :raises Violation: it did not say why in one line, or ended with another status than 1.
+    :raises Violation: if its exit status is not 1, or its last "stopping" log line does not match ``reason``.
     """
-    lab.wait(f"node {node.node_id} has ended, because its disk fails", lambda: not node.runs, _END_S)
+    lab.wait(f"node {node.node_id} has exited because of a disk error", lambda: not node.runs, _END_S)
     assert node.process is not None
     status = node.process.returncode
     node.reap()
-    word = f"node {node.node_id} stops: "
-    said = [line for line in node.log.read_text(errors="replace").splitlines() if word in line]
-    if status != 1 or not said or not re.search(reason, said[-1]):
-        raise Violation(f"node {node.node_id} ended on a failing disk with status {status}, and said {said[-1:]}")
+    word = f"stopping node {node.node_id}: "
+    lines = [line for line in node.log.read_text(errors="replace").splitlines() if word in line]
+    if status != 1 or not lines or not re.search(reason, lines[-1]):
+        raise Violation(f"node {node.node_id} exited after a disk error with status {status}, and logged {lines[-1:]}")
 
 
 def _times_full(node: LabNode) -> int:
-    """How often a node has gone because its disk was full."""
-    return node.log.read_text(errors="replace").count("this node goes on by itself when there is room")
+    """Return how often a node has stopped because its disk was full."""
+    return node.log.read_text(errors="replace").count("waiting for free space: this node restarts when")
 
 
 def _await_absence(lab: Lab, node: LabNode, times: int) -> None:
-    """Wait until it has done that more often than ``times``."""
-    lab.wait(f"node {node.node_id} waits for room on its disk", lambda: _times_full(node) > times, _END_S)
+    """Wait until a node has stopped for a full disk more than ``times`` times."""
+    lab.wait(f"node {node.node_id} waits for free space", lambda: _times_full(node) > times, _END_S)
 
 
 @attrs.define(eq=False)
 class FailDisk(_Traced):
-    """One kind of call of a node fails from now on; the node must end."""
+    """One kind of system call fails on a node, which must then stop."""
 
     alone: ClassVar[bool] = True
     calls: str = SYNCS
@@ -156,23 +150,22 @@ class FailDisk(_Traced):
     reason: str = _IO_ERROR
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Any node."""
-        return cls((chance.choice(node_ids),), *chance.choice(_WAYS_TO_FAIL))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),), *rng.choice(_WAYS_TO_FAIL))
 
     def begin(self, lab: Lab) -> None:
-        """Wait until it has ended, or gone if there is no room: clients keep it writing."""
+        """Inject the error, and wait until the node exits or, for ENOSPC, waits for free space."""
         node = lab[self.nodes[0]]
-        lab.wait_serving(node.node_id)  # one that has not started yet says it in another way
+        lab.wait_serving(node.node_id)  # a node that is still starting logs a different message
         times = _times_full(node)
         self._tracer.attach(lab, node, self.calls, f"error={self.error}")
         if self.error == "ENOSPC":
             _await_absence(lab, node, times)
         else:
-            await_end(lab, node, self.reason)
+            await_exit(lab, node, self.reason)
 
     def heal(self, lab: Lab) -> None:
-        """A good disk; start the node, unless it comes back by itself."""
+        """Stop injecting the error, and start the node unless it restarts automatically."""
         self._tracer.detach()
         node = lab[self.nodes[0]]
         if node.runs:
@@ -183,19 +176,19 @@ class FailDisk(_Traced):
 
 @attrs.define(eq=False)
 class FillDisk(Disturbance):
-    """The small disk of the highest node is filled to the last byte; the node must go until there is room."""
+    """The highest node's small disk is filled completely. The node must stop until there is free space."""
 
     needs: ClassVar[tuple[str, ...]] = ("small disk",)
     alone: ClassVar[bool] = True
     nodes: tuple[int, ...]
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """There is one such disk."""
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Choose the highest node, which is the only one with a small disk."""
         return cls((max(node_ids),))
 
     def begin(self, lab: Lab) -> None:
-        """Fill it, and wait until the node has gone: clients keep it writing."""
+        """Fill the disk, and wait until client writes have made the node stop."""
         node = lab[self.nodes[0]]
         lab.wait_serving(node.node_id)
         times = _times_full(node)
@@ -204,12 +197,12 @@ class FillDisk(Disturbance):
             try:
                 while left:
                     left -= file.write(bytes(min(left, 1 << 16)))
-            except OSError:  # no room left
+            except OSError:  # the disk is full
                 pass
         _await_absence(lab, node, times)
 
     def heal(self, lab: Lab) -> None:
-        """Make room, and wait until the node is there by itself."""
+        """Free the space, and wait until the node has restarted automatically."""
         node = lab[self.nodes[0]]
         _filler(node).unlink()
         lab.wait_serving(node.node_id)

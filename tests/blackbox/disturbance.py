@@ -1,4 +1,4 @@
-"""What a disturbance is: something that is done to a lab from outside, and undone."""
+"""The base class of all injected faults."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from tests.blackbox.lab import Lab
 
 
 class Violation(AssertionError):
-    """A cluster did what it must not do."""
+    """The cluster has violated one of its guarantees."""
 
 
 class Disturbance:
-    """Something that is done to a lab, and undone.
+    """A fault that is injected into a lab and later healed.
 
-    :cvar needs: what the machine must be able to do (:data:`tests.blackbox.machine.CAPABILITIES`).
-    :cvar alone: no other disturbance may be under way beside it.
-    :ivar nodes: whom it is done to.
+    :cvar needs: the required :data:`tests.blackbox.machine.CAPABILITIES`.
+    :cvar alone: whether this fault must not be combined with another one.
+    :ivar nodes: the IDs of the affected nodes.
     """
 
     needs: ClassVar[tuple[str, ...]] = ()
@@ -26,14 +26,14 @@ class Disturbance:
     nodes: tuple[int, ...]
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """One of this kind, by chance, for a cluster of these nodes."""
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Return a random fault of this kind for a cluster with these nodes."""
         raise NotImplementedError
 
     def begin(self, lab: Lab) -> None:
-        """Do it."""
+        """Inject the fault."""
         raise NotImplementedError
 
     def heal(self, lab: Lab) -> None:
-        """Undo it."""
+        """Remove the fault."""
         raise NotImplementedError

@@ -1,4 +1,4 @@
-"""What is left of a session, and whether it fits together: the clients' record, the logs, what nodes have performed."""
+"""Consistency checks on a session's operation history, logs, applied transactions and final keys."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ from txvbcast.sim.history_check import ClientCall, Get, Logged, Registers, Set
 from txvbcast.sim.linearizability import HistoryVerdict, Linearizability
 from txvbcast.wire.messages import Entry
 
-#: What a node never writes unless it has a defect.
+#: Log text that indicates a bug.
 _DEFECTS = ("Traceback", "Unhandled error", "#error", "#critical")
-#: Its last words on a disk that fails.
+#: The critical line that a node is expected to log when its disk fails.
 _DISK_FAILS = re.compile(
-    r"node \d+ stops: .+: (disk I/O error|Input/output error|database or disk is full|No space left on device)[ ;]"
+    r"stopping node \d+: .+: (disk I/O error|Input/output error|database or disk is full|No space left on device)[ ;]"
 )
 
 
 @attrs.frozen
 class Evidence:
-    """Everything that a session leaves behind.
+    """The data that a session collects for its checks.
 
-    :ivar asked: what clients asked and heard.
+    :ivar asked: the clients' operation history.
     :ivar logs: the log on each node's disk.
-    :ivar delivered: what each node has performed, in each of its lives: ``{1: {"life1": ...}}``.
-    :ivar stores: the keys of each node, with values and versions, at the end.
+    :ivar delivered: the applied transactions by node and incarnation, as in ``{1: {"life1": ...}}``.
+    :ivar stores: each node's final keys, with their values and versions.
     """
 
     asked: Sequence[ClientCall]
@@ -44,20 +44,20 @@ class Evidence:
 
 
 @attrs.frozen
-class Opinion:
-    """What the checks say: no complaints, and a linearizable history."""
+class CheckResult:
+    """The violations that the checks found, and the result of the linearizability search."""
 
     complaints: tuple[str, ...]
     finding: HistoryVerdict
 
     @property
     def is_good(self) -> bool:
-        """Whether all is well."""
+        """Whether there is no violation and the history is linearizable."""
         return not self.complaints and self.finding.verdict is Linearizability.LINEARIZABLE
 
 
 def gather(lab: Lab, asked: Sequence[ClientCall]) -> Evidence:
-    """The evidence of a lab at rest."""
+    """Collect the evidence from an idle lab."""
     return Evidence(
         list(asked),
         lab.logs(),
@@ -70,16 +70,16 @@ def _store(document: Mapping[str, list[Mapping[str, object]]]) -> dict[str, tupl
     return {str(item["key"]): (str(item["value"]).encode(), int(str(item["version"]))) for item in document["items"]}
 
 
-def judge(evidence: Evidence) -> Opinion:
-    """Every check of what a session has left behind."""
+def judge(evidence: Evidence) -> CheckResult:
+    """Run all checks on a session's evidence."""
     log = evidence.logs[min(evidence.logs)]
-    performed = performed_lines(log)
+    applied = applied_lines(log)
     finding = linearizability.check(history_check.operations(evidence.asked))
-    return Opinion(
+    return CheckResult(
         (
             *_unequal_logs(evidence.logs),
             *history_check.check(evidence.asked, writes_in(log)),
-            *_wrong_deliveries(evidence.delivered, performed),
+            *_wrong_deliveries(evidence.delivered, applied),
             *_wrong_stores(evidence.stores, writes_in(log)),
             *([] if finding.verdict is Linearizability.LINEARIZABLE else [str(finding)]),
         ),
@@ -88,7 +88,7 @@ def judge(evidence: Evidence) -> Opinion:
 
 
 def writes_in(log: Sequence[Entry]) -> list[Logged]:
-    """What takes effect of a log: a repeated request the first time only."""
+    """Return the writes of a log that take effect. Only the first of any duplicates does."""
     writes: dict[str, Logged] = {}
     for logged in live_transactions(log):
         name = logged.request_id
@@ -99,13 +99,13 @@ def writes_in(log: Sequence[Entry]) -> list[Logged]:
 
 
 def request_in(payload: bytes) -> Set:
-    """The request that a transaction of the key-value store stands for; read without the store's own code."""
+    """Decode a key-value transaction, independently of the store's own decoder."""
     tag, key, *rest = msgspec.msgpack.decode(payload)
     return Set(key, rest[0], rest[1]) if tag == "put" else Set(key, None, rest[0])
 
 
-def performed_lines(log: Sequence[Entry]) -> list[tuple[int, str]]:
-    """Seq and request id of what a node that has this log must have performed, in order."""
+def applied_lines(log: Sequence[Entry]) -> list[tuple[int, str]]:
+    """Return the seq and request ID of each transaction that a node with this log must apply, in order."""
     return [(write.place[0], write.name) for write in writes_in(log)]
 
 
@@ -113,7 +113,7 @@ def _unequal_logs(logs: Mapping[int, Sequence[Entry]]) -> list[str]:
     first, *others = sorted(logs)
     complaints = []
     if [entry.seq for entry in logs[first]] != list(range(1, len(logs[first]) + 1)):
-        complaints.append(f"the log of node {first} has gaps or repeats")
+        complaints.append(f"the log of node {first} has gaps or duplicates")
     for other in others:
         pairs = zip(logs[first], logs[other], strict=False)
         complaints += [f"node {first} has {one}, node {other} has {two}" for one, two in pairs if one != two][:3]
@@ -123,19 +123,21 @@ def _unequal_logs(logs: Mapping[int, Sequence[Entry]]) -> list[str]:
 
 
 def _wrong_deliveries(
-    delivered: Mapping[int, Mapping[str, Sequence[Line]]], performed: Sequence[tuple[int, str]]
+    delivered: Mapping[int, Mapping[str, Sequence[Line]]], applied: Sequence[tuple[int, str]]
 ) -> list[str]:
-    """Every life of every node performed a beginning of the log, and its last life all of it."""
-    lists: dict[str, Sequence[object]] = {"the log": performed}
+    """Check that every incarnation applied a prefix of the log, and that each node's last one applied all of it."""
+    lists: dict[str, Sequence[object]] = {"the log": applied}
     complaints = []
-    for k, lives in delivered.items():
-        for life, lines in lives.items():
+    for k, incarnations in delivered.items():
+        for life, lines in incarnations.items():
             lists[f"node {k} in {life}"] = [(seq, request_id) for seq, _, request_id in lines]
-            if len(lines) > len(performed):
-                complaints.append(f"node {k} in {life} has performed more than the log has")
-        last = max(lives, key=lambda life: int(life.removeprefix("life")))
-        if len(lives[last]) != len(performed):
-            complaints.append(f"node {k} has performed {len(lives[last])} of {len(performed)} transactions in {last}")
+            if len(lines) > len(applied):
+                complaints.append(f"node {k} in {life} has applied more transactions than the log contains")
+        last = max(incarnations, key=lambda life: int(life.removeprefix("life")))
+        if len(incarnations[last]) != len(applied):
+            complaints.append(
+                f"node {k} has applied {len(incarnations[last])} of {len(applied)} transactions in {last}"
+            )
     return complaints + history_check.check_prefixes(lists)
 
 
@@ -143,13 +145,11 @@ def _wrong_stores(stores: Mapping[int, Mapping[str, tuple[bytes, int]]], writes:
     model = Registers()
     for write in writes:
         model.perform(write.request, write.place[0])
-    return [
-        f"the keys of node {k} are not what its log leads to" for k, store in stores.items() if store != model.values
-    ]
+    return [f"the keys of node {k} do not match the log" for k, store in stores.items() if store != model.values]
 
 
 def defects(lab: Lab) -> list[str]:
-    """What nodes have written to their logs that only a defect explains."""
+    """Return the lines in the nodes' log files that indicate a bug."""
     return [
         f"node {k}: {line}"
         for k, node in lab.nodes.items()
@@ -159,7 +159,7 @@ def defects(lab: Lab) -> list[str]:
 
 
 def outcomes(asked: Sequence[ClientCall]) -> dict[str, int]:
-    """How many reads and writes were answered, and what became of the other writes."""
+    """Count the operations by outcome."""
     counts = Counter(_outcome(each) for each in asked)
     return dict(sorted(counts.items()))
 
@@ -171,7 +171,7 @@ def _outcome(asked: ClientCall) -> str:
 
 
 def save(asked: Sequence[ClientCall], path: Path) -> None:
-    """Write the clients' record, a line for each request."""
+    """Write the operation history as JSON Lines."""
     path.write_text("".join(json.dumps(attrs.asdict(each), default=_text) + "\n" for each in asked))
 
 

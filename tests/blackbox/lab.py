@@ -1,7 +1,7 @@
-"""A cluster whose nodes live in network namespaces of their own, joined by a bridge: what a session attacks.
+"""The cluster under test: each node has its own network namespace, and a bridge connects them.
 
-All of it is made inside the namespaces of the session (:func:`tests.blackbox.machine.isolated`) and ends with them,
-however the session ends.
+Everything is created inside the session's namespaces (:func:`tests.blackbox.machine.isolated`), so it disappears with
+them however the session ends.
 """
 
 from __future__ import annotations
@@ -27,15 +27,15 @@ from txvbcast.security.client_credentials import ClientCredentials
 
 PLUGINS: Final = Path(__file__).parent / "plugins"
 
-#: Node k has the address that ends with k, the clients have this one.
+#: Node k has the address that ends in k. The clients use the one that ends in 254.
 _NETWORK: Final = "10.77.0"
 CLIENTS_HOST: Final = f"{_NETWORK}.254"
 _BASE_PORT: Final = 8400
-#: Between the monotonic clocks of two nodes, where the machine can do that.
+#: The offset between the monotonic clocks of consecutive nodes, if the machine supports time namespaces.
 _CLOCK_GAP_S: Final = 100_000
-#: How long a cluster may take to find a master.
+#: How long to wait for an election.
 _MASTER_S: Final = 60.0
-#: The disk of the node that has a small one.
+#: The size of the highest node's disk.
 SMALL_DISK_MIB: Final = 64
 
 _RESOURCE_MANAGERS: Final = """
@@ -48,43 +48,42 @@ resource_managers:
 
 
 def run(*command: str) -> None:
-    """Have a command of the system done.
+    """Run a system command.
 
-    :raises RuntimeError: it failed; the text says how.
+    :raises RuntimeError: if it fails. The message includes its stderr.
     """
     done = subprocess.run(command, capture_output=True, text=True, timeout=machine.TRIAL_S)
     if done.returncode != 0:
-        raise RuntimeError(f"{' '.join(command)} ended with {done.returncode}: {done.stderr.strip()}")
+        raise RuntimeError(f"{' '.join(command)} exited with code {done.returncode}: {done.stderr.strip()}")
 
 
 def address(node_id: int) -> str:
-    """The address of a node."""
+    """Return a node's IP address."""
     return f"{_NETWORK}.{node_id}"
 
 
 @attrs.define(eq=False)
 class LabNode(LocalNode):
-    """A node in its namespace.
+    """A node in its own network namespace.
 
-    :ivar before: the words before the command of the process.
-    :ivar environment: what its environment has besides the session's.
-    :ivar offset_file: where the step of its wall clock stands; None: it has the machine's.
-    :ivar diaries: the directory of what it has performed, a file for each life.
-    :ivar seen: its HTTP interface by one connection, for looks at its status.
+    :ivar before: a prefix for the node's command line.
+    :ivar environment: additional environment variables.
+    :ivar offset_file: the file with the node's wall clock offset, or None if the node uses the machine's clock.
+    :ivar diaries: the directory with the node's applied transactions, in one file per incarnation.
+    :ivar status_api: an HTTP client with a persistent connection, for status polls.
     """
 
     before: tuple[str, ...] = ()
     environment: dict[str, str] = attrs.field(factory=dict)
     offset_file: Path | None = None
     diaries: Path = Path()
-    seen: Api | None = None
+    status_api: Api | None = None
 
     def inside(self, *command: str) -> tuple[str, ...]:
-        """``command`` in the namespace of this node."""
+        """Return a command line that runs ``command`` in this node's network namespace."""
         return ("nsenter", f"--net=/run/netns/node{self.node_id}", "--", *command)
 
     def start(self) -> None:
-        """Start the process."""
         program = (sys.executable, "-m", "twisted", "--log-format=text", "vbcast", "--config", str(self.config))
         paths = os.pathsep.join((str(ROOT), str(PLUGINS)))
         with self.log.open("ab") as log:
@@ -98,15 +97,15 @@ class LabNode(LocalNode):
 
     @property
     def runs(self) -> bool:
-        """Whether its process is there."""
+        """Whether the node's process is running."""
         return self.process is not None and self.process.poll() is None
 
     def status(self) -> dict[str, Any] | None:
-        """The same as of every node, without a handshake for each look."""
-        if not self.runs or self.seen is None:
+        """Return the node's status or None, without a TLS handshake for each poll."""
+        if not self.runs or self.status_api is None:
             return None
         try:
-            return self.seen.get("/v1/status").to_json()
+            return self.status_api.get("/v1/status").to_json()
         except CommandError:
             return None
 
@@ -114,8 +113,8 @@ class LabNode(LocalNode):
 class Lab(LocalCluster):
     """The cluster of a session.
 
-    The lowest and the highest node have wall clocks that can be stepped, and the highest a small disk, where
-    the machine can do that; every node has a monotonic clock of its own.
+    As far as the machine supports it, the lowest and the highest node have wall clocks that can be stepped, the highest
+    has a small disk, and every node has its own monotonic clock.
 
     :param settings: YAML that is added to the configuration of every node.
     """
@@ -125,7 +124,7 @@ class Lab(LocalCluster):
     def __init__(self, directory: Path, nodes: int, settings: str = "") -> None:
         self.directory = directory
         self._kept = ExitStack()
-        self._claim = None  # the ports are taken by nobody else: the network is ours alone
+        self._claim = None  # no ports need to be claimed in a private network
         _make_network(nodes)
         hosts = [address(k) for k in range(1, nodes + 1)]
         paths = write_cluster(directory, nodes, hosts, _BASE_PORT, "blackbox", insecure=False)
@@ -156,11 +155,10 @@ class Lab(LocalCluster):
             api,
             before=() if machine.lack("own monotonic clock") else own_clock,
             diaries=self.directory / f"node{k}.diaries",
-            seen=self._kept.enter_context(api.persistent()),
+            status_api=self._kept.enter_context(api.persistent()),
         )
 
     def stop(self) -> None:
-        """End every node."""
         self._kept.close()
         super().stop()
 
@@ -173,11 +171,11 @@ class Lab(LocalCluster):
         node.environment |= machine.clock_environment(library, str(node.offset_file))
 
     def wait_serving(self, node_id: int) -> None:
-        """Wait until a node answers at its HTTP interface."""
-        self.wait(f"node {node_id} answers", lambda: self[node_id].status() is not None)
+        """Wait until a node responds on its HTTP port."""
+        self.wait(f"node {node_id} responds", lambda: self[node_id].status() is not None)
 
     def wait_master(self) -> int:
-        """Wait until all nodes that answer agree on a master: its id."""
+        """Wait until all responding nodes agree on a master, and return its ID."""
         found: list[int | None] = []
 
         def is_found() -> bool:
@@ -188,33 +186,33 @@ class Lab(LocalCluster):
         return found[-1] or 0
 
     def wait_other_master(self, deposed: int) -> None:
-        """Wait until some other node has another master than ``deposed``."""
+        """Wait until some other node reports a master other than ``deposed``."""
         others = [node for k, node in self.nodes.items() if k != deposed]
 
         def is_deposed() -> bool:
             return any((node.status() or {}).get("master") not in (None, deposed) for node in others)
 
-        self.wait(f"another than node {deposed} is master", is_deposed, _MASTER_S)
+        self.wait(f"a node other than {deposed} is master", is_deposed, _MASTER_S)
 
     def recovered(self) -> bool:
-        """Whether all is well again; transactions may come in."""
+        """Return whether all nodes are normal and agree on the master. The cluster need not be idle."""
         return common_master(self.nodes.values()) is not None
 
     def at_rest(self) -> bool:
-        """Whether, besides, every entry is on every disk and performed; only without transactions that come in."""
+        """Return whether every node has stored and applied every entry. The clients must have stopped."""
         documents = [node.status() for node in self.nodes.values()]
         return self.settled() and all(
             document is not None and document["everywhere"] == document["applied"] for document in documents
         )
 
     def http_addresses(self) -> dict[int, tuple[str, int]]:
-        """Host and port by which each node's HTTP interface is reached."""
+        """Return the host and port of each node's HTTP API."""
         return {k: (address(k), _BASE_PORT + 10 * k + 2) for k in self.nodes}
 
 
 def _make_network(nodes: int) -> None:
-    """A bridge here, and a namespace with one link to it for each node."""
-    run("mount", "-t", "tmpfs", "tmpfs", "/run")  # for the names of the namespaces; the machine's own stays as it is
+    """Create a bridge, and for each node a network namespace that is connected to it."""
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")  # a private /run for the namespace names
     run("ip", "link", "set", "lo", "up")
     run("ip", "link", "add", "switch", "type", "bridge")
     run("ip", "addr", "add", f"{CLIENTS_HOST}/24", "dev", "switch")

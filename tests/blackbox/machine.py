@@ -1,4 +1,4 @@
-"""What this machine lets a session do to its nodes: each thing is tried in small before it is relied on."""
+"""Detect which kinds of fault injection this machine supports, with a small trial of each."""
 
 from __future__ import annotations
 
@@ -13,24 +13,25 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Final
 
-#: Set where everything is known to work: there, what is missing is a failure and no reason to skip.
+#: Set this variable on a machine that supports everything. A missing capability then fails a test instead of skipping
+#: it.
 REFERENCE_MACHINE: Final = "TXVBCAST_REFERENCE_MACHINE"
 
-#: A trial that takes longer than this does not work either.
+#: A trial that takes longer than this counts as failed.
 TRIAL_S: Final = 20.0
 
-#: Where Debian and its relatives have it, below the library directories.
+#: The path of libfaketime below a library directory, on Debian and its derivatives.
 _FAKETIME: Final = "faketime/libfaketime.so.1"
 _LIBRARIES: Final = ("/usr/lib", "/usr/lib64", "/usr/local/lib")
 
 
 def is_reference() -> bool:
-    """Whether nothing may be missing here."""
+    """Return whether this machine is required to have every capability."""
     return any(os.environ.get(name) for name in (REFERENCE_MACHINE, "CI"))
 
 
 def isolated(*command: str) -> tuple[str, ...]:
-    """``command`` in namespaces of its own: network, mounts, processes; all in them ends with it."""
+    """Return a command line that runs ``command`` in new network, mount and PID namespaces, which end with it."""
     as_root = () if os.geteuid() == 0 else ("--map-root-user",)
     apart = ("--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
     return ("unshare", *as_root, *apart, "--", *command)
@@ -38,13 +39,13 @@ def isolated(*command: str) -> tuple[str, ...]:
 
 @functools.cache
 def faketime_library() -> str | None:
-    """The path of libfaketime, None if it is not installed."""
+    """Return the path of libfaketime, or None if it is not installed."""
     found = [path for folder in _LIBRARIES for path in Path(folder).glob(f"**/{_FAKETIME}")]
     return str(found[0]) if found else None
 
 
 def failure(command: Sequence[str], environment: dict[str, str] | None = None) -> str:
-    """Why ``command`` does not work here; empty if it does."""
+    """Run ``command``, and return the reason for its failure, or an empty string if it succeeds."""
     if shutil.which(command[0]) is None:
         return f"{command[0]} is not installed"
     try:
@@ -52,11 +53,11 @@ def failure(command: Sequence[str], environment: dict[str, str] | None = None) -
             command, capture_output=True, text=True, timeout=TRIAL_S, env={**os.environ, **(environment or {})}
         )
     except subprocess.TimeoutExpired:
-        return f"{command[0]} did not end within {TRIAL_S:.0f} s"
+        return f"{command[0]} did not exit within {TRIAL_S:.0f} s"
     if done.returncode == 0:
         return ""
-    said = (done.stderr or done.stdout).strip().splitlines()
-    return f"{command[0]} ended with {done.returncode}: {said[-1] if said else 'it said nothing'}"
+    lines = (done.stderr or done.stdout).strip().splitlines()
+    return f"{command[0]} exited with code {done.returncode}: {lines[-1] if lines else 'no output'}"
 
 
 def _in_isolation(script: str) -> str:
@@ -91,7 +92,7 @@ def _small_disk() -> str:
 def _tracing() -> str:
     if shutil.which("strace") is None:
         return "strace is not installed"
-    # Attached to a process that runs: under `strace COMMAND` the tracer would be the node's parent.
+    # Attach to a running process, as sessions do. With `strace COMMAND`, the tracer would be the node's parent.
     with tempfile.TemporaryDirectory() as folder:
         script = (
             "import os, subprocess, sys, time\n"
@@ -122,10 +123,10 @@ def _stepped_clock() -> str:
 
 
 def clock_environment(library: str, offset_file: str) -> dict[str, str]:
-    """The environment of a process whose wall clock is stepped by what stands in ``offset_file``, within a second.
+    """Return the environment that offsets a process's wall clock by the value in ``offset_file``.
 
-    Everything else is left alone.  Reading the file more often, or mending waits on the monotonic clock that are not
-    broken, makes a node several times slower.
+    A new value takes effect within a second, and other clocks are not affected. Reading the file more often, or
+    enabling libfaketime's unnecessary fix for monotonic waits, makes a node several times slower.
     """
     return {
         "LD_PRELOAD": library,
@@ -141,7 +142,7 @@ def _own_monotonic_clock() -> str:
     return _in_isolation("unshare --time --monotonic 100000 --boottime 100000 true")
 
 
-#: What a session may need, and the trial of it.
+#: The trial for each capability.
 _TRIALS: Final[dict[str, Callable[[], str]]] = {
     "namespaces": _namespaces,
     "packet filter": _packet_filter,
@@ -157,5 +158,5 @@ CAPABILITIES: Final = tuple(_TRIALS)
 
 @functools.cache
 def lack(capability: str) -> str:
-    """Why this machine does not have one of :data:`CAPABILITIES`; empty if it does."""
+    """Return why this machine lacks one of :data:`CAPABILITIES`, or an empty string if it has it."""
     return _TRIALS[capability]()

@@ -1,4 +1,4 @@
-"""Draws from a seed what is done to a cluster."""
+"""Generate a random sequence of faults from a seed."""
 
 from __future__ import annotations
 
@@ -21,22 +21,22 @@ KINDS: Final[tuple[type[Disturbance], ...]] = (
     StepClock, SlowDisk, KillAtSync, FailDisk, FillDisk,
 )  # fmt: skip
 
-#: How long a disturbance lasts: from one that may go unnoticed to several heartbeat timeouts.
+#: The range of fault durations: from too short to be noticed, to several heartbeat timeouts.
 _SHORTEST_S: Final = 0.3
 _LONGEST_S: Final = 2.5
-#: The parts of the episodes with two disturbances at a time, and of those after which there is no rest.
+#: The fractions of episodes that have two faults, and that are not followed by a recovery period.
 _DOUBLED: Final = 0.35
 _RESTLESS: Final = 0.4
-#: How often a second disturbance is drawn until it fits the first.
+#: The number of attempts to choose a second fault that is compatible with the first.
 _TRIES: Final = 10
 
 
 @attrs.frozen
 class Episode:
-    """One or two disturbances.
+    """One fault, or two concurrent ones.
 
-    :ivar hold_s: how long they last once the last has begun.
-    :ivar rest: whether the cluster must have recovered before the next episode.
+    :ivar hold_s: how long the faults last after the last one was injected.
+    :ivar rest: whether the cluster must recover before the next episode.
     """
 
     disturbances: tuple[Disturbance, ...]
@@ -49,32 +49,30 @@ class Episode:
 
 
 def available() -> tuple[type[Disturbance], ...]:
-    """The kinds of disturbance that this machine can do."""
+    """Return the kinds of fault that this machine supports."""
     return tuple(kind for kind in KINDS if not any(machine.lack(need) for need in kind.needs))
 
 
 def episodes(seed: int, node_ids: Sequence[int], kinds: Sequence[type[Disturbance]] = KINDS) -> Iterator[Episode]:
-    """What ``seed`` does to a cluster, without an end.
+    """Yield the endless sequence of episodes for ``seed``.
 
-    Every kind comes once before any comes for the second time as the first of its episode.
+    Every kind occurs once as the first fault of an episode before any kind does so again.
     """
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     while True:
-        for kind in chance.sample(list(kinds), len(kinds)):
-            disturbances = [kind.draw(chance, node_ids)]
-            if chance.random() < _DOUBLED and (second := _beside(disturbances[0], chance, node_ids, kinds)):
+        for kind in rng.sample(list(kinds), len(kinds)):
+            disturbances = [kind.draw(rng, node_ids)]
+            if rng.random() < _DOUBLED and (second := _compatible_with(disturbances[0], rng, node_ids, kinds)):
                 disturbances.append(second)
-            yield Episode(
-                tuple(disturbances), chance.uniform(_SHORTEST_S, _LONGEST_S), rest=chance.random() >= _RESTLESS
-            )
+            yield Episode(tuple(disturbances), rng.uniform(_SHORTEST_S, _LONGEST_S), rest=rng.random() >= _RESTLESS)
 
 
-def _beside(
-    first: Disturbance, chance: random.Random, node_ids: Sequence[int], kinds: Sequence[type[Disturbance]]
+def _compatible_with(
+    first: Disturbance, rng: random.Random, node_ids: Sequence[int], kinds: Sequence[type[Disturbance]]
 ) -> Disturbance | None:
-    """Another disturbance, of other nodes, that may be under way at the same time; None if that is hard to find."""
+    """Return a fault on other nodes that can be combined with ``first``, or None if none is found."""
     for _ in range(_TRIES):
-        second = chance.choice(list(kinds)).draw(chance, node_ids)
+        second = rng.choice(list(kinds)).draw(rng, node_ids)
         if not (first.alone or second.alone or set(first.nodes) & set(second.nodes)):
             return second
     return None

@@ -1,4 +1,4 @@
-"""Disturbances of processes: killed, stopped, frozen with and without a word, starved."""
+"""Process faults: kills, clean shutdowns, announced and unannounced freezes, and CPU starvation."""
 
 from __future__ import annotations
 
@@ -14,121 +14,111 @@ from tests.blackbox.disturbance import Disturbance
 from tests.blackbox.lab import Lab, LabNode
 from txvbcast.cli.exit_codes import CommandError
 
-#: How long a starved process is held, and then let go, by turns.
-_HELD_S: Final = 0.08
-_LET_GO_S: Final = 0.02
+#: A starved process alternates between being stopped and running, for these durations.
+_STOPPED_S: Final = 0.08
+_RUNNING_S: Final = 0.02
 
 
 @attrs.define(eq=False)
 class Kill(Disturbance):
-    """Some nodes end by SIGKILL, all at once, and are started again."""
+    """Some nodes are killed simultaneously with SIGKILL, and later restarted."""
 
     nodes: tuple[int, ...]
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Mostly one."""
-        count = chance.choice((1, 1, 1, 2, len(node_ids)))
-        return cls(tuple(chance.sample(list(node_ids), count)))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        count = rng.choice((1, 1, 1, 2, len(node_ids)))
+        return cls(tuple(rng.sample(list(node_ids), count)))
 
     def begin(self, lab: Lab) -> None:
-        """Kill, and only then wait for the ends."""
+        """Signal all nodes before waiting for any of them."""
         for k in self.nodes:
             lab[k].signal(signal.SIGKILL)
         for k in self.nodes:
             lab[k].reap()
 
     def heal(self, lab: Lab) -> None:
-        """Start."""
         for k in self.nodes:
             lab[k].start()
 
 
 @attrs.define(eq=False)
 class Stop(Disturbance):
-    """A node is ended in good order and started again."""
+    """A node is shut down cleanly, and later restarted."""
 
     nodes: tuple[int, ...]
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Any node."""
-        return cls((chance.choice(node_ids),))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),))
 
     def begin(self, lab: Lab) -> None:
-        """As ``systemctl stop`` does."""
         for k in self.nodes:
             lab[k].stop()
 
     def heal(self, lab: Lab) -> None:
-        """Start."""
         for k in self.nodes:
             lab[k].start()
 
 
 @attrs.define(eq=False)
 class Freeze(Disturbance):
-    """Some nodes stand still, and nobody was told."""
+    """Some nodes are frozen without an announcement."""
 
     nodes: tuple[int, ...]
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Mostly one; never all, which nobody would notice."""
-        return cls(tuple(chance.sample(list(node_ids), chance.randint(1, len(node_ids) // 2 + 1))))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Choose at most a bare majority. If all nodes were frozen, none would be left to notice."""
+        return cls(tuple(rng.sample(list(node_ids), rng.randint(1, len(node_ids) // 2 + 1))))
 
     def begin(self, lab: Lab) -> None:
-        """Freeze."""
         for k in self.nodes:
             lab[k].freeze()
 
     def heal(self, lab: Lab) -> None:
-        """Thaw."""
         for k in self.nodes:
             lab[k].thaw()
 
 
 @attrs.define(eq=False)
 class Depose(Disturbance):
-    """Whoever is master stands still until another is master, and goes on with the requests that came meanwhile."""
+    """The master is frozen until another node has replaced it, and then resumes with its queued requests."""
 
     alone: ClassVar[bool] = True
     nodes: tuple[int, ...]
     _frozen: int = attrs.field(default=0, init=False, repr=False)
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Who it will be is not known yet."""
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Claim all nodes, because the master is not known yet."""
         return cls(tuple(node_ids))
 
     def begin(self, lab: Lab) -> None:
-        """Freeze, and wait for the change."""
         self._frozen = lab.wait_master()
         lab[self._frozen].freeze()
         lab.wait_other_master(self._frozen)
 
     def heal(self, lab: Lab) -> None:
-        """Thaw."""
         lab[self._frozen].thaw()
 
 
 @attrs.define(eq=False)
 class FreezeAnnounced(Disturbance):
-    """Some nodes, one after the other, say that they will be away for ``expected_ms`` and stand still; then they say
-    that they are back."""
+    """Some nodes, one after the other, announce an absence of ``expected_ms`` and are frozen."""
 
     nodes: tuple[int, ...]
     expected_ms: int
     _change_ids: dict[int, int] = attrs.field(factory=dict, init=False, repr=False)
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """One node or all but one, or something between; the estimate may be too short."""
-        count = chance.choice((1, 1, chance.randint(1, len(node_ids) - 1)))
-        return cls(tuple(chance.sample(list(node_ids), count)), chance.choice((100, 3000, 3000)))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        """Choose between one node and all but one, and an estimate that may be too short."""
+        count = rng.choice((1, 1, rng.randint(1, len(node_ids) - 1)))
+        return cls(tuple(rng.sample(list(node_ids), count)), rng.choice((100, 3000, 3000)))
 
     def begin(self, lab: Lab) -> None:
-        """Announce; whatever the answer is, the change happens: not everything can be held up."""
+        """Announce, and freeze even without a confirmation, because not every VM change is deferrable."""
         body = {"kind": "freeze", "expected_ms": self.expected_ms}
         for k in self.nodes:
             lab.wait_serving(k)
@@ -137,7 +127,7 @@ class FreezeAnnounced(Disturbance):
             lab[k].freeze()
 
     def heal(self, lab: Lab) -> None:
-        """Thaw, and say so; a node that has noticed that its time is over has ended the absence by itself."""
+        """Thaw the nodes and end their absences. A node may already have ended an overdue absence itself."""
         for k in self.nodes:
             lab[k].thaw()
             try:
@@ -149,31 +139,28 @@ class FreezeAnnounced(Disturbance):
 
 @attrs.define(eq=False)
 class Starve(Disturbance):
-    """A node gets a fifth of the processor, in small pieces."""
+    """A node runs for only a fifth of the time, in short slices."""
 
     nodes: tuple[int, ...]
     _thread: threading.Thread | None = attrs.field(default=None, init=False, repr=False)
     _over: threading.Event = attrs.field(factory=threading.Event, init=False, repr=False)
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """Any node."""
-        return cls((chance.choice(node_ids),))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),))
 
     def begin(self, lab: Lab) -> None:
-        """Hold it and let it go by turns, from a thread."""
         self._thread = threading.Thread(target=self._hold, args=(lab[self.nodes[0]],), daemon=True)
         self._thread.start()
 
     def _hold(self, node: LabNode) -> None:
         while not self._over.is_set():
             node.signal(signal.SIGSTOP)
-            self._over.wait(_HELD_S)
+            self._over.wait(_STOPPED_S)
             node.signal(signal.SIGCONT)
-            self._over.wait(_LET_GO_S)
+            self._over.wait(_RUNNING_S)
 
     def heal(self, lab: Lab) -> None:
-        """Let it go for good."""
         self._over.set()
         assert self._thread is not None
         self._thread.join()
@@ -181,17 +168,16 @@ class Starve(Disturbance):
 
 @attrs.define(eq=False)
 class MoveMaster(Disturbance):
-    """Mastership is moved, as an operator may do at any time."""
+    """An operator moves mastership to a random node."""
 
     nodes: tuple[int, ...]
 
     @classmethod
-    def draw(cls, chance: random.Random, node_ids: Sequence[int]) -> Self:
-        """To any node."""
-        return cls((chance.choice(node_ids),))
+    def draw(cls, rng: random.Random, node_ids: Sequence[int]) -> Self:
+        return cls((rng.choice(node_ids),))
 
     def begin(self, lab: Lab) -> None:
-        """Order it; the cluster may have reasons not to."""
+        """Request the handover, which the cluster may reject."""
         lab.wait_serving(self.nodes[0])
         try:
             lab[self.nodes[0]].api.send("POST", "/v1/master", body={"to": self.nodes[0]}, wait_s=5.0)
@@ -200,4 +186,4 @@ class MoveMaster(Disturbance):
                 raise
 
     def heal(self, lab: Lab) -> None:
-        """There is nothing to undo."""
+        """Do nothing, because a handover needs no healing."""

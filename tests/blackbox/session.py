@@ -1,6 +1,6 @@
-"""A session: a cluster, its clients, what is done to it, and whether all was well.
+"""Run a session: start a cluster and clients, inject faults, and check the results.
 
-What is done is either drawn from a seed (``attack``), or one of the stories of :mod:`tests.blackbox.scenarios`.
+The faults are either generated from a seed (``attack``) or scripted in :mod:`tests.blackbox.scenarios`.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from tests.blackbox.clients import Clients
 from tests.blackbox.disturbance import Violation
 from tests.blackbox.history import defects, gather, judge, outcomes, save
 from tests.blackbox.lab import Lab
-from tests.blackbox.scenarios import STORIES
+from tests.blackbox.scenarios import SCENARIOS
 
-#: How long a cluster may take to recover from whatever was done to it.
+#: How long the cluster may take to recover from any fault.
 RECOVERY_S: Final = 90.0
-#: How many requests must be answered after the last disturbance.
+#: The number of requests that must succeed after the last fault.
 ANSWERS_AFTER: Final = 200
 CLIENTS: Final = 10
 PAUSE_S: Final = 0.04
@@ -32,11 +32,12 @@ PAUSE_S: Final = 0.04
 
 @attrs.frozen
 class Plan:
-    """What a session does.
+    """The parameters of a session.
 
-    :ivar story: ``attack``, or one of :data:`~tests.blackbox.scenarios.STORIES`.
-    :ivar only: the kinds of disturbance of an attack, by name.
-    :ivar episodes, minutes: when an attack is enough, whichever comes first.
+    :ivar story: ``attack``, or a key of :data:`~tests.blackbox.scenarios.SCENARIOS`.
+    :ivar only: the names of the kinds of fault that ``attack`` may inject.
+    :ivar episodes: the maximum number of episodes, or None.
+    :ivar minutes: the maximum duration, or None.
     """
 
     story: str
@@ -50,16 +51,16 @@ class Plan:
 
 @attrs.define(eq=False)
 class Report:
-    """What came of a session.
+    """The result of a session.
 
-    :ivar episodes: as they were done.
-    :ivar kinds: how often each kind of disturbance was done.
-    :ivar missing: what this machine cannot do, and why.
-    :ivar outcomes: how many requests of clients came to which end.
-    :ivar steps: of the search for a linear order.
-    :ivar lives: how many lives all nodes have had together.
-    :ivar lies: what was planted, and that it was noticed.
-    :ivar complaints: what must not be; empty if all is well.
+    :ivar episodes: a description of each episode, in order.
+    :ivar kinds: how often each kind of fault was injected.
+    :ivar missing: the capabilities that this machine lacks, with the reasons.
+    :ivar outcomes: the number of client requests by outcome.
+    :ivar steps: the number of steps that the linearizability search took.
+    :ivar lives: the total number of incarnations of all nodes.
+    :ivar lies: the anomalies injected for calibration, with the violations that each caused.
+    :ivar complaints: the violations found. The session has passed if this is empty.
     """
 
     seed: int
@@ -74,43 +75,43 @@ class Report:
     complaints: list[str] = attrs.field(factory=list)
 
     def save(self, path: Path) -> None:
-        """Write it as JSON."""
+        """Write the report as JSON."""
         path.write_text(json.dumps(attrs.asdict(self), indent=1))
 
 
 class Session:
-    """Runs a :class:`Plan`.
+    """The execution of one :class:`Plan`.
 
-    :param tell: hears what goes on, line by line.
+    :param progress: called with each line of progress output.
     """
 
-    def __init__(self, plan: Plan, tell: Callable[[str], Any]) -> None:
+    def __init__(self, plan: Plan, progress: Callable[[str], Any]) -> None:
         self._plan = plan
-        self._tell = tell
+        self._progress = progress
         self._began_s = time.monotonic()
         self.report = Report(plan.seed, plan.nodes)
         self.report.missing = {need: why for need in machine.CAPABILITIES if (why := machine.lack(need))}
 
     def run(self) -> Report:
-        """Do it all; whatever is wrong is among the complaints of the report."""
-        story = STORIES.get(self._plan.story)
-        lab = Lab(self._plan.directory, self._plan.nodes, story.settings if story is not None else "")
+        """Run the session and return its report, which lists all violations and errors."""
+        scenario = SCENARIOS.get(self._plan.story)
+        lab = Lab(self._plan.directory, self._plan.nodes, scenario.settings if scenario is not None else "")
         clients = Clients(lab.http_addresses(), lab.credentials.context, CLIENTS, self._plan.seed, PAUSE_S)
         try:
             try:
                 self._start(lab)
                 with clients:
-                    if story is None:
+                    if scenario is None:
                         self._attack(lab, clients)
                     else:
-                        story.tell(lab, clients)
+                        scenario.run(lab, clients)
                     self._recover(lab, clients, ANSWERS_AFTER)
                 self._judge(lab, clients)
             finally:
                 lab.stop()
-        except Exception as error:  # noqa: BLE001 - whatever it is, the report has to tell it
+        except Exception as error:  # noqa: BLE001 - every error belongs in the report
             self.report.complaints.append(f"{type(error).__name__}: {error}")
-            self._tell(traceback.format_exc())
+            self._progress(traceback.format_exc())
         self.report.complaints += defects(lab)
         if self.report.complaints:
             save(clients.history, self._plan.directory / "history.jsonl")
@@ -124,12 +125,12 @@ class Session:
     def _attack(self, lab: Lab, clients: Clients) -> None:
         kinds = [kind for kind in nemesis.available() if kind.__name__ in self._plan.only]
         for number, episode in enumerate(nemesis.episodes(self._plan.seed, list(lab.nodes), kinds)):
-            if self._is_enough(number):
+            if self._is_finished(number):
                 return
             clients.era = number
             self._do(lab, clients, number, episode)
 
-    def _is_enough(self, done: int) -> bool:
+    def _is_finished(self, done: int) -> bool:
         minutes = (time.monotonic() - self._began_s) / 60
         return (self._plan.episodes is not None and done >= self._plan.episodes) or (
             self._plan.minutes is not None and minutes >= self._plan.minutes
@@ -148,14 +149,14 @@ class Session:
             self._recover(lab, clients, 1)
         _check_alive(lab)
         took_s = time.monotonic() - began_s
-        self._tell(f"{number + 1:3} {episode}: {clients.answered() - before} answers in {took_s:.1f} s")
+        self._progress(f"{number + 1:3} {episode}: {clients.answered() - before} answers in {took_s:.1f} s")
 
     def _recover(self, lab: Lab, clients: Clients, answers: int) -> None:
-        """Wait until all nodes are normal, and so many requests have been answered since."""
+        """Wait until all nodes are normal, and then until ``answers`` more requests have succeeded."""
         try:
             lab.wait("every node is normal again", lambda: _check_alive(lab) and lab.recovered(), RECOVERY_S)
         except TimeoutError as error:
-            error.add_note(f"they say: {json.dumps([node.status() for node in lab.nodes.values()])}")
+            error.add_note(f"node statuses: {json.dumps([node.status() for node in lab.nodes.values()])}")
             raise
         wanted = clients.answered() + answers
         lab.wait(f"{answers} requests are answered", lambda: clients.answered() >= wanted, RECOVERY_S)
@@ -166,21 +167,21 @@ class Session:
         evidence = gather(lab, [*clients.history, *stale[:-1]])
         self.report.outcomes = outcomes(evidence.asked)
         self.report.lives = sum(map(len, evidence.delivered.values()))
-        opinion = judge(evidence)
-        self.report.steps = opinion.finding.steps
-        self.report.complaints += opinion.complaints
-        if opinion.is_good:
-            opinions = calibration.calibrate(evidence, stale[-1:], self._plan.seed)
-            self.report.lies = {name: "; ".join(each.complaints[:2]) for name, each in opinions.items()}
-            self.report.complaints += calibration.unnoticed(opinions)
+        result = judge(evidence)
+        self.report.steps = result.finding.steps
+        self.report.complaints += result.complaints
+        if result.is_good:
+            results = calibration.calibrate(evidence, stale[-1:], self._plan.seed)
+            self.report.lies = {name: "; ".join(each.complaints[:2]) for name, each in results.items()}
+            self.report.complaints += calibration.undetected(results)
 
 
 def _check_alive(lab: Lab) -> bool:
-    """True.
+    """Check that no node has exited unexpectedly, and return True.
 
-    :raises Violation: a node has ended that nobody has ended.
+    :raises Violation: if one has.
     """
     for k, node in lab.nodes.items():
         if node.process is not None and (code := node.process.poll()) is not None:
-            raise Violation(f"node {k} has ended by itself, with {code}; its log is {node.log}")
+            raise Violation(f"node {k} exited unexpectedly with code {code}; its log is {node.log}")
     return True

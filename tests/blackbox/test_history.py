@@ -1,4 +1,4 @@
-"""What a session makes of answers, logs and what nodes have performed: small evidence, made by hand."""
+"""The session checks, on small hand-written evidence."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from typing import Any
 import attrs
 from twisted.trial import unittest
 
-from tests.blackbox.calibration import LIES, calibrate, unnoticed
-from tests.blackbox.clients import REFUSED, UNKNOWN, Heard, Unexpected, payload_of, understand
+from tests.blackbox.calibration import ANOMALIES, calibrate, undetected
+from tests.blackbox.clients import REFUSED, UNKNOWN, Outcome, Unexpected, parse_response, payload_of
 from tests.blackbox.diary import DiaryFactory, read_diaries
 from tests.blackbox.history import Evidence, judge, outcomes, request_in, save, writes_in
 from txvbcast.interfaces import Run
@@ -24,7 +24,7 @@ WRITES = {"w1": Set("k", b"w1"), "w2": Set("k", b"w2"), "w3": Set("l", b"w3"), "
 
 
 def entry(seq: int, *names: str) -> Entry:
-    """An entry of the log with some of the writes."""
+    """Return a log entry with the named writes."""
     items = tuple(payload_of(WRITES[name]) for name in names)
     labels = tuple(label_of_one("kv", name) for name in names)
     return Entry(seq, 1, Flight(FlightId(1, 1, seq), Mode.BROADCAST, 0, 1, items, labels=labels))
@@ -51,66 +51,67 @@ EVIDENCE = Evidence(
 
 
 class EvidenceTests(unittest.TestCase):
-    """Four writes on two nodes; one is repeated, and performed once; one got no answer, one was refused."""
+    """Two nodes have four writes. One write has a duplicate, one got no response, and a fifth was rejected."""
 
     def assert_complaint(self, words: str, **changes: Any) -> None:
-        """There is a complaint with these words about the changed evidence."""
+        """Check that the changed evidence causes a violation that contains ``words``."""
         complaints = judge(attrs.evolve(EVIDENCE, **changes)).complaints
         self.assertTrue(any(words in complaint for complaint in complaints), complaints)
 
-    def test_fine(self) -> None:
-        opinion = judge(EVIDENCE)
-        self.assertEqual(opinion.complaints, ())
-        self.assertTrue(opinion.is_good)
+    def test_consistent_evidence_passes(self) -> None:
+        result = judge(EVIDENCE)
+        self.assertEqual(result.complaints, ())
+        self.assertTrue(result.is_good)
         self.assertEqual([write.place for write in writes_in(LOG)], [(1, 0), (2, 0), (2, 1), (3, 0)])
 
-    def test_logs_differ(self) -> None:
+    def test_unequal_or_incomplete_logs_are_reported(self) -> None:
         self.assert_complaint("node 1 has 4 entries, node 2 has 3", logs={1: LOG, 2: LOG[:3]})
         self.assert_complaint("node 1 has Entry", logs={1: LOG, 2: (*LOG[:3], entry(4, "w2"))})
         self.assert_complaint("has gaps", logs={1: LOG[1:], 2: LOG[1:]})
 
-    def test_deliveries(self) -> None:
+    def test_missing_extra_or_reordered_applies_are_reported(self) -> None:
         good = {"life1": LINES}
-        self.assert_complaint("has performed 3 of 4", delivered={1: good, 2: {"life1": LINES, "life2": LINES[:3]}})
-        self.assert_complaint("more than the log", delivered={1: good, 2: {"life1": (*LINES, (4, 0, "w1"))}})
+        self.assert_complaint("has applied 3 of 4", delivered={1: good, 2: {"life1": LINES, "life2": LINES[:3]}})
+        self.assert_complaint(
+            "more transactions than the log", delivered={1: good, 2: {"life1": (*LINES, (4, 0, "w1"))}}
+        )
         swapped = (LINES[0], LINES[2], LINES[1], LINES[3])
         self.assert_complaint("performed different things", delivered={1: good, 2: {"life1": swapped}})
 
-    def test_last_life_is_the_latest(self) -> None:
-        """Not the last by the alphabet."""
-        lives = {f"life{number}": LINES[:1] for number in range(1, 10)}
-        self.assertEqual(judge(attrs.evolve(EVIDENCE, delivered={1: {**lives, "life10": LINES}})).complaints, ())
+    def test_incarnations_are_ordered_by_number_and_not_alphabetically(self) -> None:
+        incarnations = {f"life{number}": LINES[:1] for number in range(1, 10)}
+        self.assertEqual(judge(attrs.evolve(EVIDENCE, delivered={1: {**incarnations, "life10": LINES}})).complaints, ())
 
-    def test_stores(self) -> None:
+    def test_keys_that_differ_from_the_log_are_reported(self) -> None:
         self.assert_complaint("the keys of node 2", stores={1: {"l": (b"w3", 2)}, 2: {}})
 
-    def test_clients(self) -> None:
+    def test_applied_rejected_write_and_stale_read_are_reported(self) -> None:
         self.assert_complaint("was refused", asked=[*ASKED[:-2], ClientCall("w4", WRITES["w4"], 4.0, refused=True)])
         stale = ClientCall("stale", Get("k"), 9.0, 9.5, GetResult(b"w1", 1), (1, AFTER_ALL))
         self.assert_complaint("not linearizable", asked=[*ASKED, stale])
 
-    def test_lies_are_noticed(self) -> None:
+    def test_calibration_detects_every_anomaly(self) -> None:
         stale = ClientCall("stale", Get("k"), 9.0, 9.5, GetResult(b"w1", 1), (1, AFTER_ALL))
-        opinions = calibrate(EVIDENCE, [stale], seed=1)
-        self.assertEqual(set(opinions), {"a stale read", *LIES})
-        self.assertEqual(unnoticed(opinions), [])
+        results = calibrate(EVIDENCE, [stale], seed=1)
+        self.assertEqual(set(results), {"a stale read", *ANOMALIES})
+        self.assertEqual(undetected(results), [])
 
-    def test_unnoticed_lies_are_told(self) -> None:
-        """A harmless "lie" stands for a check that is blind."""
+    def test_calibration_reports_undetected_anomalies(self) -> None:
+        """A passing result for every anomaly simulates checks that detect nothing."""
         good = judge(EVIDENCE)
-        opinions = dict.fromkeys(("a stale read", *LIES), good)
-        self.assertEqual(len(unnoticed(opinions)), 6)
+        results = dict.fromkeys(("a stale read", *ANOMALIES), good)
+        self.assertEqual(len(undetected(results)), 6)
         self.assertIs(good.finding.verdict, Linearizability.LINEARIZABLE)
 
-    def test_too_short_to_calibrate(self) -> None:
+    def test_calibration_fails_if_the_history_is_too_short(self) -> None:
         error = self.assertRaises(AssertionError, calibrate, attrs.evolve(EVIDENCE, asked=ASKED[:2]), [], 1)
         self.assertIn("too short", str(error))
 
-    def test_outcomes(self) -> None:
+    def test_operations_are_counted_by_outcome(self) -> None:
         expected = {"reads answered": 3, "writes answered": 3, "writes refused": 1, "writes unknown": 1}
         self.assertEqual(outcomes(ASKED), expected)
 
-    def test_saved(self) -> None:
+    def test_history_is_saved_as_one_line_per_operation(self) -> None:
         path = Path(self.mktemp())
         save(ASKED, path)
         lines = [json.loads(line) for line in path.read_text().splitlines()]
@@ -119,17 +120,13 @@ class EvidenceTests(unittest.TestCase):
 
 
 class PayloadTests(unittest.TestCase):
-    """The harness reads payloads without the store's code."""
-
-    def test_both_ways(self) -> None:
+    def test_independent_decoder_reads_the_stores_payloads(self) -> None:
         for request in (*WRITES.values(), Set("k", b"v", 0), Set("k", None, 7)):
             self.assertEqual(request_in(payload_of(request)), request)
 
 
 class DiaryTests(unittest.TestCase):
-    """The key-value store that writes down what it performs."""
-
-    def test_lives(self) -> None:
+    def test_each_incarnation_gets_its_own_file(self) -> None:
         directory = Path(self.mktemp())
         directory.mkdir()
         for _ in range(2):
@@ -139,8 +136,7 @@ class DiaryTests(unittest.TestCase):
             manager.commit_many(Run("kv", Mode.BROADCAST, "1.1.1", 7, range(2), payloads, labels))
         self.assertEqual(read_diaries(directory), {f"life{k}": [(7, 0, "w1"), (7, 1, "w2")] for k in (1, 2)})
 
-    def test_cut_short(self) -> None:
-        """A line that its writer could not finish is not a line."""
+    def test_truncated_last_line_is_ignored(self) -> None:
         directory = Path(self.mktemp())
         directory.mkdir()
         (directory / "life1").write_text('[1, 0, "w1"]\n[2, 0')
@@ -148,43 +144,41 @@ class DiaryTests(unittest.TestCase):
         self.assertEqual(read_diaries(directory), {"life1": [(1, 0, "w1")], "life2": []})
 
 
-class AnswerTests(unittest.TestCase):
-    """What clients make of a node's answers."""
-
-    def heard(self, method: str, status: int, document: object, **headers: str) -> Heard:
-        """What is understood; bytes are a body as it is."""
+class ResponseTests(unittest.TestCase):
+    def parse(self, method: str, status: int, document: object, **headers: str) -> Outcome:
+        """Parse a response whose body is ``document``, which is encoded as JSON unless it is bytes."""
         content = document if isinstance(document, bytes) else json.dumps(document).encode()
-        return understand(
+        return parse_response(
             Get("k"), method, status, {name.replace("_", "-"): text for name, text in headers.items()}, content
         )
 
-    def test_reads(self) -> None:
+    def test_read_response_gives_value_version_and_position(self) -> None:
         self.assertEqual(
-            self.heard("GET", 200, b"v", vbcast_version="3", vbcast_applied="9"),
-            Heard(answer=GetResult(b"v", 3), place=(9, AFTER_ALL)),
+            self.parse("GET", 200, b"v", vbcast_version="3", vbcast_applied="9"),
+            Outcome(answer=GetResult(b"v", 3), place=(9, AFTER_ALL)),
         )
         self.assertEqual(
-            self.heard("GET", 404, {"type": "urn:txvbcast:error:not-found", "applied": 9}),
-            Heard(answer=GetResult(None, 0), place=(9, AFTER_ALL)),
+            self.parse("GET", 404, {"type": "urn:txvbcast:error:not-found", "applied": 9}),
+            Outcome(answer=GetResult(None, 0), place=(9, AFTER_ALL)),
         )
 
-    def test_writes(self) -> None:
+    def test_write_response_gives_result_and_position(self) -> None:
         document = {"version": 3, "found_version": 2, "seq": 3, "index": 1}
-        self.assertEqual(self.heard("PUT", 200, document), Heard(answer=SetResult(True, 3, 2), place=(3, 1)))
+        self.assertEqual(self.parse("PUT", 200, document), Outcome(answer=SetResult(True, 3, 2), place=(3, 1)))
         result = base64.b64encode(bytes.fromhex("94c30600a0")).decode()  # done; version 6, found 0, no reason
         document = {"seq": 6, "index": 0, "result_b64": result}
-        self.assertEqual(self.heard("POST", 200, document), Heard(answer=SetResult(True, 6, 0), place=(6, 0)))
+        self.assertEqual(self.parse("POST", 200, document), Outcome(answer=SetResult(True, 6, 0), place=(6, 0)))
 
-    def test_problems(self) -> None:
+    def test_problem_documents_map_to_rejected_or_unknown(self) -> None:
         for kind, wanted in (
             ("aborted", REFUSED),
             ("overloaded", REFUSED),
             ("no-quorum", REFUSED),
             ("outcome-unknown", UNKNOWN),
         ):
-            self.assertEqual(self.heard("PUT", 500, {"type": f"urn:txvbcast:error:{kind}"}), wanted)
+            self.assertEqual(self.parse("PUT", 500, {"type": f"urn:txvbcast:error:{kind}"}), wanted)
 
-    def test_unexpected(self) -> None:
+    def test_other_problem_documents_raise_unexpected(self) -> None:
         for kind in ("internal-error", "bad-request", "not-found"):
             with self.assertRaises(Unexpected):
-                self.heard("PUT", 500, {"type": f"urn:txvbcast:error:{kind}"})
+                self.parse("PUT", 500, {"type": f"urn:txvbcast:error:{kind}"})

@@ -1,4 +1,4 @@
-"""The search for a linear order: histories written by hand, made-up ones, and what the search costs in steps."""
+"""The linearizability search: hand-written histories, generated histories, and the number of steps."""
 
 from __future__ import annotations
 
@@ -26,22 +26,20 @@ GOOD, BAD, OPEN = Linearizability.LINEARIZABLE, Linearizability.NOT_LINEARIZABLE
 
 
 def history(*lines: tuple[float, float, Action]) -> list[Operation]:
-    """Operations on one key."""
+    """Return operations on one key, from (call time, return time, action) tuples."""
     return [Operation(f"op{number}", "k", action, *times) for number, (*times, action) in enumerate(lines)]
 
 
-class ByHand(unittest.TestCase):
-    """Histories of one key whose verdict can be seen at a glance."""
-
+class SmallHistoryTests(unittest.TestCase):
     def verdict(self, wanted: Linearizability, *lines: tuple[float, float, Action]) -> None:
-        """The search comes to this verdict."""
+        """Check the verdict of the search on a history."""
         finding = check(history(*lines))
         self.assertIs(finding.verdict, wanted, str(finding))
 
-    def test_nothing(self) -> None:
+    def test_empty_history_is_linearizable(self) -> None:
         self.verdict(GOOD)
 
-    def test_one_after_the_other(self) -> None:
+    def test_sequential_history_is_linearizable(self) -> None:
         self.verdict(
             GOOD,
             (0, 1, RegisterRead(None)),
@@ -51,37 +49,35 @@ class ByHand(unittest.TestCase):
             (8, 9, RegisterRead(None)),
         )
 
-    def test_stale_read(self) -> None:
+    def test_stale_read_is_not_linearizable(self) -> None:
         self.verdict(BAD, (0, 1, RegisterWrite(A)), (2, 3, RegisterWrite(B)), (4, 5, RegisterRead(A)))
 
-    def test_read_of_what_nobody_wrote(self) -> None:
+    def test_read_of_an_unwritten_value_is_not_linearizable(self) -> None:
         self.verdict(BAD, (0, 1, RegisterWrite(A)), (2, 3, RegisterRead(B)))
 
-    def test_read_from_the_future(self) -> None:
+    def test_read_of_a_future_write_is_not_linearizable(self) -> None:
         self.verdict(BAD, (0, 1, RegisterRead(A)), (2, 3, RegisterWrite(A)))
 
     def test_overlapping_reads_may_differ(self) -> None:
         self.verdict(GOOD, (0, 9, RegisterWrite(A)), (1, 2, RegisterRead(None)), (3, 4, RegisterRead(A)))
 
-    def test_a_value_does_not_go_away_again(self) -> None:
-        """Two reads during a write: once one has seen it, a later one must too."""
+    def test_value_seen_during_a_write_must_be_seen_by_later_reads(self) -> None:
         self.verdict(BAD, (0, 9, RegisterWrite(A)), (1, 2, RegisterRead(A)), (3, 4, RegisterRead(None)))
 
-    def test_order_of_overlapping_writes_is_seen(self) -> None:
+    def test_reads_must_agree_on_one_order_of_overlapping_writes(self) -> None:
         writes = ((0, 9, RegisterWrite(A)), (0, 9, RegisterWrite(B)))
         self.verdict(GOOD, *writes, (1, 2, RegisterRead(B)), (3, 4, RegisterRead(A)))
         self.verdict(BAD, *writes, (1, 2, RegisterRead(B)), (3, 4, RegisterRead(A)), (5, 6, RegisterRead(B)))
 
-    def test_touching_is_overlapping(self) -> None:
-        """An operation that returned at the very time at which another was called did not return before."""
+    def test_operations_with_equal_return_and_call_times_overlap(self) -> None:
         self.verdict(GOOD, (0, 2, RegisterWrite(A)), (2, 3, RegisterRead(None)))
         self.verdict(BAD, (0, 2, RegisterWrite(A)), (2.1, 3, RegisterRead(None)))
         self.verdict(GOOD, (1, 1, RegisterWrite(A)), (1, 1, RegisterRead(None)), (1, 1, RegisterRead(A)))
 
-    def test_unknown_write_that_took_effect(self) -> None:
+    def test_unknown_write_may_take_effect_late(self) -> None:
         self.verdict(GOOD, (0, NEVER, RegisterWrite(A)), (5, 6, RegisterRead(None)), (7, 8, RegisterRead(A)))
 
-    def test_unknown_write_that_did_not(self) -> None:
+    def test_unknown_write_may_never_take_effect(self) -> None:
         self.verdict(GOOD, (0, NEVER, RegisterWrite(A)), (5, 6, RegisterRead(None)))
 
     def test_unknown_write_takes_effect_once(self) -> None:
@@ -94,13 +90,13 @@ class ByHand(unittest.TestCase):
             (7, 8, RegisterRead(A)),
         )
 
-    def test_unknown_write_not_before_it_was_called(self) -> None:
+    def test_unknown_write_cannot_take_effect_before_its_call(self) -> None:
         self.verdict(BAD, (0, 1, RegisterRead(A)), (2, NEVER, RegisterWrite(A)))
 
-    def test_unknown_read_says_nothing(self) -> None:
+    def test_unknown_read_is_ignored(self) -> None:
         self.verdict(GOOD, (0, 1, RegisterWrite(A)), (2, NEVER, RegisterRead(B)))
 
-    def test_swap(self) -> None:
+    def test_swap_succeeds_exactly_if_the_expected_value_is_present(self) -> None:
         self.verdict(
             GOOD, (0, 1, RegisterSwap(None, A, True)), (2, 3, RegisterSwap(None, B, False)), (4, 5, RegisterRead(A))
         )
@@ -111,14 +107,12 @@ class ByHand(unittest.TestCase):
         self.verdict(GOOD, (0, 9, RegisterSwap(None, A, True)), (0, 9, RegisterSwap(None, B, False)))
         self.verdict(BAD, (0, 9, RegisterSwap(None, A, True)), (0, 9, RegisterSwap(None, B, True)))
 
-    def test_unknown_swap(self) -> None:
-        """It may have happened, or found another value and done nothing."""
+    def test_unknown_swap_takes_effect_only_if_the_expected_value_is_present(self) -> None:
         self.verdict(GOOD, (0, NEVER, RegisterSwap(None, A)), (1, 2, RegisterRead(A)))
         self.verdict(GOOD, (0, NEVER, RegisterSwap(B, A)), (1, 2, RegisterRead(None)))
         self.verdict(BAD, (0, NEVER, RegisterSwap(B, A)), (1, 2, RegisterRead(A)))
 
-    def test_two_writes_in_any_order(self) -> None:
-        """The first order that is tried need not be the right one."""
+    def test_search_backtracks_over_the_orders_of_overlapping_writes(self) -> None:
         self.verdict(
             GOOD,
             (0, 9, RegisterWrite(A)),
@@ -127,7 +121,7 @@ class ByHand(unittest.TestCase):
             (10, 11, RegisterRead(A)),
         )
 
-    def test_who_is_to_blame(self) -> None:
+    def test_verdict_names_the_key_and_the_offending_operation(self) -> None:
         fine = [
             attrs.evolve(operation, key="fine")
             for operation in history((0, 1, RegisterWrite(A)), (2, 3, RegisterRead(A)))
@@ -137,62 +131,61 @@ class ByHand(unittest.TestCase):
         self.assertEqual(finding.stuck, Operation("op2", "k", RegisterRead(A), 4, 5))
         self.assertIn("op2", str(finding))
 
-    def test_keys_are_apart(self) -> None:
-        """What would be wrong of one key is right of two."""
+    def test_keys_are_checked_independently(self) -> None:
         one, two = history((0, 1, RegisterWrite(A)), (2, 3, RegisterRead(None)))
         self.assertIs(check([one, attrs.evolve(two, key="other")]).verdict, GOOD)
 
 
-def by_chance(seed: int, count: int, clients: int, keys: int, unknown: float = 0.0) -> list[Operation]:
-    """A linearizable history: each operation takes effect at a time between its call and its return."""
-    chance = random.Random(seed)
+def linearizable_history(seed: int, count: int, clients: int, keys: int, unknown: float = 0.0) -> list[Operation]:
+    """Return a random linearizable history, in which each operation takes effect between its call and its return."""
+    rng = random.Random(seed)
     values: dict[str, bytes | None] = {}
-    free_at = [chance.random() for _ in range(clients)]
+    free_at = [rng.random() for _ in range(clients)]
     drafts = []
     for number in range(count):
         client = min(range(clients), key=lambda each: free_at[each])
         called = free_at[client]
-        effect = called + chance.random()
-        free_at[client] = effect + chance.random() + 0.01
+        effect = called + rng.random()
+        free_at[client] = effect + rng.random() + 0.01
         drafts.append((effect, number, called, free_at[client] - 0.01))
     made = []
     for _, number, called, returned in sorted(drafts):
-        key, new = f"k{chance.randrange(keys)}", b"%d" % number
+        key, new = f"k{rng.randrange(keys)}", b"%d" % number
         before = values.get(key)
-        kind = chance.choice(("read", "read", "write", "swap"))
-        expected = chance.choice((before, b"never"))
+        kind = rng.choice(("read", "read", "write", "swap"))
+        expected = rng.choice((before, b"never"))
         action: Action = RegisterRead(before) if kind == "read" else RegisterWrite(new)
         if kind == "swap":
             action = RegisterSwap(expected, new, expected == before)
         _, values[key] = perform(action, before)
         made.append(Operation(f"op{number}", key, action, called, returned))
-        if kind != "read" and chance.random() < unknown:
-            heard_nothing = attrs.evolve(action, happened=None) if isinstance(action, RegisterSwap) else action
-            made[-1] = attrs.evolve(made[-1], action=heard_nothing, returned=NEVER)
+        if kind != "read" and rng.random() < unknown:
+            unknown_action = attrs.evolve(action, happened=None) if isinstance(action, RegisterSwap) else action
+            made[-1] = attrs.evolve(made[-1], action=unknown_action, returned=NEVER)
     return made
 
 
 def with_stale_read(operations: Iterable[Operation]) -> list[Operation]:
-    """One read in the last tenth hears the first value that its key has ever had."""
+    """Make one read in the last tenth of a history return the first value written to its key."""
     operations = sorted(operations, key=lambda operation: operation.called)
-    for place in range(len(operations) * 9 // 10, len(operations)):
-        read = operations[place]
+    for index in range(len(operations) * 9 // 10, len(operations)):
+        read = operations[index]
         writes = [each for each in operations if each.key == read.key and isinstance(each.action, RegisterWrite)]
         if isinstance(read.action, RegisterRead) and isinstance(writes[0].action, RegisterWrite):
-            lie = attrs.evolve(read, action=RegisterRead(writes[0].action.value))
-            return [*operations[:place], lie, *operations[place + 1 :]]
+            stale = attrs.evolve(read, action=RegisterRead(writes[0].action.value))
+            return [*operations[:index], stale, *operations[index + 1 :]]
     raise AssertionError("no read")
 
 
-def at_random(chance: random.Random) -> list[Operation]:
-    """A few overlapping operations on one key, with answers that may be right or not."""
+def arbitrary_history(rng: random.Random) -> list[Operation]:
+    """Return a few overlapping operations on one key, with arbitrary results."""
     made = []
-    for number in range(chance.randint(1, 6)):
-        called = chance.randint(0, 8)
-        returned = NEVER if chance.random() < 0.2 else called + chance.randint(0, 5)
-        value, expected = chance.choice((None, A, B)), chance.choice((None, A, B))
-        action: Action = chance.choice(
-            (RegisterRead(value), RegisterWrite(value), RegisterSwap(expected, value, chance.random() < 0.5))
+    for number in range(rng.randint(1, 6)):
+        called = rng.randint(0, 8)
+        returned = NEVER if rng.random() < 0.2 else called + rng.randint(0, 5)
+        value, expected = rng.choice((None, A, B)), rng.choice((None, A, B))
+        action: Action = rng.choice(
+            (RegisterRead(value), RegisterWrite(value), RegisterSwap(expected, value, rng.random() < 0.5))
         )
         if returned == NEVER and isinstance(action, RegisterSwap):
             action = attrs.evolve(action, happened=None)
@@ -200,8 +193,8 @@ def at_random(chance: random.Random) -> list[Operation]:
     return made
 
 
-def by_trying_all(operations: Sequence[Operation]) -> bool:
-    """Whether some order of all answered operations, and of any of the others, is legal."""
+def brute_force(operations: Sequence[Operation]) -> bool:
+    """Decide linearizability by brute force, over all orders and all subsets of the unknown operations."""
     answered = [operation for operation in operations if operation.returned != NEVER]
     unknown = [operation for operation in operations if operation.returned == NEVER]
     return any(
@@ -213,7 +206,7 @@ def by_trying_all(operations: Sequence[Operation]) -> bool:
 
 
 def is_legal(order: Sequence[Operation]) -> bool:
-    """Whether a register answers so in this order, and nobody returned before an earlier one was called."""
+    """Return whether an order respects real time and the semantics of a register."""
     if any(later.returned < earlier.called for earlier, later in itertools.combinations(order, 2)):
         return False
     value = None
@@ -224,31 +217,30 @@ def is_legal(order: Sequence[Operation]) -> bool:
     return True
 
 
-class ByChance(unittest.TestCase):
-    """Histories made so that the verdict is known; the bounds are counts of steps, the same on every machine."""
+class GeneratedHistoryTests(unittest.TestCase):
+    """Generated histories with known verdicts. Cost is counted in steps, so it does not depend on the machine."""
 
-    def test_linearizable(self) -> None:
+    def test_linearizable_histories_pass(self) -> None:
         for seed in range(30):
-            finding = check(by_chance(seed, 300, 5, 3, unknown=0.02))
+            finding = check(linearizable_history(seed, 300, 5, 3, unknown=0.02))
             self.assertIs(finding.verdict, GOOD, f"seed {seed}: {finding}")
 
-    def test_same_as_trying_all_orders(self) -> None:
-        chance = random.Random(1)
+    def test_search_agrees_with_brute_force(self) -> None:
+        rng = random.Random(1)
         verdicts = []
         for number in range(1500):
-            operations = at_random(chance)
-            verdicts.append(by_trying_all(operations))
+            operations = arbitrary_history(rng)
+            verdicts.append(brute_force(operations))
             self.assertIs(check(operations).verdict, GOOD if verdicts[-1] else BAD, f"number {number}: {operations}")
         self.assertGreater(min(verdicts.count(True), verdicts.count(False)), 300)
 
-    def test_one_lie_is_found(self) -> None:
+    def test_single_stale_read_is_detected(self) -> None:
         for seed in range(30):
-            finding = check(with_stale_read(by_chance(seed, 300, 4, 6, unknown=0.02)))
+            finding = check(with_stale_read(linearizable_history(seed, 300, 4, 6, unknown=0.02)))
             self.assertIs(finding.verdict, BAD, f"seed {seed}: {finding}")
 
-    def test_many_keys_cost_few_steps(self) -> None:
-        """A hundred thousand operations, and at most three steps for each."""
-        operations = by_chance(1, 100_000, 20, 1000, unknown=0.01)
+    def test_history_with_many_keys_takes_few_steps_per_operation(self) -> None:
+        operations = linearizable_history(1, 100_000, 20, 1000, unknown=0.01)
         finding = check(operations)
         self.assertIs(finding.verdict, GOOD, str(finding))
         self.assertLess(finding.steps, 3 * len(operations))
@@ -256,22 +248,21 @@ class ByChance(unittest.TestCase):
         self.assertIs(finding.verdict, BAD, str(finding))
         self.assertLess(finding.steps, 4 * len(operations))
 
-    def test_one_key_costs_more(self) -> None:
-        operations = by_chance(2, 5_000, 5, 1)
+    def test_history_with_one_key_takes_under_40_steps_per_operation(self) -> None:
+        operations = linearizable_history(2, 5_000, 5, 1)
         finding = check(operations)
         self.assertIs(finding.verdict, GOOD, str(finding))
         self.assertLess(finding.steps, 40 * len(operations))
 
-    def test_bound(self) -> None:
-        """A search that would take too long says so; it is not a verdict in anyone's favour."""
+    def test_search_that_reaches_the_step_limit_is_undecided(self) -> None:
         writes = [Operation(f"w{number}", "k", RegisterWrite(b"%d" % number), 0, NEVER) for number in range(30)]
         finding = check([*writes, Operation("r", "k", RegisterRead(b"none of them"), 1, 2)], steps_max=10_000)
         self.assertIs(finding.verdict, OPEN)
         self.assertEqual(finding.steps, 10_000)
         self.assertIn("not decided", str(finding))
 
-    def test_bound_is_for_all_keys(self) -> None:
-        operations = by_chance(3, 300, 3, 10)
+    def test_step_limit_is_shared_by_all_keys(self) -> None:
+        operations = linearizable_history(3, 300, 3, 10)
         needed = check(operations).steps
         self.assertIs(check(operations, needed).verdict, GOOD)
         self.assertIs(check(operations, needed - 1).verdict, OPEN)

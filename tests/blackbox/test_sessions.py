@@ -1,5 +1,4 @@
-"""Clusters of real processes under attack, with every check of what they leave behind;
-``docs/contributing/testing.md``."""
+"""Full fault-injection sessions on real clusters. See ``docs/contributing/testing.md``."""
 
 from __future__ import annotations
 
@@ -15,21 +14,21 @@ from twisted.trial import unittest
 
 from tests.blackbox import machine, nemesis
 from tests.blackbox.__main__ import REPORT
-from tests.blackbox.calibration import LIES
+from tests.blackbox.calibration import ANOMALIES
 from tests.blackbox.lab import ROOT
 from tests.tiers import THOROUGH, extended
 
-#: After this long a session hangs: several times what it needs on a machine that is busy with something else too.
-HANGS_S = 900.0
+#: The timeout for a session: several times its duration on a busy machine.
+SESSION_TIMEOUT_S = 900.0
 
 
-def processes_about(*words: str) -> list[int]:
-    """The ids of processes whose command line, with a NUL behind each argument, has all of ``words`` in it."""
+def matching_processes(*words: str) -> list[int]:
+    """Return the IDs of processes whose NUL-separated command line contains all of ``words``."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
             line = path.read_text(errors="replace")
-        except (FileNotFoundError, ProcessLookupError):  # it has just ended
+        except (FileNotFoundError, ProcessLookupError):  # the process has just exited
             continue
         if all(word in line for word in words):
             found.append(int(path.parent.name))
@@ -37,68 +36,65 @@ def processes_about(*words: str) -> list[int]:
 
 
 class SessionCase(unittest.TestCase):
-    """Tests that run a session in a process, and in namespaces, of its own."""
+    """Base class for tests that run a session in its own process and namespaces."""
 
     def setUp(self) -> None:
         why = machine.lack("namespaces")
         if why and not machine.is_reference():
             raise unittest.SkipTest(f"namespaces: {why}")
-        self.assertEqual(why, "", "namespaces are known to work here")
+        self.assertEqual(why, "", "namespaces are required on this machine")
 
     def session(self, *arguments: str) -> dict[str, Any]:
-        """The report of a session in which all was well."""
+        """Run a session that must pass, and return its report."""
         directory = Path(self.mktemp()).absolute()
         command = [sys.executable, "-m", "tests.blackbox", *arguments, "--directory", str(directory)]
         done = subprocess.run(
-            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=HANGS_S
+            command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=SESSION_TIMEOUT_S
         )
         self.assertEqual(done.returncode, 0, f"{' '.join(command[1:])}\n{done.stdout}")
         report: dict[str, Any] = json.loads((directory / REPORT).read_text())
         self.assertEqual(report["complaints"], [])
-        self.assertEqual(set(report["lies"]), {"a stale read", *LIES}, "the lies that were planted to try the checks")
+        self.assertEqual(set(report["lies"]), {"a stale read", *ANOMALIES}, "the anomalies injected for calibration")
         return report
 
 
 @extended
 class ProcessTests(SessionCase):
-    """The process of a session."""
-
-    def test_killed(self) -> None:
-        """Whatever it has started ends with it, also when it is killed."""
+    def test_killing_a_session_kills_all_its_processes(self) -> None:
         directory = str(Path(self.mktemp()).absolute())
         command = [sys.executable, "-m", "tests.blackbox", "--episodes", "1000", "--directory", directory]
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as session:
             assert session.stdout is not None
             session.stdout.readline()  # an episode is over, so there are nodes
-            self.assertEqual(len(processes_about(directory, "\0vbcast\0")), 3)
+            self.assertEqual(len(matching_processes(directory, "\0vbcast\0")), 3)
             session.kill()
-            session.stdout.read()  # ends with the first process of the namespaces; the kernel then ends the others
-        until_s = time.monotonic() + HANGS_S
-        while (left := processes_about(directory)) and time.monotonic() < until_s:
+            session.stdout.read()  # returns when the namespaces' init exits; the kernel then kills the rest
+        until_s = time.monotonic() + SESSION_TIMEOUT_S
+        while (left := matching_processes(directory)) and time.monotonic() < until_s:
             time.sleep(0.02)
         self.assertEqual(left, [])
 
-    def test_wrong_arguments(self) -> None:
-        """There is no session without an end."""
+    def test_session_without_a_limit_is_a_usage_error(self) -> None:
         command = [sys.executable, "-m", "tests.blackbox", "--seed", "1"]
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANGS_S)
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=SESSION_TIMEOUT_S)
         self.assertEqual(done.returncode, 2)
-        self.assertIn("say when it is enough: --minutes M or --episodes E", done.stderr)
+        self.assertIn("a limit is required: --minutes M or --episodes E", done.stderr)
 
-    def test_not_possible(self) -> None:
-        """On a machine without the programs it says what is missing."""
+    def test_unsupported_machine_reports_what_is_missing(self) -> None:
         command = [sys.executable, "-m", "tests.blackbox", "--minutes", "1"]
         environment = {**os.environ, "PATH": "/nowhere"}
-        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANGS_S, env=environment)
-        self.assertEqual((done.returncode, done.stdout), (2, "this machine cannot do it: unshare is not installed\n"))
+        done = subprocess.run(
+            command, cwd=ROOT, capture_output=True, text=True, timeout=SESSION_TIMEOUT_S, env=environment
+        )
+        self.assertEqual(
+            (done.returncode, done.stdout), (2, "this machine cannot run a session: unshare is not installed\n")
+        )
 
 
 @extended
-class AttackTests(SessionCase):
-    """What a seed does."""
-
+class RandomFaultTests(SessionCase):
     def attack(self, nodes: int, seed: int, episodes: int) -> dict[str, Any]:
-        """Clients are served all the while."""
+        """Run a session with random faults, check that clients made progress, and return the report."""
         report = self.session("--nodes", str(nodes), "--seed", str(seed), "--episodes", str(episodes))
         self.assertEqual(len(report["episodes"]), episodes)
         for outcome in ("reads answered", "writes answered"):
@@ -106,16 +102,14 @@ class AttackTests(SessionCase):
         self.assertGreater(report["lives"], nodes)
         return report
 
-    def test_three_nodes(self) -> None:
-        """Every kind of disturbance that this machine can do is done."""
+    def test_three_nodes_survive_every_available_kind_of_fault(self) -> None:
         report = self.attack(3, 1, 26)
         self.assertEqual(set(report["kinds"]), {kind.__name__ for kind in nemesis.available()})
 
-    def test_five_nodes(self) -> None:
+    def test_five_nodes_survive_random_faults(self) -> None:
         self.attack(5, 2, 24 if THOROUGH else 6)
 
-    def test_masters(self) -> None:
-        """One master after the other is frozen or cut off, asked all the while, and comes back."""
+    def test_cluster_survives_repeatedly_frozen_and_partitioned_masters(self) -> None:
         if machine.lack("packet filter") and not machine.is_reference():
             raise unittest.SkipTest(f"packet filter: {machine.lack('packet filter')}")
         each = 7 if THOROUGH else 2
@@ -124,23 +118,19 @@ class AttackTests(SessionCase):
 
 
 @extended
-class StoryTests(SessionCase):
-    """Single questions."""
-
+class ScenarioTests(SessionCase):
     def need(self, *capabilities: str) -> None:
-        """Skip where this machine lacks one of them."""
+        """Skip the test if this machine lacks any of these capabilities."""
         for capability in capabilities:
             why = machine.lack(capability)
             if why and not machine.is_reference():
                 raise unittest.SkipTest(f"{capability}: {why}")
-            self.assertEqual(why, "", f"{capability} is known to work here")
+            self.assertEqual(why, "", f"{capability} is required on this machine")
 
-    def test_clocks(self) -> None:
-        """Timers do not care for steps of the wall clock."""
+    def test_wall_clock_steps_do_not_affect_timers(self) -> None:
         self.need("stepped clock")
         self.session("--story", "clocks")
 
-    def test_last_disk(self) -> None:
-        """Without a quorum of disks nothing is acknowledged."""
+    def test_nothing_is_acknowledged_without_a_quorum_of_disks(self) -> None:
         self.need("packet filter", "tracing")
         self.session("--story", "last-disk")

@@ -1,7 +1,9 @@
-"""A client of a cluster as a process of its own: puts keys at a fixed pace until it is told to stop.
+"""A client process that puts keys at a fixed rate until it is stopped.
 
-``client_child.py twisted|blocking PER_S TIMEOUT_S MODE ENDPOINT...``: each line on its standard output is what one
-transaction led to, as JSON; a line on its standard input ends it, when all have their answer.
+Usage: ``client_child.py twisted|blocking PER_S TIMEOUT_S MODE ENDPOINT...``
+
+The outcome of each transaction is printed as one line of JSON. After a line on stdin, the process waits for the
+outstanding transactions and exits.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from txvbcast.wire.kv import put_payload
 
 
 def report(name: str, node_id: int, sent_s: float, outcome: Any) -> None:
-    """Say what became of the transaction of that name."""
+    """Print the outcome of the transaction with request ID ``name``."""
     facts: dict[str, Any] = {"request_id": name, "node_id": node_id, "sent_s": sent_s, "answered_s": time.monotonic()}
     if isinstance(outcome, Committed):
         facts |= {"kind": "committed", "seq": outcome.seq, "index": outcome.index}
@@ -36,12 +38,12 @@ def report(name: str, node_id: int, sent_s: float, outcome: Any) -> None:
 
 
 def payload(name: str) -> bytes:
-    """What sets the key of that name."""
+    """Return a payload that sets the key ``name``."""
     return put_payload(name, name.encode())
 
 
 async def run_twisted(reactor: Any, per_s: float, timeout_s: float, mode: str, *endpoints: str) -> None:
-    """With a reactor: the pace does not follow the answers."""
+    """Submit with the Twisted client, at a rate that does not depend on the responses."""
     client = await connect(*endpoints, tls=given_credentials())
     stopped = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.readline(), stopped.set()), daemon=True).start()
@@ -72,7 +74,7 @@ async def run_twisted(reactor: Any, per_s: float, timeout_s: float, mode: str, *
 
 
 def run_blocking(per_s: float, timeout_s: float, mode: str, *endpoints: str) -> None:
-    """Without one: one after the other, and ten at once every now and then."""
+    """Submit with the blocking client, in consecutive batches of one or ten transactions."""
     stopped = threading.Event()
     threading.Thread(target=lambda: (sys.stdin.readline(), stopped.set()), daemon=True).start()
     with blocking.connect(*endpoints, tls=given_credentials()) as client:

@@ -1,4 +1,4 @@
-"""Clusters of real processes with one busy client: a base for tests of what a load costs and what slows it."""
+"""Support for tests that measure a cluster under the load of one closed-loop client."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ CHILD = Path(__file__).parent / "closed_loop_child.py"
 
 
 class BusyClient:
-    """A process that keeps transactions under way at one node.
+    """A client process that keeps transactions outstanding at one node.
 
-    :param outstanding: so many, when it has something to do.
+    :param outstanding: the number of outstanding transactions while a command runs.
     """
 
     def __init__(self, cluster: LocalCluster, node_id: int, outstanding: int, mode: str) -> None:
@@ -28,26 +28,26 @@ class BusyClient:
         )
 
     def begin(self, command: str) -> None:
-        """Have it hand in as ``command`` says: ``count N`` or ``seconds S``."""
+        """Start a command: ``count N`` submits N transactions, and ``seconds S`` submits for S seconds."""
         assert self.process.stdin is not None
         self.process.stdin.write(f"{command}\n")
         self.process.stdin.flush()
 
     def result(self) -> tuple[int, int]:
-        """Wait until all is answered; how many were committed, and how many were not."""
+        """Wait for the command to finish, and return the numbers of committed and failed transactions."""
         assert self.process.stdout is not None
         committed, failed = self.process.stdout.readline().split()
         return int(committed), int(failed)
 
     def run(self, command: str) -> int:
-        """Do as ``command`` says; how many were committed: all of them."""
+        """Run a command in which no transaction may fail, and return the number of commits."""
         self.begin(command)
         committed, failed = self.result()
         assert not failed, f"{failed} of {committed + failed} transactions failed"
         return committed
 
     def end(self) -> None:
-        """End the process."""
+        """Close the client's stdin and wait for it to exit."""
         try:
             self.process.communicate(timeout=TIMEOUT_S)
         finally:
@@ -57,16 +57,16 @@ class BusyClient:
 
 
 class ClosedLoopCase(ClusterCase):
-    """A cluster whose transactions only closed loops have handed in."""
+    """Base class for tests whose transactions all come from closed-loop clients."""
 
     def check_cluster(self) -> None:
-        """The logs are the same on all nodes, and no node has met a situation that its authors had not thought of."""
+        """Check that all logs are equal and that no node has logged an unexpected error."""
         self._wait_everywhere()
         self._check_logs_equal(self.cluster.logs())
         self._check_for_defects()
 
     def client(self, node_id: int, outstanding: int, mode: str = "broadcast") -> BusyClient:
-        """A client of that node; ended with the test."""
+        """Start a client of one node. The client exits when the test ends."""
         client = BusyClient(self.cluster, node_id, outstanding, mode)
         self.addCleanup(client.end)
         return client

@@ -1,7 +1,9 @@
-"""A client as a process of its own that keeps so many transactions under way: puts, each to a key of its own.
+"""A client process that keeps a fixed number of puts outstanding, each to a different key.
 
-``closed_loop_child.py OUTSTANDING MODE ENDPOINT...``: for each line on its standard input, ``count N`` or
-``seconds S``, it hands in so many or for so long, and prints how many were committed, and how many were not.
+Usage: ``closed_loop_child.py OUTSTANDING MODE ENDPOINT...``
+
+Each line on stdin is a command: ``count N`` submits N transactions, and ``seconds S`` submits for S seconds. After each
+command, the process prints the numbers of committed and failed transactions.
 """
 
 from __future__ import annotations
@@ -21,17 +23,14 @@ from txvbcast.client import Client, Outcomes, connect
 from txvbcast.wire.kv import put_payload
 
 VALUE = b"v" * 128
-#: Handed in at once at first; what is answered in one turn of the reactor is replaced at once.
+#: The number of initial batches. Later, all transactions that finish in one reactor turn are replaced by one batch.
 BATCHES = 8
-#: In the voted modes a key is held until its node has applied, which may be after its client has heard of it.
+#: In 2PC and 3PC, a key stays locked until the node has applied the transaction, which may be after the response.
 KEYS_PER_SLOT = 16
 
 
 class ClosedLoop:
-    """Transactions that replace each other until ``wanted`` gives 0.
-
-    :param wanted: how many of so many that could be handed in may be.
-    """
+    """A load that replaces each finished transaction with a new one."""
 
     def __init__(self, reactor: Any, client: Client, mode: str, outstanding: int) -> None:
         keys = range(KEYS_PER_SLOT * outstanding)
@@ -39,17 +38,20 @@ class ClosedLoop:
         self._reactor, self._client, self._mode, self._outstanding = reactor, client, mode, outstanding
 
     async def run(self, wanted: Callable[[int], int]) -> tuple[int, int]:
-        """How many were committed, and how many were not."""
+        """Submit until ``wanted`` returns 0, and return the numbers of committed and failed transactions.
+
+        :param wanted: takes the number of free slots, and returns the number of transactions to submit.
+        """
         self._wanted, self._free, self._in_progress = wanted, 0, 0
         self._committed = self._failed = 0
         self._done: Deferred[None] = Deferred()
         for _ in range(BATCHES):
-            self._submit_validated(self._outstanding // BATCHES)
+            self._submit(self._outstanding // BATCHES)
         await self._done
         return self._committed, self._failed
 
-    def _submit_validated(self, room: int) -> None:
-        count = self._wanted(room)
+    def _submit(self, slots: int) -> None:
+        count = self._wanted(slots)
         if count:
             self._in_progress += count
             payloads = list(itertools.islice(self._payloads, count))
@@ -67,31 +69,31 @@ class ClosedLoop:
 
     def _replace(self) -> None:
         count, self._free = self._free, 0
-        self._submit_validated(count)
+        self._submit(count)
 
 
-def bound(kind: str, value: str) -> Callable[[int], int]:
-    """What a command says."""
+def limit_for(kind: str, value: str) -> Callable[[int], int]:
+    """Return the ``wanted`` function for a command."""
     if kind == "count":
         left = [int(value)]
 
-        def counted(room: int) -> int:
-            count = min(room, left[0])
+        def counted(slots: int) -> int:
+            count = min(slots, left[0])
             left[0] -= count
             return count
 
         return counted
     assert kind == "seconds", kind
     until_s = time.monotonic() + float(value)
-    return lambda room: room if time.monotonic() < until_s else 0
+    return lambda slots: slots if time.monotonic() < until_s else 0
 
 
 async def main(reactor: Any, outstanding: str, mode: str, *endpoints: str) -> None:
-    """Connect, and do as standard input says."""
+    """Connect, and run the commands from stdin."""
     client = await connect(*endpoints, tls=given_credentials())
     loop = ClosedLoop(reactor, client, mode, int(outstanding))
     while words := (await deferToThread(sys.stdin.readline)).split():
-        committed, failed = await loop.run(bound(*words))
+        committed, failed = await loop.run(limit_for(*words))
         sys.stdout.write(f"{committed} {failed}\n")
         sys.stdout.flush()
     await client.close()

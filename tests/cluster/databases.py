@@ -1,4 +1,4 @@
-"""PostgreSQL servers under Patroni beside the nodes of a cluster, configured as in ``examples/patroni``."""
+"""PostgreSQL servers under Patroni, one per cluster node, configured as in ``examples/patroni``."""
 
 from __future__ import annotations
 
@@ -23,18 +23,18 @@ from tests.net.samples import free_port
 from txvbcast.cli.local_cluster import LocalNode
 
 EXAMPLE: Final = ROOT / "examples" / "patroni"
-#: Of Debian and its relatives, for each version.
-_PROGRAMS: Final = Path("/usr/lib/postgresql")
-#: An answer of Patroni takes milliseconds, unless it is stopped.
-_ANSWER_S: Final = 2.0
+#: Debian and its derivatives install each PostgreSQL version in a subdirectory of this one.
+_INSTALL_DIR: Final = Path("/usr/lib/postgresql")
+#: The timeout for Patroni's REST API, which responds within milliseconds unless Patroni is frozen.
+_REQUEST_TIMEOUT_S: Final = 2.0
 
 
-def programs() -> Path:
-    """The folder with the programs of the newest PostgreSQL that is installed.
+def bin_dir() -> Path:
+    """Return the ``bin`` directory of the newest installed PostgreSQL.
 
-    :raises SkipTest: there is none, and this is no machine where nothing may be missing.
+    :raises SkipTest: if PostgreSQL is not installed. The reference machine raises RuntimeError instead.
     """
-    found = sorted(_PROGRAMS.glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
+    found = sorted(_INSTALL_DIR.glob("*/bin/postgres"), key=lambda path: int(path.parts[-3]))
     if not found:
         failure = RuntimeError if is_reference() else unittest.SkipTest
         raise failure("PostgreSQL is not installed: it is in Debian's package postgresql")
@@ -42,7 +42,7 @@ def programs() -> Path:
 
 
 def _not_as_root() -> tuple[str, ...]:
-    """Before a command: PostgreSQL refuses to run as root.  For the command, what is root's is that user's."""
+    """Return a command prefix that maps root to the user ``postgres``, because PostgreSQL refuses to run as root."""
     if os.geteuid() != 0:
         return ()
     user = pwd.getpwnam("postgres")
@@ -50,9 +50,9 @@ def _not_as_root() -> tuple[str, ...]:
 
 
 class Database:
-    """A PostgreSQL server with its Patroni, on the machine of a node.
+    """A PostgreSQL server and its Patroni process, which uses one node as its etcd.
 
-    :ivar address: where it takes connections.
+    :ivar address: the address on which PostgreSQL listens.
     """
 
     def __init__(self, folder: Path, node: LocalNode) -> None:
@@ -65,11 +65,11 @@ class Database:
         config = yaml.safe_load((EXAMPLE / self.config.name).read_text())
         config["etcd3"]["host"] = yaml.safe_load(node.config.read_text())["listen"]["etcd"]
         config["restapi"].update(listen=self._rest, connect_address=self._rest)
-        config["postgresql"].update(listen=self.address, connect_address=self.address, bin_dir=str(programs()))
+        config["postgresql"].update(listen=self.address, connect_address=self.address, bin_dir=str(bin_dir()))
         self.config.write_text(yaml.safe_dump(config))
 
     def start(self) -> None:
-        """Start Patroni, which makes and starts the server."""
+        """Start Patroni, which initializes and starts the server."""
         command = [*_not_as_root(), sys.executable, "-m", "patroni", self.config.name]
         with (self._folder / f"{self.name}.log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -78,7 +78,7 @@ class Database:
         (self._folder / f"{self.name}.pid").write_text(f"{self._process.pid}\n")
 
     def kill(self) -> None:
-        """End all its processes at once, whether they are stopped or not."""
+        """Kill Patroni and all PostgreSQL processes, even if they are frozen."""
         if self._process is None:
             return
         os.killpg(self._process.pid, signal.SIGKILL)
@@ -92,9 +92,9 @@ class Database:
                     os.kill(int(pid), signal.SIGKILL)
 
     def ask(self, path: str) -> dict[str, Any]:
-        """A document of Patroni; empty while it cannot be had."""
+        """Return a JSON object from Patroni's REST API, or an empty one if the request fails."""
         try:
-            with urllib.request.urlopen(f"http://{self._rest}/{path}", timeout=_ANSWER_S) as answer:
+            with urllib.request.urlopen(f"http://{self._rest}/{path}", timeout=_REQUEST_TIMEOUT_S) as answer:
                 found = json.load(answer)
         except (OSError, ValueError):
             return {}
@@ -103,7 +103,7 @@ class Database:
 
 
 def switch_over(leader: Database, candidate: Database) -> None:
-    """Have another server lead, as an operator would."""
+    """Make ``candidate`` the leader with ``patronictl switchover``."""
     command = [Path(sys.executable).parent / "patronictl", "-c", leader.config, "switchover", "--force"]
     subprocess.run(
         [*command, "--leader", leader.name, "--candidate", candidate.name],

@@ -83,7 +83,7 @@ class EmbeddedClusterCase(unittest.TestCase):
         self.addCleanup(claim.close)
         paths = write_cluster(self.folder / name, size, ["127.0.0.1"], base_port, name, insecure=True)
         for path in paths:
-            path.write_text(f"{path.read_text()}\nstate_every: {snapshot_every}\n")
+            path.write_text(f"{path.read_text()}\nsnapshot_every: {snapshot_every}\n")
         return paths
 
     async def start(self, *paths: Path) -> list[EmbeddedNode]:

@@ -1,8 +1,8 @@
-"""A node that puts its state on disk often, as its cluster's others do.
+"""A node that takes a snapshot after every STATE_BYTES of log.
 
-frequent_snapshots_node.py NODE.yaml STATE_BYTES [KEY]
+Usage: ``frequent_snapshots_node.py NODE.yaml STATE_BYTES [KEY]``
 
-With KEY it has a defect: what is written to that key it writes wrongly.
+With KEY, the node simulates a bug: it stores a wrong value for that key.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ reactor: Any = default_reactor
 
 
 class Defective(KeyValueManager):
-    """Does what it is told, but for one key."""
+    """A key-value store that stores a wrong value for one key."""
 
     def __init__(self, key: str) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class Defective(KeyValueManager):
 
 
 def main(path: str, state_bytes: str, wrong_key: str = "") -> None:
-    """Run until a signal comes."""
+    """Run the node until it halts or receives a signal."""
     globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout)], redirectStandardIO=False)
     config = load(Path(path))
     protocol = attrs.evolve(config.protocol, state_bytes=int(state_bytes))
@@ -62,7 +62,7 @@ def main(path: str, state_bytes: str, wrong_key: str = "") -> None:
     reactor.addSystemEventTrigger("before", "shutdown", service.stopService)
     reactor.run()
     if halted:
-        sys.exit(f"it stopped: {halted[0]}")
+        sys.exit(f"the node halted: {halted[0]}")
 
 
 if __name__ == "__main__":

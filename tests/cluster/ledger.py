@@ -1,4 +1,4 @@
-"""A resource manager for tests that writes down what it is told."""
+"""Resource managers that record their calls, and helpers that build flights for them."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from txvbcast.interfaces import IBatchResourceManager, IResourceManager, Run, Tx
 from txvbcast.wire.labels import label_of_one
 from txvbcast.wire.messages import Flight, Label
 
-Answer = Any  # what prepare may give back, and what it should not
+Answer = Any  # any result of prepare(), valid or not
 Item = tuple[bytes, Label]
 
 
 @implementer(IResourceManager)
 class Ledger:
-    """A resource manager that writes down what it is told.
+    """A resource manager that records its calls.
 
-    :ivar answers: what prepare gives back, by payload; True where nothing is said.
+    :ivar answers: functions that return the result of ``prepare``, by payload. The default result is True.
+    :ivar told: the method name and the payload of each call.
     """
 
     def __init__(self, name: str = "ledger", applied_seq: int = 0) -> None:
@@ -35,48 +36,41 @@ class Ledger:
         self.transactions.append(tx)
 
     def prepare(self, tx: Tx) -> Answer:
-        """Vote."""
         self._note("prepare", tx)
         return self.answers.get(tx.payload, lambda: True)()
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform."""
         self._note("commit", tx)
         return b"did " + tx.payload
 
     def abort(self, tx: Tx) -> None:
-        """Release."""
         self._note("abort", tx)
 
     def snapshot(self) -> bytes:
-        """Not asked for."""
         raise NotImplementedError
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Not asked for."""
         raise NotImplementedError
 
 
 @implementer(IBatchResourceManager)
 class BatchLedger(Ledger):
-    """One that is asked about whole runs; each answer comes at once."""
+    """A ledger with the batch interface. Its votes are synchronous."""
 
     def prepare_many(self, run: Run) -> list[Answer]:
-        """Vote."""
         return [self.prepare(tx) for tx in run]
 
     def commit_many(self, run: Run) -> list[bytes]:
-        """Perform."""
         return [self.commit(tx) for tx in run]
 
 
 def item(payload: bytes, request_id: str | None = None, rm: str = "ledger") -> Item:
-    """A transaction, and what a flight says of it."""
+    """Return the payload and the label of one transaction."""
     return payload, label_of_one(rm, request_id)
 
 
 def flight_with(number: int, *items: Item, **more: Any) -> Flight:
-    """A flight of these."""
+    """Return a flight that contains ``items``."""
     return flight(
         number, items=tuple(payload for payload, _ in items), labels=tuple(label for _, label in items), **more
     )

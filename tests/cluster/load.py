@@ -1,4 +1,4 @@
-"""Clients of a cluster of real processes: transactions at a fixed pace, and a record of what each client heard."""
+"""An HTTP load generator that submits transactions at a fixed rate and records their outcomes."""
 
 from __future__ import annotations
 
@@ -20,28 +20,28 @@ from tests.api.http.http_connection import Connection
 from txvbcast.cli.exit_codes import TYPE_PREFIX
 from txvbcast.wire.kv import put_payload
 
-#: How long a node may think about one transaction before it has to say something.
+#: The timeout that is sent with each transaction.
 TIMEOUT_S = 5.0
-#: How long the client waits for that word before it takes it for lost.
+#: How long the client waits for a response before it treats the outcome as unknown.
 ANSWER_S = TIMEOUT_S + 10.0
 
 COMMITTED = "committed"
-#: Nothing was handed in: there was no connection.
+#: The transaction was not submitted, because the connection failed.
 UNREACHABLE = "unreachable"
-#: It may have happened: the node says so, or the connection ended after the transaction was handed in.
+#: The node reported an unknown outcome, or the connection was lost after the transaction was sent.
 UNKNOWN = "outcome-unknown"
 WAITING = ""
 
-#: What tells one cluster's client from another's, and a test's transactions from each other.
+#: Makes request IDs unique within the process.
 _numbers = itertools.count(1)
 
 
 @attrs.define(eq=False)
 class Submission:
-    """A transaction, and what its client heard; times of the monotonic clock.
+    """A transaction and its outcome as the client saw it. Times are monotonic.
 
-    :ivar kind: ``committed``, the kind of the problem document, UNREACHABLE, UNKNOWN, or WAITING.
-    :ivar facts: the members of the answer.
+    :ivar kind: COMMITTED, UNREACHABLE, UNKNOWN, WAITING, or the kind of the problem document.
+    :ivar facts: the fields of the response.
     """
 
     request_id: str
@@ -56,11 +56,11 @@ class Submission:
 
     @property
     def place(self) -> tuple[int, int]:
-        """Where it is in the log, as its client was told: seq, and index in that entry."""
+        """The log position in the response: the seq, and the index within that entry."""
         return self.facts["seq"], self.facts["index"]
 
     def body(self) -> bytes:
-        """The body of the request that hands it in."""
+        """Return the body for ``POST /v1/tx``."""
         document = {
             "rm": self.rm,
             "payload_b64": base64.b64encode(self.payload).decode(),
@@ -71,28 +71,28 @@ class Submission:
         return json.dumps(document).encode()
 
     def __str__(self) -> str:
-        heard = self.facts.get("detail") or self.facts
+        detail = self.facts.get("detail") or self.facts
         took_ms = 1000 * (self.answered_s - self.sent_s)
-        return f"{self.request_id} at node {self.node_id}: {self.kind or 'waiting'} after {took_ms:.0f} ms ({heard})"
+        return f"{self.request_id} at node {self.node_id}: {self.kind or 'waiting'} after {took_ms:.0f} ms ({detail})"
 
 
 def put(node_id: int, name: str = "put") -> Submission:
-    """A transaction that nothing else equals: it sets a key of its own, called as its request id."""
+    """Return a unique transaction that sets the key named after its request ID."""
     request_id = f"{name}-{next(_numbers)}"
     return Submission(request_id, node_id, "kv", put_payload(request_id, request_id.encode()), "broadcast")
 
 
 class Load:
-    """Hands transactions to nodes in turn, at a fixed pace, from a thread of its own.
+    """A thread that submits transactions to nodes in round-robin order, at a fixed rate.
 
-    The pace does not follow the answers: a transaction that waits delays no other one.  Use it as
-    a context manager; when the block is left every transaction has its answer.
+    The load is open-loop: a slow transaction does not delay others. Use it as a context manager, which waits for all
+    outstanding transactions on exit.
 
-    :param addresses: the HTTP address of each node that transactions are handed to.
-    :param per_s: transactions a second, all nodes together.
-    :param make: makes the next transaction for a node.
-    :param tls: of the nodes' operator; None: the nodes are open to everybody.
-    :ivar submissions: all that were handed in, in that order.
+    :param addresses: the HTTP address of each target node.
+    :param per_s: the total number of transactions per second.
+    :param make: returns the next transaction for a node ID.
+    :param tls: the operator's TLS context, or None for an insecure cluster.
+    :ivar submissions: all transactions, in the order of submission.
     """
 
     def __init__(
@@ -113,8 +113,8 @@ class Load:
         self._thread = threading.Thread(target=self._run, name="load", daemon=True)
 
     def __enter__(self) -> Load:
-        # What the tests before have left is looked through now, and not while answers are timed: with nothing but the
-        # modules of all tests in memory that takes 20 to 50 ms already.
+        # Collect the garbage of earlier tests now, and not while responses are timed. A full collection takes 20 to 50
+        # ms even with only the test modules in memory.
         gc.collect()
         gc.freeze()
         self._thread.start()
@@ -127,31 +127,31 @@ class Load:
         self._thread.join(ANSWER_S + TIMEOUT_S)
         gc.unfreeze()
         if self._thread.is_alive():
-            raise TimeoutError("the load did not end")
+            raise TimeoutError("the load did not stop")
         if self._failure is not None:
             raise self._failure
 
-    # --- what came of it ---
+    # --- results ---
 
     def committed(self) -> list[Submission]:
-        """What was committed, in the order of the answers."""
+        """Return the committed transactions, in the order of their responses."""
         done = [submission for submission in list(self.submissions) if submission.kind == COMMITTED]
         return sorted(done, key=lambda submission: submission.answered_s)
 
     def failed(self) -> list[Submission]:
-        """What was answered in another way."""
+        """Return the transactions that finished with any outcome other than a commit."""
         return [each for each in list(self.submissions) if each.kind not in (COMMITTED, WAITING)]
 
     def longest_gap_s(self, since_s: float, until_s: float) -> float:
-        """The longest time within ``since_s`` to ``until_s`` in which no client heard of a commit."""
+        """Return the longest interval without a commit response between ``since_s`` and ``until_s``."""
         times = [each.answered_s for each in self.committed() if since_s <= each.answered_s <= until_s]
         marks = [since_s, *times, until_s]
         return max(later - earlier for earlier, later in itertools.pairwise(marks))
 
     def wait_committed(self, count: int, timeout_s: float = 30.0) -> float:
-        """Wait until ``count`` more are committed than now; the time at which they are.
+        """Wait for ``count`` more commits, and return the monotonic time.
 
-        :raises TimeoutError: that does not happen within ``timeout_s``.
+        :raises TimeoutError: if that takes longer than ``timeout_s``.
         """
         wanted, until_s = len(self.committed()) + count, time.monotonic() + timeout_s
         while len(self.committed()) < wanted:
@@ -166,11 +166,11 @@ class Load:
 
     def _run(self) -> None:
         try:
-            asyncio.run(self._submit_validated())
+            asyncio.run(self._generate())
         except BaseException as error:  # noqa: BLE001 - the test's thread raises it
             self._failure = error
 
-    async def _submit_validated(self) -> None:
+    async def _generate(self) -> None:
         began_s = time.monotonic()
         targets = itertools.cycle(self._addresses)
         in_progress: set[asyncio.Task[None]] = set()
@@ -190,19 +190,19 @@ class Load:
 
     async def _submit(self, submission: Submission) -> None:
         submission.sent_s = time.monotonic()
-        kind, facts = await self._ask(submission)
+        kind, facts = await self._send(submission)
         submission.answered_s = time.monotonic()
         submission.facts = facts
         submission.kind = kind
 
-    async def _ask(self, submission: Submission) -> tuple[str, dict[str, Any]]:
+    async def _send(self, submission: Submission) -> tuple[str, dict[str, Any]]:
         try:
             connection = await self._connection(submission.node_id)
         except OSError as error:
             return UNREACHABLE, {"detail": str(error)}
         try:
-            asking = connection.ask("POST", "/v1/tx", submission.body())
-            status, _, content = await asyncio.wait_for(asking, ANSWER_S)
+            request = connection.ask("POST", "/v1/tx", submission.body())
+            status, _, content = await asyncio.wait_for(request, ANSWER_S)
         except (OSError, EOFError, TimeoutError) as error:
             connection.close()
             return UNKNOWN, {"detail": repr(error)}

@@ -1,10 +1,10 @@
-"""A node whose resource manager ``notes`` votes as the transaction says, and writes down what it is told.
+"""A node whose resource manager, ``notes``, votes as each payload specifies and records its calls.
 
-    notes_node.py NODE.yaml NOTES
+Usage: ``notes_node.py NODE.yaml NOTES``
 
-The payload of a transaction is a JSON object; ``refuse`` and ``hold`` list node ids.  A node in ``refuse``
-refuses.  A node in ``hold`` does not vote before there is a file NOTES.vote.  NOTES gets a line for each call, a JSON
-object; it stays over several lives, each of which begins with a line of the call ``start``.
+A payload is a JSON object in which ``refuse`` and ``hold`` list node IDs. A node in ``refuse`` votes no. A node in
+``hold`` delays its vote until the file NOTES.vote exists. Each call is appended to NOTES as a line of JSON. The file
+survives restarts, and each incarnation begins with the call ``start``.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ reactor: Any = default_reactor
 
 @implementer(IResourceManager)
 class NotesManager:
-    """Keeps nothing but its notes."""
+    """A stateless resource manager that records its calls in a file."""
 
     name = "notes"
     applied_seq = 0
@@ -49,7 +49,6 @@ class NotesManager:
         self._write({"call": call, "request_id": tx.request_id, "tx": [tx.flight, tx.index], **facts})
 
     def prepare(self, tx: Tx) -> Deferred[bool | Refused]:
-        """Vote, at once or when told to."""
         self._note("prepare", tx)
         answer: Deferred[bool | Refused] = Deferred()
         self._vote(tx, answer)
@@ -65,24 +64,22 @@ class NotesManager:
         answer.callback(True if accepts else Refused(REASON))
 
     def commit(self, tx: Tx) -> bytes:
-        """Perform."""
         self._note("commit", tx, seq=tx.seq)
         return b"noted"
 
     def abort(self, tx: Tx) -> None:
-        """Release."""
         self._note("abort", tx)
 
     def snapshot(self) -> bytes:
-        """Nothing: the notes are not state of the cluster."""
+        """Return an empty snapshot, because the notes are not replicated state."""
         return b""
 
     def restore(self, state: bytes, seq: int) -> None:
-        """Likewise."""
+        """Do nothing, because the snapshot is empty."""
 
 
 def main(config: str, notes: str) -> None:
-    """Run until a signal comes."""
+    """Run the node until it receives a signal."""
     globalLogBeginner.beginLoggingTo([textFileLogObserver(sys.stdout)], redirectStandardIO=False)
     loaded = load(Path(config))
     use_monotonic_time(reactor)

@@ -1,7 +1,7 @@
 """A node under cProfile: ``profiled_node.py FILE WORDS...`` runs ``twist WORDS...``.
 
-Between SIGUSR1 and SIGUSR2 the calls of Python functions are counted, on the thread of the reactor; then FILE gets a
-JSON object that says how often each function was called.  No time shows in it.
+Python function calls on the reactor thread are counted between SIGUSR1 and SIGUSR2. The counts are then written to FILE
+as a JSON object, without timings.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from twisted.application.twist._twist import Twist
 
 
 def main(path: Path, words: list[str]) -> None:
-    """Run the node; it ends as twist does."""
     profile = Profile(builtins=False)
 
     def begin(*_: object) -> None:
@@ -27,7 +26,7 @@ def main(path: Path, words: list[str]) -> None:
         profile.disable()
         calls: Counter[str] = Counter()
         for entry in profile.getstats():
-            assert not isinstance(entry.code, str)  # a function of C: they are not counted
+            assert not isinstance(entry.code, str)  # C functions are not profiled
             calls[f"{Path(entry.code.co_filename).name}:{entry.code.co_qualname}"] += entry.callcount
         unfinished = path.with_suffix(".unfinished")
         unfinished.write_text(json.dumps(calls))

@@ -18,24 +18,21 @@ from twisted.trial import unittest
 
 from tests.net.samples import free_port
 
-#: How long it may take until something is seen in it.
+#: How long to wait for data to appear in Prometheus.
 TIMEOUT_S = 60.0
 
 
 def need_prometheus() -> None:
-    """Skip the test if Prometheus is not installed.
-
-    :raises twisted.trial.unittest.SkipTest: it is not.
-    """
+    """Skip the test if Prometheus is not installed."""
     if shutil.which("prometheus") is None or shutil.which("promtool") is None:
-        raise unittest.SkipTest("prometheus is not installed: it is Debian's package of that name")
+        raise unittest.SkipTest("prometheus is not installed; install the Debian package prometheus")
 
 
 class Prometheus:
-    """The process.
+    """A Prometheus server process.
 
-    :param folder: where the files are that its configuration names; it keeps its own there, too.
-    :param tree: its configuration, but for how often it looks.
+    :param folder: the directory of the files that the configuration refers to, and of the server's data.
+    :param tree: the configuration, without the scrape and evaluation intervals.
     """
 
     def __init__(self, folder: Path, tree: Mapping[str, Any]) -> None:
@@ -51,14 +48,13 @@ class Prometheus:
             self._process = subprocess.Popen(["prometheus", *words], stdout=log, stderr=log, stdin=subprocess.DEVNULL)
 
     def stop(self) -> None:
-        """End it."""
         self._process.terminate()
         self._process.wait()
 
     def ask(self, path: str, **query: Any) -> Any:
-        """What its API answers; None while it starts.
+        """Return the data of an API response, or None while the server is starting.
 
-        :raises AssertionError: it refuses that.
+        :raises AssertionError: if the server rejects the request.
         """
         assert self._process.poll() is None, self.log.read_text()
         try:
@@ -71,17 +67,14 @@ class Prometheus:
             return None
 
     def seen(self, query: str) -> list[dict[str, Any]]:
-        """The series that a query has led to at any time since the beginning."""
+        """Return all series that a query has matched since the server started."""
         found = self.ask("query_range", query=query, start=self.began_s, end=time.time(), step=0.25)
         return [] if found is None else list(found["result"])
 
     def wait(self, what: str, condition: Callable[[], bool]) -> None:
-        """Wait until that holds.
-
-        :raises TimeoutError: it does not.
-        """
+        """Wait until ``condition`` holds, or raise TimeoutError."""
         until_s = time.monotonic() + TIMEOUT_S
         while not condition():
             if time.monotonic() > until_s:
-                raise TimeoutError(f"not within {TIMEOUT_S:.0f} s: {what}; the log is {self.log}")
+                raise TimeoutError(f"timed out after {TIMEOUT_S:.0f} s waiting until {what}; the log is {self.log}")
             time.sleep(0.25)

@@ -1,4 +1,4 @@
-"""Tests of clusters of real processes: how they are started, and what must hold after every one of them."""
+"""Support for tests that run real node processes: starting a cluster, and the checks that follow every test."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ from txvbcast.config.file import load as load_config
 from txvbcast.wire.labels import labels_of, requests
 from txvbcast.wire.messages import Entry
 
-#: A cluster that is under load is looked at more rarely, so that looking costs it nothing.
+#: The interval is long enough that polling adds no noticeable load to the cluster.
 POLL_INTERVAL_S = 0.1
 #: The heartbeat timeout of clusters that tolerate stalls.
 LONG_TIMEOUT_S = 3
-#: What a node never writes unless it has a defect.
+#: Log text that indicates a bug.
 _DEFECTS = ("Traceback", "#critical", "Unhandled error", "#error")
 
 Place = tuple[int, int]
@@ -48,15 +48,15 @@ class Logged:
 
 
 def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
-    """What takes effect, in order: all but flights whose coordinator was away since it proposed them."""
+    """Yield the transactions of a log in order, except for those in fenced flights."""
     since: dict[int, tuple[int, int]] = defaultdict(lambda: (0, 0))
     for entry in log:
         if entry.standing is not None:
             since[entry.standing.node_id] = (entry.seq, entry.standing.incarnation)
         if entry.flight is None:
             continue
-        spoken_at, incarnation = since[entry.flight.id.origin]
-        if entry.flight.born < spoken_at or entry.flight.id.incarnation < incarnation:
+        changed_at, incarnation = since[entry.flight.id.origin]
+        if entry.flight.born < changed_at or entry.flight.id.incarnation < incarnation:
             continue
         items = enumerate(entry.flight.items)
         for label in labels_of(entry.flight):
@@ -66,17 +66,17 @@ def live_transactions(log: Sequence[Entry]) -> Iterator[Logged]:
 
 @attrs.define(eq=False)
 class ProgramNode(LocalNode):
-    """A node that is run by another program.
+    """A node that runs under a custom Python script or an earlier version.
 
-    :ivar words: its command line, after the interpreter.
-    :ivar code: the folder with its modules.
+    :ivar words: the interpreter's arguments.
+    :ivar code: the directory from which ``txvbcast`` is imported.
     """
 
     words: tuple[str, ...] = ()
     code: Path = ROOT
 
     def start(self) -> None:
-        """Start the process, in the folder of its configuration."""
+        """Start the process in the directory of its configuration file."""
         environment = {**os.environ, "PYTHONPATH": str(self.code)}
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -92,7 +92,7 @@ class ProgramNode(LocalNode):
 def load_on(
     cluster: LocalCluster, nodes: Iterable[LocalNode], per_s: float = 200.0, make: Callable[[int], Submission] = put
 ) -> Load:
-    """A load on some nodes of a cluster, by its operator."""
+    """Return a load on some nodes of a cluster, with the operator's credentials."""
     addresses = {}
     for node in nodes:
         parts = urlsplit(node.api.url)
@@ -102,16 +102,19 @@ def load_on(
 
 
 def common_master(nodes: Iterable[LocalNode]) -> int | None:
-    """The master of all, if every node is normal and linked in every node's eyes; transactions may come in."""
+    """Return the master if all nodes agree on it and see every member as normal and linked, otherwise None.
+
+    The cluster need not be idle.
+    """
     documents = [node.status() for node in nodes]
-    is_well = all(
+    is_healthy = all(
         document is not None
         and document["master"] == (documents[0] or {}).get("master")
         and document["state"] == "normal"
         and all(member["standing"] == "normal" and member["linked"] for member in document["members"])
         for document in documents
     )
-    return (documents[0] or {}).get("master") if is_well else None
+    return (documents[0] or {}).get("master") if is_healthy else None
 
 
 def tolerate_stalls(cluster: LocalCluster) -> None:
@@ -127,26 +130,26 @@ def wait_for_lowest_master(cluster: LocalCluster) -> None:
 
 
 def endpoint(node: LocalNode) -> str:
-    """Where a node listens for clients, as their library has it."""
+    """Return the endpoint string of a node's native port."""
     address = load_config(node.config).listen.client
     return f"tcp:{address.host}:{address.port}"
 
 
 def environment_of_clients(cluster: LocalCluster) -> dict[str, str]:
-    """In which a client runs as a process of its own: with this program, and as the cluster's operator."""
-    shown = {"VBCAST_CERT": str(cluster.directory / CERTS / "admin.pem")} if cluster.credentials else {}
-    return {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin", **shown}
+    """Return the environment for a client process that uses this checkout and the operator's certificate."""
+    credentials = {"VBCAST_CERT": str(cluster.directory / CERTS / "admin.pem")} if cluster.credentials else {}
+    return {"PYTHONPATH": str(ROOT), "PATH": "/usr/bin:/bin", **credentials}
 
 
 class ClusterCase(unittest.TestCase):
-    """A test with one cluster, which it gets from :meth:`start`.
+    """Base class for tests with one cluster, which :meth:`start` or :meth:`make` creates.
 
-    When it is over every node must be running.  They are given time to settle, and then compared
-    with each other and with what every client heard.
+    Every node must be running when the test ends. Once the cluster has settled, the nodes are compared with each other
+    and with the responses that clients received.
 
-    :ivar submissions: every transaction of this test that went another way than through :meth:`load`.
-    :ivar has_other_clients: programs write into the cluster whose transactions this test does not know.
-    :ivar closed: the nodes demand certificates; False for tests of what travels in plain, and of versions of before.
+    :ivar submissions: the test's transactions, except for those submitted by :meth:`load`.
+    :ivar has_other_clients: whether the cluster receives transactions that the test does not record.
+    :ivar closed: whether the cluster is TLS-only. False for tests of plaintext traffic and of earlier versions.
     """
 
     timeout = 120
@@ -155,13 +158,13 @@ class ClusterCase(unittest.TestCase):
     cluster: LocalCluster
 
     def setUp(self) -> None:
-        self.enterContext(mock.patch.dict(os.environ))  # vbcast keeps there what --cert says
+        self.enterContext(mock.patch.dict(os.environ))  # vbcast stores --cert in the environment
         self.submissions: list[Submission] = []
         self._loads: list[Load] = []
         self._marks: dict[int, int] = {}
 
     def check_cluster(self) -> None:
-        """What must hold after every test."""
+        """Run the checks that must hold after every test."""
         self._wait_everywhere()
         logs = self.cluster.logs()
         self._check_logs_equal(logs)
@@ -176,42 +179,43 @@ class ClusterCase(unittest.TestCase):
     def make(
         self, nodes: int = 3, host: str = "127.0.0.1", folder: str = "cluster", program: Path | None = None
     ) -> LocalCluster:
-        """A cluster that does not run yet, and is ended with the test.
+        """Configure a cluster without starting it. The cluster is checked and stopped when the test ends.
 
-        :param program: the folder with another version of the package.
+        :param program: the directory of another version of the package.
         """
         directory = Path(self.mktemp()).absolute() / folder
         self.cluster = LocalCluster(directory, nodes, host=host, program=program, closed=self.closed)
         if not is_marked(self, "is_extended"):  # the result must not depend on the machine's speed
             tolerate_stalls(self.cluster)
         self.addCleanup(self.cluster.stop)
-        self.addCleanup(self.check_cluster)  # the last that is added is the first that is done
+        self.addCleanup(self.check_cluster)  # cleanups run in reverse order
         return self.cluster
 
     def run_with(self, words: Callable[[LocalNode], tuple[str, ...]], code: Path = ROOT) -> None:
-        """Have the nodes of the cluster run by another program: ``words`` is its command line for one of them.
+        """Run the nodes with a custom command line.
 
-        :param code: the folder with its modules.
+        :param words: returns the interpreter's arguments for a node.
+        :param code: the directory from which ``txvbcast`` is imported.
         """
         for k, node in self.cluster.nodes.items():
             facts = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
             self.cluster.nodes[k] = ProgramNode(**facts, words=words(node), code=code)
 
     def start(self, nodes: int = 3, host: str = "127.0.0.1", folder: str = "cluster") -> LocalCluster:
-        """A cluster at rest, whose lowest node is master."""
+        """Create and start a cluster, and wait until its lowest node is master."""
         cluster = self.make(nodes, host, folder)
         self.run_cluster()
         return cluster
 
     def run_cluster(self) -> None:
-        """Start the nodes of the cluster, wait until it is at rest, and let the events count from there."""
+        """Start the nodes, wait until the lowest one is master, and call :meth:`mark_events`."""
         for node in self.cluster.nodes.values():
             node.start()
         self.wait_home()
         self.mark_events()
 
     def exchange(self, node: LocalNode) -> None:
-        """Stop a node and have ``node`` take its place; clients at the others notice nothing."""
+        """Replace the running node that has the same ID with ``node``, and check that no other node's client fails."""
         node_id = node.node_id
         with self.load(*(self.cluster.nodes.keys() - {node_id})) as load:
             load.wait_committed(50)
@@ -223,27 +227,24 @@ class ClusterCase(unittest.TestCase):
         self.assert_all_committed(load)
 
     def wait_until(self, what: str, condition: Callable[[], bool], timeout_s: float = TIMEOUT_S) -> None:
-        """Wait until ``condition`` holds, looking rarely.
+        """Poll until ``condition`` holds.
 
-        :raises TimeoutError: it does not hold within ``timeout_s``.
-        :raises ChildProcessError: a node has ended that nobody has ended.
+        :raises TimeoutError: if it does not hold within ``timeout_s``.
+        :raises ChildProcessError: if a node exits unexpectedly.
         """
         until_s = time.monotonic() + timeout_s
         while not condition():
             for node in self.cluster.nodes.values():
                 if node.process is not None and node.process.poll() is not None:
-                    raise ChildProcessError(f"node {node.node_id} has ended by itself; its log is {node.log}")
+                    raise ChildProcessError(f"node {node.node_id} exited unexpectedly; its log is {node.log}")
             if time.monotonic() > until_s:
                 seen = {k: node.status() for k, node in self.cluster.nodes.items()}
                 where = self.cluster.directory
-                raise TimeoutError(f"not within {timeout_s:.0f} s: {what}; the logs are in {where}; status: {seen}")
+                raise TimeoutError(f"timed out after {timeout_s:.0f} s: {what}; logs: {where}; status: {seen}")
             time.sleep(POLL_INTERVAL_S)
 
     def wait_home(self) -> None:
-        """Wait until every node is normal in every node's eyes and the lowest one is everybody's master.
-
-        Transactions may come in meanwhile.
-        """
+        """Wait until all nodes see every member as normal and the lowest node as master. A load may be running."""
         home = min(self.cluster.nodes)
         self.wait_until(f"all nodes are normal and node {home} is master", lambda: self._is_home(home))
 
@@ -253,13 +254,13 @@ class ClusterCase(unittest.TestCase):
     # --- transactions ---
 
     def load(self, *node_ids: int, per_s: float = 200.0, make: Callable[[int], Submission] = put) -> Load:
-        """A load on these nodes; what its clients hear is checked when the test is over."""
+        """Return a load on these nodes. Its responses are checked when the test ends."""
         load = load_on(self.cluster, [self.cluster[node_id] for node_id in node_ids], per_s, make)
         self._loads.append(load)
         return load
 
     def submit(self, submission: Submission) -> Submission:
-        """Hand one transaction in and wait for its answer; checked likewise."""
+        """Submit one transaction and wait for the response, which is checked when the test ends."""
         self.submissions.append(submission)
         submission.sent_s = time.monotonic()
         try:
@@ -273,7 +274,7 @@ class ClusterCase(unittest.TestCase):
         return submission
 
     def outcome(self, node_id: int, request_id: str) -> Place | None:
-        """What a node says became of a transaction: its place in the log, or that it knows of none."""
+        """Return the log position that a node reports for a request ID, or None if the ID is unknown."""
         try:
             answer = self.cluster[node_id].api.get(f"/v1/tx/{request_id}").to_json()
         except CommandError as failed:
@@ -282,33 +283,33 @@ class ClusterCase(unittest.TestCase):
         return answer["seq"], answer["index"]
 
     def assert_all_committed(self, load: Load) -> None:
-        """Every client of ``load`` heard committed, and there were some."""
+        """Check that ``load`` submitted at least one transaction and that none failed."""
         self.assertEqual([str(each) for each in load.failed()], [])
         self.assertGreater(len(load.submissions), 0)
 
     # --- events ---
 
     def mark_events(self) -> None:
-        """Let :meth:`events` show only what happens from now on."""
+        """Make :meth:`events` ignore all events so far."""
         self._marks = {k: max((event["id"] for event in self._all_events(k)), default=0) for k in self.cluster.nodes}
 
     def _all_events(self, node_id: int) -> list[dict[str, Any]]:
         return list(self.cluster[node_id].api.events({"from": 0, "follow": 0}))
 
     def events(self, node_id: int, *kinds: str) -> list[dict[str, Any]]:
-        """The events of these kinds that a node has seen in this life and since :meth:`mark_events`."""
+        """Return a node's events of these kinds, from its current incarnation and since :meth:`mark_events`."""
         mark = self._marks.get(node_id, 0)
         return [event for event in self._all_events(node_id) if event["kind"] in kinds and event["id"] > mark]
 
     def restart(self, node_id: int) -> None:
-        """Start a node whose process has ended; all events of its new life count."""
+        """Start a node that has exited. :meth:`events` returns all events of the new incarnation."""
         self._marks.pop(node_id, None)
         self.cluster[node_id].start()
 
-    # --- what holds after every test ---
+    # --- checks after every test ---
 
     def _wait_everywhere(self) -> None:
-        """Wait until nothing is under way: every entry is on every disk, and applied."""
+        """Wait until every node has stored and applied every entry."""
 
         def at_rest() -> bool:
             documents = [node.status() for node in self.cluster.nodes.values()]
@@ -316,7 +317,7 @@ class ClusterCase(unittest.TestCase):
                 document is not None and document["everywhere"] == document["applied"] for document in documents
             )
 
-        self.wait_until("the cluster is at rest, with every entry on every disk", at_rest)
+        self.wait_until("the cluster is idle, with every entry on every disk", at_rest)
 
     def _check_logs_equal(self, logs: dict[int, list[Entry]]) -> None:
         first, *others = sorted(logs)
@@ -331,7 +332,7 @@ class ClusterCase(unittest.TestCase):
             self.assertEqual(len(logs[other]), len(logs[first]), f"entries of nodes {other} and {first}")
 
     def _check_answers(self, log: Sequence[Entry]) -> None:
-        """What clients heard is what the log says."""
+        """Check every client response against the log."""
         places: dict[str | None, list[Place]] = defaultdict(list)
         for logged in live_transactions(log):
             places[logged.request_id].append(logged.place)
@@ -342,23 +343,22 @@ class ClusterCase(unittest.TestCase):
             f"{submission}; the log has it at {places[request_id]}"
             for request_id, submissions in asked.items()
             for submission in submissions
-            if not _is_true(submission, places[request_id], len(submissions))
+            if not _matches_log(submission, places[request_id], len(submissions))
         ]
-        self.assertEqual(wrong[:5], [], f"{len(wrong)} clients heard what is not so")
-        self.assertEqual([each for each in places if each not in asked], [], "what nobody has asked for")
+        self.assertEqual(wrong[:5], [], f"{len(wrong)} responses contradict the log")
+        self.assertEqual([each for each in places if each not in asked], [], "transactions that no client submitted")
 
     def _keys(self, node_id: int) -> list[dict[str, Any]]:
-        """What a node's key-value store holds."""
+        """Return the contents of a node's key-value store."""
         return self.cluster[node_id].api.get("/v1/kv", {"prefix": "", "consistency": "local"}).to_json()["items"]
 
     def _check_stores_equal(self) -> None:
-        """All key-value stores are the same."""
         first, *others = sorted(self.cluster.nodes)
         for other in others:
             self.assertEqual(self._keys(other), self._keys(first), f"key-value stores of nodes {other} and {first}")
 
     def _check_versions(self, log: Sequence[Entry]) -> None:
-        """The key-value stores hold every committed key with the version that its client heard."""
+        """Check that each key's version is the seq of the first log entry that contains its transaction."""
         firsts: dict[str, int] = {}
         for logged in live_transactions(log):
             if logged.rm == "kv" and logged.request_id is not None:
@@ -366,7 +366,7 @@ class ClusterCase(unittest.TestCase):
         self.assertEqual({item["key"]: item["version"] for item in self._keys(min(self.cluster.nodes))}, firsts)
 
     def _check_for_defects(self) -> None:
-        """No node has met a situation that its authors had not thought of."""
+        """Check that no node has logged an unexpected error."""
         lines = [
             f"node {k}: {line}"
             for k, node in self.cluster.nodes.items()
@@ -376,17 +376,17 @@ class ClusterCase(unittest.TestCase):
         self.assertEqual(lines, [])
 
 
-def _is_true(submission: Submission, places: list[Place], times_asked: int) -> bool:
-    """Whether what a client heard agrees with the places at which the log has its transaction.
+def _matches_log(submission: Submission, places: list[Place], attempts: int) -> bool:
+    """Return whether a response agrees with the positions of its transaction in the log.
 
-    A client that hands the same request id in again may have put it in the log again.  So may a node that is away and
-    loses the link to the one that submits for it.  It takes effect at the first place, which is what every client
-    hears; that the others have no effect shows in the versions of the keys.
+    A transaction can be in the log twice if the client retried it, or if an inactive node lost the link to the node
+    that forwards for it. Only the first position takes effect, and every response must report that one. The key
+    versions show that the duplicates had no effect.
     """
     if submission.kind == COMMITTED:
         return bool(places) and submission.place == places[0]
     if submission.kind == UNKNOWN:
         return True
-    if submission.kind == UNREACHABLE or times_asked == 1:
+    if submission.kind == UNREACHABLE or attempts == 1:
         return not places
-    return len(places) < times_asked
+    return len(places) < attempts

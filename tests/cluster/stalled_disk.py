@@ -1,4 +1,4 @@
-"""A disk that stands still under a node that runs."""
+"""Stall the disk of a running node."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.store.samples import SYNCS
 from txvbcast.cli.local_cluster import LocalNode
 
 #: Longer than any test takes.
-FOR_EVER_US = 600_000_000
+FOREVER_US = 600_000_000
 
 
 def _is_traced(pid: int) -> bool:
@@ -25,17 +25,17 @@ def _is_traced(pid: int) -> bool:
 
 
 @contextlib.contextmanager
-def standing_disk(node: LocalNode) -> Iterator[None]:
-    """Inside, nothing that ``node`` wants to make durable comes to its end."""
+def stalled_disk(node: LocalNode) -> Iterator[None]:
+    """Block all sync system calls of ``node`` for the duration of the context."""
     if shutil.which("strace") is None:
         raise unittest.SkipTest("strace is not installed")
-    delay = f"-einject={SYNCS}:delay_enter={FOR_EVER_US}"
+    delay = f"-einject={SYNCS}:delay_enter={FOREVER_US}"
     command = ["strace", "-f", "-qq", "-o", os.devnull, f"-etrace={SYNCS}", delay, "-p", str(node.pid)]
     tracer = subprocess.Popen(command, stderr=subprocess.DEVNULL)
     try:
         while not _is_traced(node.pid):
             if tracer.poll() is not None:
-                raise unittest.SkipTest("strace may not trace here")
+                raise unittest.SkipTest("strace is not permitted to attach to processes here")
             time.sleep(0.01)
         yield
     finally:

@@ -1,4 +1,4 @@
-"""A master that is away, announced or not, while the others have work to do: real processes."""
+"""Commit gaps under load while the master is absent, with and without an announcement."""
 
 from __future__ import annotations
 
@@ -14,20 +14,20 @@ from tests.tiers import exclusive, extended
 
 log = Logger()
 
-#: The goals that this cluster is built for: no other test measures times.
+#: The project's targets for the longest gap between commits.
 GAP_OF_ANNOUNCED_S = 0.1
 GAP_OF_UNANNOUNCED_S = 2.0
 
 FREEZE_S = 4.0
-#: Commits that make a quiet time: two seconds of the load.
+#: The number of commits in a baseline period, which is two seconds of load.
 QUIET_COMMITS = 400
-#: How often an absence is measured at most, on a machine that shows long gaps without an absence too.
+#: The maximum number of measurements on a machine that also shows long gaps without an absence.
 ATTEMPTS = 3
 
 
 @attrs.frozen
 class Gaps:
-    """The longest times without a commit: from the announcement until all is as before, and in a quiet time around."""
+    """The longest gaps between commits: during an absence and its recovery, and in the surrounding baseline periods."""
 
     absence_s: float
     quiet_s: float
@@ -39,11 +39,11 @@ class Gaps:
 
 @exclusive
 @extended
-class Announced(ClusterCase):
-    """The master says that it will be away, is stopped, and comes back."""
+class AnnouncedAbsenceTests(ClusterCase):
+    """The master announces an absence, is frozen, and returns."""
 
     def freeze_master(self) -> None:
-        """The whole absence of node 1, from its announcement until it is master again."""
+        """Announce an absence of node 1, freeze and thaw it, and wait until it is master again."""
         master = self.cluster[1]
         answer = master.api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": round(FREEZE_S * 1000)})
         self.assertTrue(answer.field("confirmed", bool), answer.to_json())
@@ -56,7 +56,7 @@ class Announced(ClusterCase):
         self.wait_home()
 
     def measure(self, load: Load) -> Gaps:
-        """One absence and two quiet times under a load."""
+        """Measure one absence, and a baseline period before and after it."""
         self.mark_events()
         times = [time.monotonic(), load.wait_committed(QUIET_COMMITS)]
         self.freeze_master()
@@ -68,7 +68,7 @@ class Announced(ClusterCase):
         return gaps
 
     def check_events(self) -> None:
-        """Mastership went to another node and back, and nobody was missed."""
+        """Check that mastership moved to another node and back, and that no node failed."""
         stand_in = self.events(1, "master_changed")[0]["master"]
         for node_id in self.cluster.nodes:
             changes = [(event["before"], event["master"]) for event in self.events(node_id, "master_changed")]
@@ -78,42 +78,40 @@ class Announced(ClusterCase):
             self.assertEqual(gone, {1}, f"absences as node {node_id} saw them")
 
     def check_absence(self, nodes: int) -> None:
-        """Announced and frozen for 4 s, under 200 transactions/s: nobody notices."""
+        """Check that an announced 4 s freeze at 200 transactions/s causes no failure and no long gap."""
         self.start(nodes)
         with self.load(*range(2, nodes + 1)) as load:
             load.wait_committed(QUIET_COMMITS // 4)
             measured = [self.measure(load)]
             while measured[-1].absence_s > GAP_OF_ANNOUNCED_S and len(measured) < ATTEMPTS:
-                # Only a machine that was busy with something else all the while gets another chance.
+                # Retry only if the baseline shows that the machine was busy.
                 self.assertGreater(measured[-1].quiet_s, GAP_OF_ANNOUNCED_S / 2, measured[-1])
                 measured.append(self.measure(load))
         self.assert_all_committed(load)
         self.assertLessEqual(measured[-1].absence_s, GAP_OF_ANNOUNCED_S, "; ".join(map(str, measured)))
 
-    def test_three_nodes(self) -> None:
+    def test_commit_gap_is_short_with_three_nodes(self) -> None:
         self.check_absence(3)
 
-    def test_two_nodes(self) -> None:
+    def test_commit_gap_is_short_with_two_nodes(self) -> None:
         self.check_absence(2)
 
 
 @exclusive
 @extended
-class Unannounced(ClusterCase):
-    """The master is gone from one moment to the next."""
-
+class UnannouncedAbsenceTests(ClusterCase):
     def check_gap(self, load: Load, since_s: float) -> None:
-        """Writes went on in time, and none was lost."""
+        """Check that commits resumed in time."""
         until_s = time.monotonic()
         gap_s = load.longest_gap_s(since_s, until_s)
-        said = f"longest gap between commits: {1000 * gap_s:.0f} ms"
-        log.info(said)
-        self.assertLessEqual(gap_s, GAP_OF_UNANNOUNCED_S, said)
+        message = f"longest gap between commits: {1000 * gap_s:.0f} ms"
+        log.info(message)
+        self.assertLessEqual(gap_s, GAP_OF_UNANNOUNCED_S, message)
 
     def check_changes(self, nodes: tuple[int, ...]) -> None:
-        """Another node became master, and later node 1 again; nobody but node 1 was ever taken for gone.
+        """Check that mastership moved to another node and back to node 1, and that only node 1 failed.
 
-        Between them it may go to the lowest that is left, if another one was first.
+        If node 3 wins the election, it may first hand back to node 2.
         """
         for node_id in nodes:
             masters = [event["master"] for event in self.events(node_id, "master_changed")]
@@ -121,7 +119,7 @@ class Unannounced(ClusterCase):
             self.assertEqual(masters, [event["master"] for event in self.events(2, "master_changed")])
             self.assertEqual([event["node_id"] for event in self.events(node_id, "node_failed")], [1])
 
-    def test_killed(self) -> None:
+    def test_commits_resume_in_time_after_the_master_is_killed(self) -> None:
         cluster = self.start()
         with self.load(2, 3) as load:
             load.wait_committed(QUIET_COMMITS // 4)
@@ -137,7 +135,7 @@ class Unannounced(ClusterCase):
         self.check_changes((2, 3))
         self.assertGreater(cluster[1].api.get("/v1/status").field("applied", int), missed)
 
-    def test_frozen(self) -> None:
+    def test_commits_resume_in_time_after_the_master_is_frozen(self) -> None:
         cluster = self.start()
         with self.load(2, 3) as load:
             load.wait_committed(QUIET_COMMITS // 4)

@@ -1,4 +1,4 @@
-"""Nodes that are told of changes, by programs and by each other: real processes."""
+"""VM changes that adapters, operators and other members report to real nodes."""
 
 from __future__ import annotations
 
@@ -16,38 +16,36 @@ from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 
 TIMEOUT_S = 30.0
-#: What makes a member failed where somebody has to speak for it before that.
+#: The heartbeat timeout in the proxy announcement test. The announcement must arrive before it expires.
 SILENCE_S = 2
 
 
 class AdaptersCase(ClusterCase):
-    """A cluster whose node 3 has an adapter."""
+    """Base class for tests of clusters with adapters."""
 
     def configure(self, node: LocalNode, **adapter: Any) -> None:
-        """Give a node an adapter."""
+        """Add an adapter to a node's configuration."""
         document = yaml.safe_load(node.config.read_text())
         document["adapters"] = [adapter]
         node.config.write_text(yaml.safe_dump(document))
 
     def adapter(self, node_id: int) -> dict[str, Any]:
-        """The state of the adapter that was configured; every node has one more, for its own pauses."""
+        """Return the status of the configured adapter. Every node also has a built-in pause adapter."""
         status = self.cluster[node_id].status()
         assert status is not None
         document, _ = status["adapters"]
         return dict(document)
 
     def standing(self, of: int) -> str:
-        """Of a member, as the master sees it."""
+        """Return a member's standing as node 1 sees it."""
         status = self.cluster[1].status()
         assert status is not None
         return str(status["members"][of - 1]["standing"])
 
 
-class Told(AdaptersCase):
-    """A program tells node 3."""
-
+class CommandAdapterTests(AdaptersCase):
     def begin(self) -> None:
-        """Start the cluster; the program prints what is written to a file."""
+        """Start a cluster in which the command adapter of node 3 follows a file."""
         self.make()
         self.words = self.cluster.directory / "words"
         self.words.touch()
@@ -55,21 +53,20 @@ class Told(AdaptersCase):
         self.configure(self.cluster[3], plugin="command", options={"argv": argv})
         self.run_cluster()
 
-    def say(self, **event: Any) -> None:
-        """Let the program print an event."""
+    def emit(self, **event: Any) -> None:
+        """Make the adapter's command print an event."""
         with self.words.open("a") as words:
             words.write(json.dumps(event) + "\n")
 
-    def test_change(self) -> None:
-        """The node leaves, and comes back when it is over; nobody waits, nobody is missed."""
+    def test_node_is_inactive_during_a_reported_change_and_no_write_fails(self) -> None:
         self.begin()
         with self.load(1, 2) as load:
             load.wait_committed(50)
-            self.say(event="begin", id="a", kind="snapshot", facts={"expected_s": 60})
+            self.emit(event="begin", id="a", kind="snapshot", facts={"expected_s": 60})
             self.wait_until("node 3 is inactive", lambda: self.standing(3) == "inactive")
             load.wait_committed(100)
             self.assertEqual(self.adapter(3)["under_way"], ["a"])
-            self.say(event="end", id="a", outcome="done")
+            self.emit(event="end", id="a", outcome="done")
             self.wait_home()
             load.wait_committed(50)
         self.assert_all_committed(load)
@@ -80,8 +77,7 @@ class Told(AdaptersCase):
         self.assertEqual((past["source"], past["outcome"], past["basis"]), ("command", "done", "platform"))
 
     @extended
-    def test_program_that_ends(self) -> None:
-        """It is started again; meanwhile the node is as it was, and says what is missing."""
+    def test_exited_command_is_reported_and_the_node_stays_normal(self) -> None:
         self.make()
         self.configure(self.cluster[3], plugin="command", options={"argv": ["false"]})
         self.run_cluster()
@@ -91,11 +87,8 @@ class Told(AdaptersCase):
 
 
 @extended
-class ThirdParty(AdaptersCase):
-    """An operator of node 2 speaks of node 3."""
-
-    def test_member_that_is_stopped(self) -> None:
-        """It is not failed, although it could not say a word itself."""
+class ProxyAnnouncementTests(AdaptersCase):
+    def test_frozen_member_does_not_fail_if_another_node_announces_for_it(self) -> None:
         self.make()
         for node in self.cluster.nodes.values():
             with node.config.open("a") as config:
@@ -120,33 +113,28 @@ class ThirdParty(AdaptersCase):
 
 
 @extended
-class Turns(AdaptersCase):
-    """Two operators at once."""
-
+class QueuedAbsenceTests(AdaptersCase):
     def run_command(self, node_id: int, command: str) -> subprocess.Popen[bytes]:
-        """``vbcast inactive run`` on a node."""
+        """Start ``vbcast inactive run`` on a node."""
         words = [sys.executable, "-m", "txvbcast.cli.main", "--node", self.cluster[node_id].api.url]
         words += ["inactive", "run", "--kind", "snapshot", "--expect", "5s", "--wait", "30s", "--", "sh", "-c", command]
         return subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
 
-    def test_one_after_the_other(self) -> None:
-        """Both commands are run, and not at the same time."""
+    def test_concurrent_commands_run_one_after_the_other(self) -> None:
         cluster = self.start()
         notes = cluster.directory / "notes"
         command = f"echo begin >> '{notes}'; sleep 1; echo end >> '{notes}'"
         running = [self.run_command(node_id, command) for node_id in (2, 3)]
-        said = [process.communicate(timeout=TIMEOUT_S)[0] for process in running]
-        self.assertEqual([process.returncode for process in running], [0, 0], said)
+        outputs = [process.communicate(timeout=TIMEOUT_S)[0] for process in running]
+        self.assertEqual([process.returncode for process in running], [0, 0], outputs)
         self.assertEqual(Path(notes).read_text().split(), ["begin", "end", "begin", "end"])
         self.wait_home()
         self.assertEqual(self.events(1, "node_failed"), [])
 
 
-class Generation(AdaptersCase):
-    """A machine that was loaded from a saved state."""
-
-    def test_loaded_machines(self) -> None:
-        """Every node of a host that was suspended and resumed compares with the others, and all go on."""
+class GenerationTests(AdaptersCase):
+    def test_all_nodes_continue_after_a_generation_change(self) -> None:
+        """When a whole host is resumed from a saved image, each node checks its state with the others."""
         self.make()
         generation = self.cluster.directory / "generation"
         generation.write_text("one\n")
@@ -160,7 +148,7 @@ class Generation(AdaptersCase):
             load.wait_committed(20)
             generation.write_text("two\n")
             for node in nodes:
-                self.wait_until("it has noticed", lambda node=node: "the content of" in node.log.read_text())
+                self.wait_until("the change is logged", lambda node=node: "the content of" in node.log.read_text())
             self.wait_home()
             load.wait_committed(50)
         self.assert_all_committed(load)

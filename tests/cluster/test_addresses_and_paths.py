@@ -1,4 +1,4 @@
-"""Where a cluster of real processes may live: addresses, names and folders that need care."""
+"""Clusters with IPv6 addresses, host names, paths with spaces, and automatically chosen ports."""
 
 from __future__ import annotations
 
@@ -13,40 +13,35 @@ from txvbcast.cli.local_cluster import LocalCluster
 
 
 @extended
-class Addresses(ClusterCase):
-    """The loopback by its other names."""
-
-    def check_absence(self, host: str) -> None:
-        """A cluster works there, and links and datagrams find each node again after a restart."""
+class AddressTests(ClusterCase):
+    def check_rejoin(self, host: str) -> None:
+        """Check that a cluster works at ``host``, and that links and datagrams reach a restarted node."""
         cluster = self.start(host=host)
         self.assertIn(host, cluster[1].config.read_text())
         with self.load(1, 2) as load:
             load.wait_committed(50)
             cluster[3].kill()
-            self.wait_until("node 3 is missed", lambda: len(self.events(1, "node_failed")) == 1)
+            self.wait_until("node 3 has failed", lambda: len(self.events(1, "node_failed")) == 1)
             self.restart(3)
             self.wait_home()
             load.wait_committed(50)
         self.assert_all_committed(load)
         for node in cluster.nodes.values():
-            # heartbeats travel as datagrams only
+            # Datagram errors would be logged, and heartbeats travel only as datagrams.
             self.assertNotIn("datagram", node.log.read_text())
 
-    def test_ipv6(self) -> None:
-        self.check_absence("::1")
+    def test_restarted_node_rejoins_over_ipv6(self) -> None:
+        self.check_rejoin("::1")
 
-    test_ipv6.skip = no_ipv6()  # type: ignore[attr-defined]
+    test_restarted_node_rejoins_over_ipv6.skip = no_ipv6()  # type: ignore[attr-defined]
 
-    def test_host_name(self) -> None:
-        self.check_absence("localhost")
+    def test_restarted_node_rejoins_by_host_name(self) -> None:
+        self.check_rejoin("localhost")
 
 
 @extended
-class Folders(ClusterCase):
-    """Names of folders."""
-
-    def test_space(self) -> None:
-        """A data directory with a space in its name, in a folder with another one."""
+class PathTests(ClusterCase):
+    def test_cluster_runs_and_restarts_with_spaces_in_its_paths(self) -> None:
         cluster = self.make(folder="a cluster")
         for node in cluster.nodes.values():
             moved = node.data_dir.with_name(f"my data {node.node_id}")
@@ -63,11 +58,8 @@ class Folders(ClusterCase):
 
 
 @extended
-class Ports(ClusterCase):
-    """Several clusters on one machine."""
-
-    def test_clusters_do_not_meet(self) -> None:
-        """Each gets ports of its own before its processes take them, and takes no other's nodes for its own."""
+class PortAllocationTests(ClusterCase):
+    def test_two_clusters_get_different_ports_and_ignore_foreign_nodes(self) -> None:
         cluster = self.make(nodes=1)
         other = LocalCluster(Path(self.mktemp()), nodes=1)
         self.addCleanup(other.stop)

@@ -1,4 +1,4 @@
-"""Backups of nodes at work, clusters that are made of them, and damage: with real processes and real disks."""
+"""Backups of running nodes, restores, and corruption, with real processes and disks."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ STATE_BYTES = 200_000
 
 
 class BackupsCase(unittest.TestCase):
-    """Clusters that put their state on disk often."""
+    """Base class for tests of clusters that take frequent snapshots."""
 
     timeout = 240
 
     def cluster(self, nodes: int, state_bytes: int = STATE_BYTES) -> LocalCluster:
-        """One that does not run yet, and ends with the test."""
+        """Configure a cluster without starting it. The cluster is stopped when the test ends."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
         self.addCleanup(cluster.stop)
         for k, node in cluster.nodes.items():
@@ -52,24 +52,21 @@ class BackupsCase(unittest.TestCase):
         return cluster
 
     def vbcast(self, *words: object) -> dict[str, Any]:
-        """What a command that has to be done says with ``--json``."""
+        """Run a ``vbcast --json`` command that must succeed, and return its result."""
         result = CliRunner().invoke(root, ["--json", *map(str, words)])
         self.assertEqual(result.exit_code, ExitCode.DONE, (words, result.output, result.exception))
         document: dict[str, Any] = json.loads(result.stdout)
         return document
 
     def keys(self, cluster: LocalCluster, node_id: int) -> dict[str, tuple[str, int]]:
-        """All keys of a node, with their values and versions."""
+        """Return the value and the version of each of a node's keys."""
         items = cluster[node_id].api.get("/v1/kv").to_json()["items"]
         return {item["key"]: (item["value"], item["version"]) for item in items}
 
 
 @extended
-class Restored(BackupsCase):
-    """What a new cluster has."""
-
-    def test_other_sizes(self) -> None:
-        """Exactly the keys, versions and answers of one seq, though the old cluster went on; then it goes on itself."""
+class RestoreTests(BackupsCase):
+    def test_backup_under_load_restores_exactly_one_seq_to_clusters_of_other_sizes(self) -> None:
         old = self.cluster(3)
         old.start()
         api = old[1].api
@@ -79,14 +76,14 @@ class Restored(BackupsCase):
             clients.wait_committed(500)
             second = api.send("PUT", "/v1/kv/twice", body=b"2", query={"if_version": first}).to_json()["version"]
             api.send("DELETE", "/v1/kv/gone")
-            old.wait("there is a state", lambda: verify(old[2].data_dir).state_seq > second)
+            old.wait("there is a snapshot", lambda: verify(old[2].data_dir).state_seq > second)
             path = old.directory / "backup"
             made = self.vbcast("--node", old[2].api.url, "backup", path)
             clients.wait_committed(500)
         seq = made["seq"]
         self.assertEqual((made["bytes"], made["cluster"]), (path.stat().st_size, "demo"))
         answered = {each.request_id: each.place for each in clients.committed()}
-        expected = {name: place[0] for name, place in answered.items() if place[0] <= seq} | {"twice": second}
+        expected = {name: position[0] for name, position in answered.items() if position[0] <= seq} | {"twice": second}
         self.assertTrue(0 < len(expected) < len(answered))
         for nodes in (1, 4):
             new = self.cluster(nodes)
@@ -95,44 +92,44 @@ class Restored(BackupsCase):
             found = self.keys(new, nodes)
             self.assertEqual({key: version for key, (_, version) in found.items()}, expected)
             self.assertEqual(found["twice"][0], "2")
-            self.check_answers(new, {name: place for name, place in answered.items() if name in expected})
+            self.check_request_ids(new, {name: position for name, position in answered.items() if name in expected})
             version = new[1].api.send("PUT", "/v1/kv/new", body=b"1").to_json()["version"]
             self.assertGreater(version, seq)
             new.stop()
             new.start()
             self.assertEqual(self.keys(new, 1), {**found, "new": ("1", version)})
 
-    def check_answers(self, cluster: LocalCluster, places: dict[str, tuple[int, int]]) -> None:
-        """Requests that the old cluster has answered are known."""
-        for name in Random(SEED).sample(sorted(places), 20):
+    def check_request_ids(self, cluster: LocalCluster, positions: dict[str, tuple[int, int]]) -> None:
+        """Check that the restored cluster knows the request IDs that the old one committed."""
+        for name in Random(SEED).sample(sorted(positions), 20):
             answer = cluster[1].api.get(f"/v1/tx/{name}").to_json()
-            self.assertEqual((answer["seq"], answer["index"]), places[name])
+            self.assertEqual((answer["seq"], answer["index"]), positions[name])
 
 
 @extended
-class WhileOthersWrite(BackupsCase):
-    """A backup that takes long."""
-
-    def test_slow_client(self) -> None:
-        """The node makes other states meanwhile and drops the log: what the backup needs stays until it is over."""
+class SlowBackupTests(BackupsCase):
+    def test_files_stay_pinned_until_a_slow_backup_finishes(self) -> None:
+        """The node takes new snapshots and compacts its log while the backup is being read."""
         cluster = self.cluster(2, state_bytes=4 << 20)
         cluster.start()
         node = cluster[1]
         self.fill(cluster, "before", 60)
-        cluster.wait("there is a state", lambda: verify(node.data_dir).state_seq > 0)
+        cluster.wait("there is a snapshot", lambda: verify(node.data_dir).state_seq > 0)
         with closing(node.api.connect(30.0)) as connection:
             connection.request("GET", "/v1/backup")
             response = connection.getresponse()
             seq = int(response.headers["Vbcast-Applied"])
             self.fill(cluster, "after", 120)
-            cluster.wait("the log is dropped behind the backup", lambda: int(inspect(node.data_dir)["begin"]) > seq)
+            cluster.wait(
+                "the log is compacted beyond the backup's seq", lambda: int(inspect(node.data_dir)["begin"]) > seq
+            )
             contents = list(unpack(iter(lambda: response.read(1 << 20), b"")))
         title = contents[0]
         assert isinstance(title, BackupHeader)
         self.assertEqual((title.seq, title.members), (seq, (1, 2)))
         self.assertEqual([each.seq for each in contents if isinstance(each, Entry)][-1:], [seq])
         self.fill(cluster, "later", 60)
-        cluster.wait("only the latest state is left, and a file for the next", lambda: self.is_tidy(node.data_dir))
+        cluster.wait("only the latest snapshot and a spare file remain", lambda: self.is_tidy(node.data_dir))
         cluster.wait("the entries are deleted", lambda: self.first_entry(node.data_dir) > seq)
 
     def fill(self, cluster: LocalCluster, name: str, count: int) -> None:
@@ -141,81 +138,78 @@ class WhileOthersWrite(BackupsCase):
             cluster[1].api.send("PUT", f"/v1/kv/{name}{number}", body=b"%d" % number * (256 << 10))
 
     def is_tidy(self, data_dir: Path) -> bool:
-        """Whether the files are those that a start would read, and at most one that is to be written over."""
+        """Return whether only the current snapshot's files and at most one spare file exist."""
         there = {path.name for path in (data_dir / "states").iterdir()}
         latest = set(str(inspect(data_dir)["state"]).split())
         return latest <= there and len(there - latest) <= 1
 
     def first_entry(self, data_dir: Path) -> int:
-        """The first one that is on disk, kept or not."""
+        """Return the seq of the first entry on disk, even if that entry is compacted."""
         return segments.named(str(inspect(data_dir)["segments"]))[0].first
 
 
 def flipped(path: Path, random: Random, count: int) -> Iterator[int]:
-    """Flip a bit of a file at drawn places, one after the other; each is flipped back."""
+    """Flip ``count`` random bits of a file, one at a time. Yield each offset, and then restore the bit."""
     data = path.read_bytes()
     for _ in range(count):
-        place, bit = random.randrange(len(data)), 1 << random.randrange(8)
+        position, bit = random.randrange(len(data)), 1 << random.randrange(8)
         for _ in ("there", "back"):
             with path.open("r+b") as file:
-                file.seek(place)
+                file.seek(position)
                 byte = file.read(1)[0]
-                file.seek(place)
+                file.seek(position)
                 file.write(bytes([byte ^ bit]))
-            if byte == data[place]:
-                yield place
+            if byte == data[position]:
+                yield position
 
 
 @extended
-class Damaged(BackupsCase):
-    """A bit that is flipped anywhere."""
-
-    def test_found(self) -> None:
-        """It is named, in backups and data directories; what is not found there is where nothing is."""
+class CorruptionTests(BackupsCase):
+    def test_verify_detects_flipped_bits_unless_they_are_in_unused_space(self) -> None:
         cluster = self.cluster(1)
         cluster.start()
         with load_on(cluster, cluster.nodes.values(), 300.0) as clients:
             clients.wait_committed(600)
-            cluster.wait("there is a state", lambda: verify(cluster[1].data_dir).state_seq > 0)
+            cluster.wait("there is a snapshot", lambda: verify(cluster[1].data_dir).state_seq > 0)
         path = cluster.directory / "backup"
         self.vbcast("--node", cluster[1].api.url, "backup", path)
         cluster.stop()
         random = Random(SEED)
-        for place in flipped(path, random, 50):
-            self.check_told(path, f"byte {place}")
+        for position in flipped(path, random, 50):
+            self.check_reported(path, f"byte {position}")
         data_dir = shutil.copytree(cluster[1].data_dir, cluster.directory / "copy")
         self.vbcast("verify", data_dir)
         (state,) = inspect(data_dir)["state"].split()[:1]
-        for place in flipped(data_dir / "states" / state, random, 50):
-            self.check_told(data_dir, f"byte {place} of {state}")
+        for position in flipped(data_dir / "states" / state, random, 50):
+            self.check_reported(data_dir, f"byte {position} of {state}")
         before = self.content(data_dir)
         segment = segments.named(str(inspect(data_dir)["segments"]))[-1].path(data_dir)
         used = len(segment.read_bytes().rstrip(b"\0"))
         os.truncate(segment, used + 4096)  # most of a closed segment can be a hole, which it does not need
         found = sum(self.count_found(path, data_dir, before, random) for path in (data_dir / DATABASE_NAME, segment))
-        self.assertGreater(found, 10)  # the rest is space that is not used, or of entries that were dropped
+        self.assertGreater(found, 10)  # the other flips hit unused space or compacted entries
 
     def count_found(self, path: Path, data_dir: Path, before: object, random: Random) -> int:
-        """How many flipped bits of a file are found; the others change nothing."""
+        """Return how many bit flips in a file are detected, and check that the others change no data."""
         found = 0
-        for place in flipped(path, random, 200):
+        for position in flipped(path, random, 200):
             try:
                 verify(data_dir)
             except StoreError as error:
                 self.assertIn(str(data_dir), str(error))
                 found += 1
             else:
-                self.assertEqual(self.content(data_dir), before, f"byte {place}")
+                self.assertEqual(self.content(data_dir), before, f"byte {position}")
         return found
 
-    def check_told(self, path: Path, what: str) -> None:
-        """``vbcast verify`` exits with 1, and says where the damage is."""
+    def check_reported(self, path: Path, what: str) -> None:
+        """Check that ``vbcast verify`` exits with status 1 and names the corrupt path."""
         result = CliRunner().invoke(root, ["verify", str(path)])
         self.assertEqual((result.exit_code, result.stdout), (ExitCode.REFUSED, ""), what)
         self.assertIn(str(path), result.stderr)
 
     def content(self, data_dir: Path) -> object:
-        """All that a node reads of its database and its state."""
+        """Return everything that a node reads from its database and its snapshot."""
         frames = []
         for name in str(inspect(data_dir)["state"]).split():
             frames += list(Unpacker(FRAMES).feed((data_dir / "states" / name).read_bytes()))
@@ -223,27 +217,25 @@ class Damaged(BackupsCase):
 
 
 @extended
-class RestoredTwice(BackupsCase):
-    """Several nodes of one cluster, as on machines that know nothing of each other."""
+class SeparateRestoreTests(BackupsCase):
+    """The nodes of one cluster are restored independently, as they would be on separate machines."""
 
     def restored(self, *seqs: int) -> LocalCluster:
-        """Each node from a backup as of its seq."""
+        """Start a cluster whose nodes are restored from backups at the given seqs."""
         cluster = self.cluster(len(seqs))
         for node, seq in zip(cluster.nodes.values(), seqs, strict=True):
             restore(pack(title(seq), (), pieces(1, seq)), load(node.config))
             node.start()
         return cluster
 
-    def test_same_backup(self) -> None:
-        """They go on together."""
+    def test_nodes_restored_from_the_same_backup_form_a_cluster(self) -> None:
         self.restored(300, 300).wait_settled()
 
-    def test_different_backups(self) -> None:
-        """They say so, and neither takes anything from the other; with one of them emptied the cluster goes on."""
+    def test_nodes_restored_from_different_backups_wait_until_one_is_wiped(self) -> None:
         for seqs in ((300, 200), (200, 300)):
             cluster = self.restored(*seqs)
             for node_id, other in ((1, 2), (2, 1)):
-                self.wait_hindered(cluster, node_id, f"node {other} has another log than the backup")
+                self.wait_blocked(cluster, node_id, f"node {other} has a different log than the backup")
                 self.assertEqual(inspect(cluster[node_id].data_dir)["last_seq"], seqs[node_id - 1] + 1)
             cluster[2].stop()
             shutil.rmtree(cluster[2].data_dir)
@@ -252,19 +244,18 @@ class RestoredTwice(BackupsCase):
             self.assertGreater((cluster[2].status() or {})["applied"], seqs[0])
             cluster.stop()
 
-    def test_into_cluster_that_has_begun(self) -> None:
-        """The node ends before it mixes the two, and says why; emptied, it gets what the others have."""
+    def test_node_restored_into_an_existing_cluster_is_quarantined_until_wiped(self) -> None:
         cluster = self.cluster(3)
         cluster.start()
         for together in (False, True):
             cluster[2].stop()
             shutil.rmtree(cluster[2].data_dir)
             restore(pack(title(300), (), pieces(1, 300)), load(cluster[2].config))
-            if together:  # nobody is master yet
+            if together:  # there is no master yet
                 cluster.stop()
                 cluster[1].start()
                 cluster[3].start()
-            for words in ("stops: ", "must not be used any more: "):
+            for words in ("stopping node 2: ", "is quarantined: "):
                 cluster[2].start()
                 cluster[2].reap()
                 self.assertRegex(cluster[2].log.read_text(), f"{words}.*node 2 was restored from a backup")
@@ -274,11 +265,11 @@ class RestoredTwice(BackupsCase):
             cluster.wait_settled()
             self.assertEqual(self.keys(cluster, 2), self.keys(cluster, 1))
 
-    def wait_hindered(self, cluster: LocalCluster, node_id: int, why: str) -> None:
-        """Wait until a node says why it has no master."""
+    def wait_blocked(self, cluster: LocalCluster, node_id: int, why: str) -> None:
+        """Wait until a node reports ``why`` as the reason that it has no master."""
 
-        def says() -> bool:
+        def is_blocked() -> bool:
             status = cluster[node_id].status()
             return status is not None and why in status["quorum"]["hindrance"]
 
-        cluster.wait(why, says)
+        cluster.wait(why, is_blocked)

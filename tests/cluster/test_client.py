@@ -1,6 +1,6 @@
-"""Clients of real processes whose node dies, freezes, hands mastership over or says that it will be away.
+"""Client failover when a node is killed, is frozen, hands over mastership or announces an absence.
 
-Whatever happens, each transaction takes effect exactly once and every client hears what is so.
+In every case, each transaction must take effect exactly once, and every response must be correct.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ from txvbcast.cli.local_cluster import TIMEOUT_S
 from txvbcast.store.sqlite import inspect
 
 CHILD = Path(__file__).parent / "client_child.py"
-#: How long the node in use is stopped without a word: longer than its cluster waits for it.
+#: How long a node stays frozen. This is longer than the heartbeat timeout.
 FREEZE_S = 3.0
 COMMITTED = "committed"
 
 
 @attrs.frozen
 class Report:
-    """What one transaction led to, as its client heard it; times of the monotonic clock.
+    """The outcome of one transaction as its client saw it. Times are monotonic.
 
-    :ivar node_id: the node that the client used when it handed it in.
+    :ivar node_id: the node that the client was using when it submitted the transaction.
     """
 
     request_id: str
@@ -47,7 +47,7 @@ class Report:
 class Child:
     """A client process.
 
-    :ivar name: for messages.
+    :ivar name: the name used in assertion messages.
     """
 
     def __init__(self, name: str, output: Path, words: list[str], environment: dict[str, str]) -> None:
@@ -63,7 +63,7 @@ class Child:
             )
 
     def reports(self) -> list[Report]:
-        """All that it has heard so far."""
+        """Return the outcomes that the client has printed so far."""
         found = []
         for line in self._output.read_text().splitlines(keepends=True):
             if line.endswith("\n"):
@@ -73,11 +73,10 @@ class Child:
         return found
 
     def committed(self) -> list[Report]:
-        """What it heard as committed."""
         return [report for report in self.reports() if report.kind == COMMITTED]
 
     def end(self) -> None:
-        """Let it have its last answers, and end."""
+        """Let the client finish its outstanding transactions, and wait for it to exit."""
         try:
             self.process.communicate(b"\n", TIMEOUT_S)
         finally:
@@ -88,14 +87,14 @@ class Child:
 
 
 class ClientsCase(ClusterCase):
-    """A cluster, and clients of it as processes."""
+    """Base class for tests with a cluster and client processes."""
 
     def setUp(self) -> None:
         super().setUp()
         self.children: list[Child] = []
 
     def check_cluster(self) -> None:
-        """Each transaction took effect exactly once if it was committed, and not at all if it was not."""
+        """Check that committed transactions took effect exactly once, and that failed ones did not."""
         self._wait_everywhere()
         logs = self.cluster.logs()
         self._check_logs_equal(logs)
@@ -110,19 +109,19 @@ class ClientsCase(ClusterCase):
         return places
 
     def _check_effects(self, places: dict[str, list[Place]]) -> None:
-        """Compare what clients heard with the log, and with the version that each key has on every node."""
+        """Compare the clients' reports with the log, and with the key versions on every node."""
         query = {"prefix": "", "consistency": "local"}
         reports = {report.request_id: report for child in self.children for report in child.reports()}
         for node_id, node in self.cluster.nodes.items():
             items = node.api.get("/v1/kv", query).to_json()["items"]
             versions = {item["key"]: item["version"] for item in items}
-            self.assertEqual(set(versions) - set(reports), set(), "what nobody has asked for")
+            self.assertEqual(set(versions) - set(reports), set(), "keys that no client wrote")
             wrong = [
                 f"{report}; node {node_id} has version {versions.get(name)}, the log {places[name]}"
                 for name, report in reports.items()
-                if not _is_so(report, versions.get(name), places[name])
+                if not _matches_log(report, versions.get(name), places[name])
             ]
-            self.assertEqual(wrong[:5], [], f"{len(wrong)} clients heard what is not so")
+            self.assertEqual(wrong[:5], [], f"{len(wrong)} responses contradict the log")
 
     # --- clients ---
 
@@ -130,7 +129,7 @@ class ClientsCase(ClusterCase):
     def clients(
         self, *node_ids: int, per_s: float = 200.0, timeout_s: float = 20.0, mode: str = "broadcast"
     ) -> Iterator[None]:
-        """One client with a reactor and one without; they try these nodes first."""
+        """Run one Twisted and one blocking client, which try these nodes first."""
         endpoints, environment = (
             [endpoint(self.cluster[node_id]) for node_id in node_ids],
             environment_of_clients(self.cluster),
@@ -147,7 +146,7 @@ class ClientsCase(ClusterCase):
                 child.end()
 
     def wait_committed(self, count: int) -> None:
-        """Wait until each client has heard of so many more commits of what it hands in from now on."""
+        """Wait until each client has committed ``count`` transactions that it submitted after this call."""
         now_s = time.monotonic()
         for child in self.children:
             self.wait_until(
@@ -161,17 +160,16 @@ class ClientsCase(ClusterCase):
         return sum(report.sent_s >= since_s for report in child.committed())
 
     def assert_none_failed(self) -> None:
-        """Every client heard committed, every time."""
         for child in self.children:
             self.assertEqual([report for report in child.reports() if report.kind != COMMITTED], [], child.name)
 
     def nodes_used(self) -> list[set[int]]:
-        """Which nodes each client has used."""
+        """Return the IDs of the nodes that each client has used."""
         return [{report.node_id for report in child.reports()} - {0} for child in self.children]
 
 
-def _is_so(report: Report, version: int | None, places: list[Place]) -> bool:
-    """Whether what a client heard is what a node did."""
+def _matches_log(report: Report, version: int | None, places: list[Place]) -> bool:
+    """Return whether a client's report agrees with the key's version and the log positions."""
     if report.kind == COMMITTED:
         return bool(places) and report.place == places[0] and report.place[0] == version
     if report.kind == "OutcomeUnknown":
@@ -180,11 +178,9 @@ def _is_so(report: Report, version: int | None, places: list[Place]) -> bool:
 
 
 @extended
-class Gone(ClientsCase):
-    """The node in use is gone without a word."""
-
+class UnannouncedFailureTests(ClientsCase):
     def check_killed(self, node_id: int, mode: str) -> None:
-        """It is killed under load, and comes back."""
+        """Kill and restart the clients' node under load, and check that they fail over without errors."""
         self.start()
         with self.clients(node_id, mode=mode):
             self.cluster[node_id].kill()
@@ -196,17 +192,17 @@ class Gone(ClientsCase):
         for used in self.nodes_used():
             self.assertGreater(len(used), 1)
 
-    def test_coordinator_killed(self) -> None:
+    def test_clients_fail_over_when_the_coordinator_is_killed(self) -> None:
         self.check_killed(2, "broadcast")
 
-    def test_coordinator_killed_in_two_phases(self) -> None:
+    def test_clients_fail_over_when_the_2pc_coordinator_is_killed(self) -> None:
         self.check_killed(2, "2pc")
 
-    def test_master_killed(self) -> None:
+    def test_clients_fail_over_when_the_master_is_killed(self) -> None:
         self.check_killed(1, "broadcast")
 
-    def test_master_frozen(self) -> None:
-        """The epoch changes while it is stopped; back again, it has much to answer that nobody waits for any more."""
+    def test_clients_fail_over_when_the_master_is_frozen(self) -> None:
+        """The thawed node finds a new epoch, and many requests that no client is waiting for."""
         cluster = self.start()
         epoch = inspect(cluster[2].data_dir)["log_epoch"]
         with self.clients(1):
@@ -221,11 +217,9 @@ class Gone(ClientsCase):
         self.assertGreater(inspect(cluster[2].data_dir)["log_epoch"], epoch)
 
 
-class Announced(ClientsCase):
-    """What happens is said before."""
-
+class PlannedChangeTests(ClientsCase):
     def check_absent(self, node_id: int) -> None:
-        """The node in use says that it will be away, and is then stopped."""
+        """Check that the clients leave a node that announces an absence and is then frozen."""
         cluster = self.start()
         node = cluster[node_id]
         with self.clients(node_id):
@@ -248,15 +242,14 @@ class Announced(ClientsCase):
         self.assertNotIn(node_id, {report.node_id for report in late})
 
     @extended
-    def test_absent_follower(self) -> None:
+    def test_clients_leave_a_follower_that_announces_an_absence(self) -> None:
         self.check_absent(2)
 
     @extended
-    def test_absent_master(self) -> None:
+    def test_clients_leave_a_master_that_announces_an_absence(self) -> None:
         self.check_absent(1)
 
-    def test_master_handed_over(self) -> None:
-        """The clients stay: mastership is the nodes' own affair."""
+    def test_clients_stay_with_their_node_during_a_handover(self) -> None:
         cluster = self.start()
         with self.clients(1, mode="3pc"):
             cluster[1].api.send("POST", "/v1/master", body={"to": 2})
@@ -269,8 +262,7 @@ class Announced(ClientsCase):
         self.assertEqual(self.nodes_used(), [{1}, {1}])
 
     @extended
-    def test_stopped(self) -> None:
-        """By SIGTERM, as an operator would."""
+    def test_no_transaction_fails_when_the_clients_node_shuts_down(self) -> None:
         cluster = self.start()
         with self.clients(1):
             cluster[1].stop()

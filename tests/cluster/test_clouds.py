@@ -1,4 +1,4 @@
-"""A cluster on machines of a cloud, whose metadata service is a process of the test's own."""
+"""A cluster with a cloud adapter, whose metadata service is a fake that the test starts."""
 
 from __future__ import annotations
 
@@ -9,11 +9,9 @@ import time
 from tests.cluster.test_adapters import AdaptersCase
 
 
-class Google(AdaptersCase):
-    """Node 3 hears of its termination."""
-
+class GceTests(AdaptersCase):
     def begin(self) -> None:
-        """Start the service, and the cluster."""
+        """Start the fake metadata service and the cluster."""
         words = [sys.executable, "-m", "tests.adapters.metadata_child"]
         self.service = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         self.addCleanup(self.service.wait)
@@ -25,22 +23,21 @@ class Google(AdaptersCase):
         self.configure(self.cluster[3], plugin="gce", options=options)
         self.run_cluster()
 
-    def say(self, value: str) -> None:
-        """The service has another value."""
+    def set_event(self, value: str) -> None:
+        """Change the maintenance event that the metadata service reports."""
         assert self.service.stdin is not None
         self.service.stdin.write(f"{value}\n")
         self.service.stdin.flush()
 
-    def test_as_long_as_the_notice(self) -> None:
-        """The node is absent until the platform takes its word back, however long that is."""
+    def test_node_stays_inactive_until_the_termination_notice_is_withdrawn(self) -> None:
         self.begin()
-        self.say("TERMINATE_ON_HOST_MAINTENANCE")
+        self.set_event("TERMINATE_ON_HOST_MAINTENANCE")
         self.wait_until("node 3 is inactive", lambda: self.standing(3) == "inactive")
         began_s = time.monotonic()
-        while time.monotonic() - began_s < 9.0:  # twice as long as an absence of 3 s is believed
+        while time.monotonic() - began_s < 9.0:  # twice the time after which an absence of 3 s is overdue
             self.assertEqual(self.standing(3), "inactive")
             time.sleep(0.1)
-        self.say("NONE")
+        self.set_event("NONE")
         self.wait_home()
         self.assertEqual(len(self.events(1, "node_inactive")), 1)
         (past,) = self.cluster[3].api.get("/v1/inactive/history").field("absences", list)

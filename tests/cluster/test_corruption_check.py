@@ -33,7 +33,7 @@ class CorruptionCheckTests(BackupsCase):
         self.assertEqual(node.process.wait(60), 1)
         node.start()
         self.assertEqual(node.process.wait(60), 1)
-        self.assertIn("must not be used any more", node.log.read_text())
+        self.assertIn("is quarantined", node.log.read_text())
 
     @extended
     def test_outvoted_master_answers_the_command_and_stops(self) -> None:

@@ -1,4 +1,4 @@
-"""Nodes that die at the worst moment, and clusters that end as a whole: real processes."""
+"""Real nodes that crash in the middle of a commit, and clusters in which all nodes stop."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.cluster.load import COMMITTED, UNKNOWN, Submission, put
 from tests.cluster.running import ClusterCase, Place, live_transactions
-from tests.cluster.stalled_disk import standing_disk
+from tests.cluster.stalled_disk import stalled_disk
 from tests.tiers import extended
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.config import HEARTBEAT_PRESETS
@@ -19,54 +19,53 @@ TWISTD = "from twisted.scripts.twistd import run; run()"
 
 
 def last_seq(node: LocalNode) -> int:
-    """The end of the log on a node's disk."""
+    """Return the last seq on a node's disk."""
     return int(inspect(node.data_dir)["last_seq"])
 
 
 @extended
-class Ordered(ClusterCase):
+class UncommittedEntryTests(ClusterCase):
     """The master dies after ORDER and before COMMITTED."""
 
     def wait_applied(self) -> None:
-        """Wait until every node has applied the same."""
+        """Wait until all nodes have applied the same entries."""
         self.wait_until("every node has applied everything", self.cluster.settled)
 
     def committed(self, node_id: int) -> int:
-        """What a node knows to be committed."""
+        """Return a node's committed seq."""
         return self.cluster[node_id].api.get("/v1/status").field("committed", int)
 
     def kill_master(self, submission: Submission, before: int) -> None:
-        """Kill node 1 once ``submission`` is in its log, above ``before`` that is committed."""
+        """Kill node 1 once ``submission`` is in its log, while the committed seq is still ``before``."""
         master = self.cluster[1]
-        self.wait_until("the master has ordered it", lambda: self.place_on_disk(submission) is not None)
+        self.wait_until("the master has ordered it", lambda: self.position_on_disk(submission) is not None)
         self.assertEqual(self.committed(1), before)
         master.kill()
-        place = self.place_on_disk(submission)
+        place = self.position_on_disk(submission)
         assert place is not None
         self.assertGreater(place[0], before)
 
-    def place_on_disk(self, submission: Submission) -> Place | None:
-        """Where node 1 has a transaction in its log."""
+    def position_on_disk(self, submission: Submission) -> Place | None:
+        """Return the position of a transaction in node 1's log, or None."""
         for logged in live_transactions(list(dump(self.cluster[1].data_dir))):
             if logged.request_id == submission.request_id:
                 return logged.place
         return None
 
     def outcomes(self, submission: Submission) -> list[Place | None]:
-        """What each node says of it, once the cluster is whole again."""
+        """Restart node 1, and return the log position that each node reports for a transaction."""
         self.restart(1)
         self.wait_home()
         self.wait_applied()
         return [self.outcome(node_id, submission.request_id) for node_id in self.cluster.nodes]
 
-    def test_a_survivor_has_it(self) -> None:
-        """It was in one follower's hands: the next master finds it, and the client hears committed."""
+    def test_entry_that_reached_a_follower_is_committed_by_the_next_master(self) -> None:
         cluster = self.start()
         before = self.committed(1)
         submission = put(2)
         with ThreadPoolExecutor(1) as pool:
             cluster[3].freeze()
-            with standing_disk(cluster[2]):
+            with stalled_disk(cluster[2]):
                 client = pool.submit(self.submit, submission)
                 self.kill_master(submission, before)
                 self.assertEqual(last_seq(cluster[2]), before)
@@ -76,13 +75,12 @@ class Ordered(ClusterCase):
         again = self.submit(Submission(submission.request_id, 3, "kv", submission.payload, "broadcast"))
         self.assertEqual((again.kind, again.place), (COMMITTED, submission.place))
 
-    def test_nobody_else_has_it(self) -> None:
-        """It was in the master's hands alone: it never happens, until the client hands it in again."""
+    def test_entry_that_only_the_master_had_is_lost_and_can_be_retried(self) -> None:
         cluster = self.start()
         before = self.committed(1)
         submission = put(1)
         with ThreadPoolExecutor(1) as pool:
-            cluster[2].kill()  # a frozen one would find it in its socket
+            cluster[2].kill()  # a frozen node would later read the entry from its socket
             cluster[3].kill()
             client = pool.submit(self.submit, submission)
             self.kill_master(submission, before)
@@ -98,11 +96,10 @@ class Ordered(ClusterCase):
 
 
 @extended
-class Refusing(ClusterCase):
+class ConnectProbeTests(ClusterCase):
     """The master is killed, and its machine refuses connections."""
 
-    def test_noticed_at_once(self) -> None:
-        """The others commit again before its silence tells them anything."""
+    def test_commits_resume_before_the_heartbeat_timeout(self) -> None:
         heartbeat = HEARTBEAT_PRESETS["wan"]  # longer than a busy machine takes for all of this
         cluster = self.make()
         for node in cluster.nodes.values():
@@ -111,22 +108,19 @@ class Refusing(ClusterCase):
         self.run_cluster()
         killed_s = time.monotonic()
         cluster[1].kill()
-        # The last heartbeat came up to an interval before, and on a busy machine up to two.
-        silence_tells_s = killed_s + heartbeat.timeout_s - 2 * heartbeat.interval_s
+        # The last heartbeat arrived up to one interval earlier, or up to two on a busy machine.
+        earliest_timeout_s = killed_s + heartbeat.timeout_s - 2 * heartbeat.interval_s
         for node_id in (2, 3):
             submission = self.submit(put(node_id))
             self.assertEqual(submission.kind, COMMITTED, str(submission))
-            self.assertLess(submission.answered_s, silence_tells_s, str(submission))
+            self.assertLess(submission.answered_s, earliest_timeout_s, str(submission))
         self.restart(1)
         self.wait_home()
 
 
 @extended
-class Everybody(ClusterCase):
-    """All nodes end."""
-
-    def test_killed(self) -> None:
-        """All at once and under load, twice: what a client heard as committed is there afterwards."""
+class WholeClusterTests(ClusterCase):
+    def test_committed_writes_survive_killing_all_nodes_twice(self) -> None:
         cluster = self.start()
         for _ in range(2):
             with self.load(1, 2, 3) as load:
@@ -142,28 +136,27 @@ class Everybody(ClusterCase):
             load.wait_committed(100)
         self.assert_all_committed(load)
 
-    def test_stopped(self) -> None:
-        """By SIGTERM, the master first: it hands over, nobody fails, and all is there when they run again."""
+    def test_master_hands_over_on_sigterm_and_data_survives_a_full_restart(self) -> None:
         self.make(folder="a cluster")
         self.run_with(lambda node: ("-c", TWISTD, "-n", "vbcast", "--config", node.config.name))
         self.run_cluster()
         cluster = self.cluster
         with self.load(2, 3) as load:
             load.wait_committed(100)
-            self.end(1)
+            self.shut_down(1)
             load.wait_committed(100)
         self.assert_all_committed(load)
-        self.assertIn("mastership node 1: to node 2: stopping", cluster[1].log.read_text())
+        self.assertIn("handing over mastership: handing over to node 2: stopping", cluster[1].log.read_text())
         for node_id in (2, 3):
             changes = self.events(node_id, "master_changed", "node_failed", "quorum_lost")
             self.assertEqual((changes[0]["kind"], changes[0]["master"]), ("master_changed", 2))
             self.assertEqual([event["kind"] for event in changes[1:]], ["node_failed"][: len(changes) - 1])
-        self.end(2, 3)
+        self.shut_down(2, 3)
         self.run_cluster()
         self.assertEqual(sorted(path.name for path in cluster.directory.glob("twistd*")), [])
 
-    def end(self, *node_ids: int) -> None:
-        """Ask nodes to end, all at once, and see them do it in good order."""
+    def shut_down(self, *node_ids: int) -> None:
+        """Send SIGTERM to these nodes at the same time, and check that they shut down cleanly."""
         processes = [self.cluster[node_id].process for node_id in node_ids]
         for node_id in node_ids:
             self.cluster[node_id].request_stop()

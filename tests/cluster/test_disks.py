@@ -1,4 +1,4 @@
-"""Disks that are wiped, set back, copied and moved, under clusters of real processes."""
+"""Real clusters whose disks are wiped, rolled back, copied and moved."""
 
 from __future__ import annotations
 
@@ -20,19 +20,21 @@ from txvbcast.cli.local_cluster import TIMEOUT_S, LocalNode
 from txvbcast.config import Address
 from txvbcast.config.file import load
 
-NEW = "another disk"
-COPY = "a disk that is a copy or was set back"
+NEW = "a new disk"
+COPY = "a copied or rolled-back disk"
 
 
 def overwrite(source: Path, target: Path) -> None:
-    """Give the files in ``target`` the contents of those in ``source``; each stays the file that it is."""
+    """Copy the files in ``source`` over those in ``target``, keeping the inodes."""
     for path in filter(Path.is_file, target.rglob("*")):
         path.write_bytes(b"")
     shutil.copytree(source, target, dirs_exist_ok=True)
 
 
 def clone_of(node: LocalNode, directory: Path, host: str) -> LocalNode:
-    """A node in ``directory`` that has what a snapshot of the running ``node`` has, and listens at ``host``."""
+    """Return a clone of the running ``node``, as from a VM snapshot, that lives in ``directory`` and listens at
+    ``host``.
+    """
     listen = load(node.config).listen
     text = node.config.read_text()
     assert listen.etcd is not None
@@ -50,12 +52,12 @@ def clone_of(node: LocalNode, directory: Path, host: str) -> LocalNode:
 
 
 class DisksCase(ClusterCase):
-    """A cluster whose data directories are tampered with."""
+    """Base class for tests that tamper with data directories."""
 
-    def wait_whole(self) -> None:
-        """Wait until everybody is normal, with its vote."""
+    def wait_all_voters(self) -> None:
+        """Wait until every member is normal and a voter."""
         self.wait_home()
-        self.wait_until("every node has its vote", self._all_vote)
+        self.wait_until("every node is a voter", self._all_vote)
 
     def _all_vote(self) -> bool:
         documents = [node.status() for node in self.cluster.nodes.values()]
@@ -63,39 +65,36 @@ class DisksCase(ClusterCase):
             document is not None and all(member["voter"] for member in document["members"]) for document in documents
         )
 
-    def hindrance(self, node_id: int) -> str:
-        """Why there can be no master, as a node says."""
+    def blocked_reason(self, node_id: int) -> str:
+        """Return the reason that a node reports for having no master."""
         document = self.cluster[node_id].status()
         return "" if document is None else str(document["quorum"]["hindrance"])
 
     def check_waiting(self, reasons: Mapping[int, str]) -> None:
-        """These nodes say why they wait; nothing at them looks as if they served, and they take no write."""
+        """Check that these nodes report the given reasons, are not ready, and reject writes."""
         for node_id, reason in reasons.items():
-            self.wait_until(f"node {node_id} says: {reason}", partial(self._says, node_id, reason))
+            self.wait_until(f"node {node_id} reports: {reason}", partial(self._reports, node_id, reason))
         for node_id in reasons:
             api = self.cluster[node_id].api
             self.assertRaises(CommandError, api.get, "/readyz")
             command = [sys.executable, "-m", "txvbcast.cli.main", "--node", api.url, "status"]
-            shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
-            self.assertIn("NO QUORUM", shown)
+            output = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+            self.assertIn("NO QUORUM", output)
             self.assertEqual(self.submit(put(node_id)).kind, "no-quorum")
 
-    def _says(self, node_id: int, reason: str) -> bool:
-        return reason in self.hindrance(node_id)
+    def _reports(self, node_id: int, reason: str) -> bool:
+        return reason in self.blocked_reason(node_id)
 
-    def check_taken_in(self, node_id: int, what: str) -> None:
-        """Every node tells that a member was taken in anew since :meth:`mark_events`, and why."""
+    def check_readmitted(self, node_id: int, what: str) -> None:
+        """Check that every node has reported the member's re-admission, and the reason, since :meth:`mark_events`."""
         for observer in self.cluster.nodes:
             reasons = [each["reason"] for each in self.events(observer, "node_catching_up")]
-            self.assertIn(f"node {node_id} has {what}: it gets what it lacks, then its vote", reasons)
+            self.assertIn(f"node {node_id} has {what}: it will vote once it has caught up", reasons)
 
 
 @extended
-class Wiped(DisksCase):
-    """Data directories that are lost."""
-
-    def test_while_another_is_off(self) -> None:
-        """Of three disks one is new and one lacks the last writes: nothing goes on before the third is there."""
+class WipedDiskTests(DisksCase):
+    def test_wiped_and_stale_nodes_wait_for_the_up_to_date_node(self) -> None:
         cluster = self.start()
         cluster[3].kill()
         with self.load(1, 2) as load:
@@ -105,14 +104,13 @@ class Wiped(DisksCase):
         shutil.rmtree(cluster[2].data_dir)
         self.restart(2)
         self.restart(3)
-        why = "node 1 is not there; node 2 has another disk"
+        why = "node 1 is not connected; node 2 has a new disk"
         self.check_waiting({2: why, 3: why})
         self.restart(1)
-        self.wait_whole()
-        self.check_taken_in(2, NEW)
+        self.wait_all_voters()
+        self.check_readmitted(2, NEW)
 
-    def test_under_load(self) -> None:
-        """A follower and a master come back by themselves, and clients notice no more than a restart."""
+    def test_wiped_follower_and_master_are_readmitted_under_load(self) -> None:
         cluster = self.start()
         for node_id in (3, 1):
             with self.load(1, 2, 3) as load:
@@ -121,45 +119,43 @@ class Wiped(DisksCase):
                 shutil.rmtree(cluster[node_id].data_dir)
                 self.restart(node_id)
                 running = len(load.submissions)
-                self.wait_whole()
+                self.wait_all_voters()
                 load.wait_committed(50)
             self.assertEqual({each.node_id for each in load.failed()}, {node_id})
             failed_since = {each.kind for each in load.submissions[running:]} - {"committed"}
-            self.assertEqual(failed_since, {UNREACHABLE}, "while it starts nobody listens, and then all is well")
-            self.check_taken_in(node_id, NEW)
+            self.assertEqual(failed_since, {UNREACHABLE}, "only connection failures are expected")
+            self.check_readmitted(node_id, NEW)
 
-    def test_one_of_two(self) -> None:
-        """Nobody knows what the lost disk had promised; when it is found again all goes on."""
+    def test_two_node_cluster_waits_until_the_lost_disk_is_back(self) -> None:
+        """The promises on the lost disk are unknown, so a new disk cannot replace it automatically."""
         cluster = self.start(2)
         lost = cluster[2].data_dir.with_name("lost")
         with self.load(1, 2) as load:
             load.wait_committed(50)
         cluster[2].stop()
         cluster[2].data_dir.rename(lost)
-        self.wait_until("node 1 is no longer master", lambda: self.hindrance(1) != "")
+        self.wait_until("node 1 is no longer master", lambda: self.blocked_reason(1) != "")
         self.restart(2)
-        why = "node 2 has another disk"
+        why = "node 2 has a new disk"
         self.check_waiting({1: why, 2: why})
         cluster[2].stop()
         shutil.rmtree(cluster[2].data_dir)
         lost.rename(cluster[2].data_dir)
         self.restart(2)
-        self.wait_whole()
+        self.wait_all_voters()
 
 
 @extended
-class Copied(DisksCase):
-    """Data directories that are there twice, or were."""
-
-    def test_set_back(self) -> None:
-        """To an earlier copy: in new files, as the node sees by itself, and in the same ones, as the others tell it."""
+class CopiedDiskTests(DisksCase):
+    def test_rolled_back_disk_is_readmitted(self) -> None:
+        """The node itself detects a rollback into new files. The other members detect one into the same files."""
         cluster = self.start()
         node, copy = cluster[3], cluster.directory / "copy"
         node.stop()
         shutil.copytree(node.data_dir, copy)
         for is_same_file in (False, True):
             self.restart(3)
-            self.wait_whole()
+            self.wait_all_voters()
             self.mark_events()
             with self.load(1, 2, 3) as load:
                 load.wait_committed(50)
@@ -169,13 +165,12 @@ class Copied(DisksCase):
                 shutil.copytree(copy, node.data_dir)
             overwrite(copy, node.data_dir)
             self.restart(3)
-            self.wait_whole()
-            self.check_taken_in(3, COPY)
+            self.wait_all_voters()
+            self.check_readmitted(3, COPY)
             node.stop()
         self.restart(3)
 
-    def test_beside_its_original(self) -> None:
-        """A clone ends by itself and says why, and nobody else has noticed."""
+    def test_clone_of_a_running_node_exits_without_disturbing_the_cluster(self) -> None:
         cluster = self.start()
         with self.load(1, 2, 3) as load:
             load.wait_committed(50)
@@ -184,15 +179,14 @@ class Copied(DisksCase):
             self.addCleanup(clone.stop)
             assert clone.process is not None
             self.assertEqual(clone.process.wait(TIMEOUT_S), 1)
-            self.assertIn("node 3 stops: another process is node 3", clone.log.read_text())
+            self.assertIn("stopping node 3: another process is running as node 3", clone.log.read_text())
             shutil.rmtree(clone.config.parent)
             load.wait_committed(50)
         self.assert_all_committed(load)
         for node_id in cluster.nodes:
             self.assertEqual(self.events(node_id, "node_failed", "node_catching_up", "node_disk", "master_changed"), [])
 
-    def test_in_place_of_its_original(self) -> None:
-        """A clone is taken in when its original is off, and the original when the clone is gone."""
+    def test_clone_and_original_are_each_readmitted_while_the_other_is_off(self) -> None:
         cluster = self.start()
         original = cluster[3]
         clone = clone_of(original, cluster.directory / "clone", "127.0.0.1")
@@ -201,29 +195,25 @@ class Copied(DisksCase):
             cluster[3].stop()
             cluster.nodes[3] = node
             self.restart(3)
-            self.wait_whole()
-            self.check_taken_in(3, what)
+            self.wait_all_voters()
+            self.check_readmitted(3, what)
             with self.load(1, 2, 3) as load:
                 load.wait_committed(50)
             self.assert_all_committed(load)
 
 
 @extended
-class Everybody(DisksCase):
-    """All disks at once."""
-
-    def test_first_start(self) -> None:
-        """A cluster begins when every member is there, and says whom it waits for."""
+class AllDisksTests(DisksCase):
+    def test_bootstrap_waits_for_all_members_and_names_the_missing_one(self) -> None:
         cluster = self.make()
         cluster[1].start()
         cluster[2].start()
-        why = "node 3 is not there yet"
+        why = "node 3 is not connected yet"
         self.check_waiting({1: why, 2: why})
         cluster[3].start()
-        self.wait_whole()
+        self.wait_all_voters()
 
-    def test_moved(self) -> None:
-        """To new disks, while the cluster was off: it goes on by itself once all of them are there."""
+    def test_cluster_moved_to_new_disks_resumes_once_all_members_are_up(self) -> None:
         cluster = self.start()
         with self.load(1, 2, 3) as load:
             load.wait_committed(100)
@@ -235,7 +225,7 @@ class Everybody(DisksCase):
             node.data_dir.symlink_to(moved)
         self.restart(1)
         self.restart(2)
-        why = f"node 3 is not there; nodes 1, 2 have {COPY}"
+        why = f"node 3 is not connected; nodes 1, 2 have {COPY}"
         self.check_waiting({1: why, 2: why})
         self.restart(3)
-        self.wait_whole()
+        self.wait_all_voters()

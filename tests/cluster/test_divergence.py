@@ -1,4 +1,4 @@
-"""Second histories in clusters of real processes: rolled-back disks, a disk that was given up, and a wiped founder."""
+"""Diverged logs in real clusters: rolled-back disks, a disk that was given up, and a wiped bootstrap member."""
 
 from __future__ import annotations
 
@@ -29,10 +29,10 @@ class DivergenceCase(DisksCase):
         return status is not None and status["quorum"]["ok"] and status["standing"] == "normal"
 
     def assert_stops_for_good(self, node_id, reason):
-        """The node stops at its first contact, keeps its log, and does not start again."""
+        """Check that the node stops at its first contact, keeps its log, and does not start again."""
         node = self.cluster[node_id]
         log = list(dump(node.data_dir))
-        for expected in (f"node {node_id} stops: ", "must not be used any more: "):
+        for expected in (f"stopping node {node_id}: ", "is quarantined: "):
             node.start()
             self.assertEqual(node.process.wait(TIMEOUT_S), 1)
             node.reap()
@@ -44,7 +44,7 @@ class DivergenceCase(DisksCase):
     def rejoin_empty(self, node_id):
         shutil.rmtree(self.cluster[node_id].data_dir)
         self.restart(node_id)
-        self.wait_whole()
+        self.wait_all_voters()
 
 
 @extended
@@ -76,7 +76,7 @@ class GivenUpDiskTests(DivergenceCase):
         cluster = self.start(2)
         self.write(1, 3)
         cluster[1].kill()
-        self.wait_until("node 2 waits for node 1", lambda: self.hindrance(2) != "")
+        self.wait_until("node 2 waits for node 1", lambda: self.blocked_reason(2) != "")
         self.vbcast(2, "members", "replace", "1")
         self.write(2, 3)
         token = self.vbcast(2, "kv", "lock", "job", "--", "sh", "-c", "echo $VBCAST_LOCK_TOKEN")

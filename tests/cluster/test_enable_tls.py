@@ -1,4 +1,4 @@
-"""Clusters of real processes in which nodes get certificates while they are at work."""
+"""Enabling TLS on a running cluster, one node at a time."""
 
 from __future__ import annotations
 
@@ -14,39 +14,39 @@ from txvbcast.cli.exit_codes import CommandError
 from txvbcast.cli.local_cluster import LocalNode
 from txvbcast.security.client_credentials import ClientCredentials
 
-#: What stands in a node's configuration in each of its modes.
+#: The configuration lines for each security mode.
 SECURITY = "security: {{ca: certs/ca.pem, cert: certs/node{0}.pem, key: certs/node{0}-key.pem}}\n"
 MODES = {"plain": "insecure: true\n", "both": f"{SECURITY}insecure: true\n", "tls": SECURITY}
 
 
-class ClosingCase(ClusterCase):
-    """A cluster whose nodes change their modes."""
+class SecurityModeCase(ClusterCase):
+    """Base class for tests that change the security mode of nodes."""
 
     closed = False
 
     def certify(self) -> None:
-        """Make certificates for all nodes, as its operator does."""
+        """Create certificates for all nodes with ``vbcast cert add-nodes``."""
         folder = self.cluster.directory
         made = CliRunner().invoke(cert, ["add-nodes", str(folder / "certs"), str(folder / "node1.yaml")])
         self.assertEqual(made.exit_code, 0, made.output)
 
     def credentials(self) -> ClientCredentials:
-        """The operator's."""
+        """Return the operator's credentials."""
         return ClientCredentials(cert=self.cluster.directory / "certs" / "admin.pem")
 
     def set_mode(self, node: LocalNode, mode: str) -> None:
-        """Write it into the configuration."""
+        """Write a security mode to a node's configuration file."""
         lines = node.config.read_text().splitlines(keepends=True)
         kept = "".join(line for line in lines if not line.startswith(("insecure:", "security:")))
         node.config.write_text(kept + MODES[mode].format(node.node_id))
 
     def restart_as(self, node: LocalNode, mode: str) -> None:
-        """Restart a node in another mode; clients at the others notice nothing."""
+        """Restart a node in another mode, and check that no other node's client fails."""
         self.set_mode(node, mode)
         self.exchange(node)
 
-    def close(self, node: LocalNode) -> None:
-        """Have a node that runs take nobody without TLS any more; nobody's client notices it."""
+    def require_tls(self, node: LocalNode) -> None:
+        """Make a running node TLS-only with a reload, and check that no transaction fails."""
         self.set_mode(node, "tls")
         with self.load(*self.cluster.nodes) as load:
             load.wait_committed(50)
@@ -55,7 +55,7 @@ class ClosingCase(ClusterCase):
         self.assert_all_committed(load)
 
     def refused(self, node: LocalNode) -> str:
-        """Why it cannot do so yet; it goes on as it was."""
+        """Check that the node rejects a reload to TLS-only and keeps its mode, and return the error message."""
         before = node.config.read_text()
         self.set_mode(node, "tls")
         failed = self.assertRaises(CommandError, node.api.send, "POST", "/v1/reload")
@@ -64,17 +64,14 @@ class ClosingCase(ClusterCase):
         return str(failed.message)
 
     def security(self, node_id: int) -> tuple[str, list[int]]:
-        """Its mode, and the members that come in plain."""
+        """Return a node's security mode, and the members that have plaintext links with it."""
         document: Any = self.cluster[node_id].status()
         return document["security"]["mode"], document["security"]["plain_members"]
 
 
 @extended
-class Closing(ClosingCase):
-    """All nodes know TLS."""
-
-    def test_node_by_node(self) -> None:
-        """First each gets a certificate, then each demands one; an absence goes on as ever."""
+class EnableTlsTests(SecurityModeCase):
+    def test_cluster_becomes_tls_only_under_load_and_absences_still_work(self) -> None:
         self.start()
         self.certify()
         self.assertEqual(self.security(1), ("plain", [2, 3]))
@@ -82,14 +79,14 @@ class Closing(ClosingCase):
             self.restart_as(self.cluster[node_id], "both")
             self.assertEqual(self.security(node_id), ("both", plain))
             if plain:
-                self.assertIn("node 1 has not shown a certificate yet", self.refused(self.cluster[node_id]))
+                self.assertIn("node 1 has not presented a certificate yet", self.refused(self.cluster[node_id]))
         with self.load(1) as load:
             load.wait_committed(1)
             why = self.refused(self.cluster[1])
-            self.assertIn("needed: a program at 127.0.0.1 (http) is connected without TLS: give", why)
+            self.assertIn("needed: a client at 127.0.0.1 (http) is connected without TLS: give", why)
         self.cluster.credentials = self.credentials()
         for node_id in (1, 2, 3):
-            self.close(self.cluster[node_id])
+            self.require_tls(self.cluster[node_id])
             self.assertEqual(self.security(node_id), ("tls", []))
         with self.load(2, 3) as load:
             load.wait_committed(50)
@@ -103,18 +100,17 @@ class Closing(ClosingCase):
         self.assert_all_committed(load)
 
 
-class WhileOneIsAway(ClosingCase):
-    """A member without a certificate would find nobody any more when it comes back."""
+class StoppedMemberTests(SecurityModeCase):
+    """A stopped member without a certificate could not rejoin a TLS-only cluster."""
 
-    def test_last_step(self) -> None:
-        """It is refused until that member has shown one; later it may be away."""
+    def test_tls_only_is_rejected_until_the_member_has_presented_a_certificate(self) -> None:
         self.start()
         self.certify()
         for node_id in (1, 2):
             self.restart_as(self.cluster[node_id], "both")
         self.cluster[3].stop()
-        self.wait_until("its links are gone", lambda: self.security(1) == ("both", []))
-        self.assertIn("node 3 has not shown a certificate yet", self.refused(self.cluster[1]))
+        self.wait_until("the link to node 3 is down", lambda: self.security(1) == ("both", []))
+        self.assertIn("node 3 has not presented a certificate yet", self.refused(self.cluster[1]))
         self.set_mode(self.cluster[3], "both")
         self.restart(3)
         self.wait_home()
@@ -127,15 +123,15 @@ class WhileOneIsAway(ClosingCase):
 
 
 @extended
-class AmongProgramsOfBefore(UpgradeCase, ClosingCase):
-    """The others have a program that does not know TLS."""
+class EarlierVersionTests(UpgradeCase, SecurityModeCase):
+    """The other nodes run a version without TLS support."""
 
-    def named(self, node_id: int) -> list[int]:
-        """The members of whom a node says why there is no link with them."""
+    def rejected_peers(self, node_id: int) -> list[int]:
+        """Return the members for which a node reports a rejected link."""
         return [each["node_id"] for each in (self.cluster[node_id].status() or {}).get("objections", ())]
 
-    def test_modes(self) -> None:
-        """With one that lets them come in plain they work; else they read why, whoever of the two dials."""
+    def test_old_nodes_link_in_plaintext_and_log_why_a_tls_only_node_rejects_them(self) -> None:
+        """Node 2 dials node 1 and is dialled by node 3, so both directions are covered."""
         self.start_earlier()
         self.certify()
         for mode in ("plain", "both"):
@@ -145,9 +141,10 @@ class AmongProgramsOfBefore(UpgradeCase, ClosingCase):
         with self.load(1, 3) as load:
             self.new[2].stop()
             self.restart(2)
-            why = "it refused the link: node 2 has links with TLS alone: the other node needs a program that knows TLS"
-            self.wait_until("the others read why", lambda: all(why in self.earlier[k].log.read_text() for k in (1, 3)))
-            self.wait_until("it names them", lambda: self.named(2) == [1, 3])
+            # The prefix is the earlier version's wording. The reason comes from this version.
+            why = "it refused the link: node 2 is TLS-only: the other node needs a version that supports TLS"
+            self.wait_until("both log why", lambda: all(why in self.earlier[k].log.read_text() for k in (1, 3)))
+            self.wait_until("node 2 reports both", lambda: self.rejected_peers(2) == [1, 3])
             load.wait_committed(50)
         self.assert_all_committed(load)
         self.restart_as(self.new[2], "both")

@@ -1,4 +1,4 @@
-"""Programs outside the nodes that serve a resource manager: killed, cut off, away for long; each performs all, once."""
+"""External resource managers apply every transaction exactly once, despite crashes and long disconnections."""
 
 from __future__ import annotations
 
@@ -21,27 +21,27 @@ resource_managers:
   - {name: kv, plugin: kv}
   - {name: journal, plugin: program, options: {away: %s, keep: 1MiB}}
 """
-Performed = list[tuple[int, int, str]]
+Applied = list[tuple[int, int, str]]
 
 
 @attrs.define(eq=False)
-class Program:
-    """One that serves the journal.
+class ManagerProcess:
+    """A client process that serves the resource manager ``journal``.
 
-    :ivar way: the client that it uses; environment: of its process.
+    :ivar flavour: the client library that it uses: ``twisted``, ``asyncio`` or ``blocking``.
+    :ivar environment: the environment of the process.
     """
 
-    way: str
+    flavour: str
     file: Path
     endpoints: tuple[str, ...]
     environment: dict[str, str]
     process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Start its process."""
         with self.file.with_suffix(".log").open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, str(CHILD), self.way, str(self.file), *self.endpoints],
+                [sys.executable, str(CHILD), self.flavour, str(self.file), *self.endpoints],
                 stdin=subprocess.PIPE,
                 stdout=log,
                 stderr=log,
@@ -49,23 +49,22 @@ class Program:
             )
 
     def kill(self) -> None:
-        """End its process at once."""
         process, self.process = self.process, None
         if process is not None:
             process.kill()
             process.communicate()
 
-    def performed(self) -> Performed:
-        """What is in its journal: place in the log, and payload."""
+    def applied(self) -> Applied:
+        """Return the seq, index and payload of each transaction in the journal."""
         with closing(sqlite3.connect(self.file)) as database:
             try:
-                return database.execute("SELECT * FROM performed ORDER BY seq, place").fetchall()
+                return database.execute("SELECT * FROM applied ORDER BY seq, position").fetchall()
             except sqlite3.OperationalError:
-                return []  # it has only just begun
+                return []  # the table does not exist yet
 
 
 def entry(node_id: int, payload: str = "x", mode: str = "broadcast", size: int = 0) -> Submission:
-    """A transaction for the journal."""
+    """Return a transaction for the journal."""
     submission = put(node_id)
     submission.rm, submission.payload, submission.mode = (
         "journal",
@@ -76,116 +75,111 @@ def entry(node_id: int, payload: str = "x", mode: str = "broadcast", size: int =
 
 
 class ServingCase(ClusterCase):
-    """A cluster whose journal programs keep."""
+    """Base class for tests of a cluster with the external resource manager ``journal``."""
 
     def start_serving(self, away: str = "refuse") -> None:
-        """Start the nodes."""
+        """Start the nodes.
+
+        :param away: how a node votes while no external manager is connected to it.
+        """
         cluster = self.make()
         for node in cluster.nodes.values():
             with node.config.open("a") as config:
                 config.write(MANAGERS % away)
         self.run_cluster()
 
-    def program(self, way: str, *node_ids: int) -> Program:
-        """One that runs, and begins with these nodes."""
+    def manager(self, flavour: str, *node_ids: int) -> ManagerProcess:
+        """Start an external manager that tries these nodes first."""
         endpoints = tuple(endpoint(self.cluster[node_id]) for node_id in node_ids)
-        file = self.cluster.directory / f"{way}{node_ids[0]}.db"
-        program = Program(way, file, endpoints, environment_of_clients(self.cluster))
-        self.addCleanup(program.kill)
-        program.start()
-        return program
+        file = self.cluster.directory / f"{flavour}{node_ids[0]}.db"
+        manager = ManagerProcess(flavour, file, endpoints, environment_of_clients(self.cluster))
+        self.addCleanup(manager.kill)
+        manager.start()
+        return manager
 
-    def logged(self) -> Performed:
-        """What the log has for the journal."""
+    def logged(self) -> Applied:
+        """Return the journal's transactions in the longest log."""
         log = max(self.cluster.logs().values(), key=len)
         return [(*each.place, each.payload.decode()) for each in live_transactions(log) if each.rm == "journal"]
 
-    def wait_for_all(self, *programs: Program) -> None:
-        """Wait until each has performed what the log has."""
+    def wait_for_all(self, *managers: ManagerProcess) -> None:
+        """Wait until each manager has applied exactly the transactions in the log."""
         logged = self.logged()
-        for program in programs:
-            self.wait_until(f"{program.file.name} has it all", lambda it=program: len(it.performed()) >= len(logged))
-            self.assertEqual(program.performed(), logged)
+        for manager in managers:
+            self.wait_until(f"{manager.file.name} has caught up", lambda it=manager: len(it.applied()) >= len(logged))
+            self.assertEqual(manager.applied(), logged)
 
 
 @extended
-class Performing(ServingCase):
-    """Exactly once, in order."""
-
-    def test_killed(self) -> None:
-        """Programs, and the nodes that they use, end at any moment."""
+class ApplyTests(ServingCase):
+    def test_transactions_apply_once_and_in_order_when_managers_and_nodes_are_killed(self) -> None:
         self.start_serving()
-        programs = [self.program("blocking", 1, 2), self.program("asyncio", 2, 3), self.program("twisted", 3, 1)]
+        managers = [self.manager("blocking", 1, 2), self.manager("asyncio", 2, 3), self.manager("twisted", 3, 1)]
         with self.load(2, per_s=100, make=entry) as load:
             for round in range(3):
-                for program in programs:
-                    seen = len(program.performed())
-                    self.wait_until("it performs", lambda it=program, seen=seen: len(it.performed()) > seen + 20)
-                    program.kill()
-                    program.start()
+                for manager in managers:
+                    seen = len(manager.applied())
+                    self.wait_until("it applies more", lambda it=manager, seen=seen: len(it.applied()) > seen + 20)
+                    manager.kill()
+                    manager.start()
                 if round == 1:
                     self.cluster[3].kill()
                     self.restart(3)
             self.wait_home()
         self.assertTrue(load.committed())
-        self.wait_for_all(*programs)
+        self.wait_for_all(*managers)
 
-    def test_missed_too_much(self) -> None:
-        """A program that begins anew gets the state that another one has given, and what came after."""
-        self.has_other_clients = True  # the giver
+    def test_new_or_lagging_manager_receives_a_snapshot_from_another_one(self) -> None:
+        self.has_other_clients = True  # the manager that provides the snapshot
         self.start_serving()
-        giver, late = self.program("asyncio", 1), self.program("blocking", 2)
+        source, late = self.manager("asyncio", 1), self.manager("blocking", 2)
         self.fill(20)
-        self.wait_for_all(giver, late)
+        self.wait_for_all(source, late)
         late.kill()
         self.fill(150, size=30_000)
-        self.wait_for_all(giver)
-        giver.kill()  # nobody but the nodes can say what it was
-        fresh = self.program("twisted", 3)
+        self.wait_for_all(source)
+        source.kill()  # the snapshot must come from the nodes
+        fresh = self.manager("twisted", 3)
         late.start()
         self.fill(10)
         self.wait_for_all(late, fresh)
-        self.assertIn("taken over", late.file.with_suffix(".log").read_text())
-        self.assertIn("taken over", fresh.file.with_suffix(".log").read_text())
+        self.assertIn("restored the snapshot", late.file.with_suffix(".log").read_text())
+        self.assertIn("restored the snapshot", fresh.file.with_suffix(".log").read_text())
 
     def fill(self, count: int, size: int = 0) -> None:
-        """Hand in some, one after the other."""
+        """Commit ``count`` transactions, one at a time."""
         for _ in range(count):
             self.assertEqual(self.submit(entry(1, size=size)).kind, COMMITTED)
 
 
-class Voting(ServingCase):
-    """Every program at a node is asked, and a node without one refuses, or waits."""
-
+class VotingTests(ServingCase):
     def vote(self, payload: str, mode: str) -> tuple[str, str]:
-        """What a client hears of a transaction, and why."""
+        """Submit a transaction, and return the kind and the detail of its outcome."""
         submission = self.submit(entry(1, payload, mode))
         return submission.kind, submission.facts.get("detail", "")
 
-    def test_refused(self) -> None:
-        """By a program, or because it is away."""
+    def test_transaction_aborts_if_a_manager_votes_no_or_is_disconnected(self) -> None:
         self.start_serving()
-        programs = [self.program("blocking", 1), self.program("asyncio", 2), self.program("twisted", 3)]
-        self.wait_until("all programs serve", lambda: self.vote("yes", "2pc")[0] == COMMITTED)
+        managers = [self.manager("blocking", 1), self.manager("asyncio", 2), self.manager("twisted", 3)]
+        self.wait_until("all managers are connected", lambda: self.vote("yes", "2pc")[0] == COMMITTED)
         kind, reason = self.vote("no", "3pc")
         self.assertEqual(kind, "aborted")
-        self.assertIn("this journal wants no such thing", reason)
-        programs[1].kill()
+        self.assertIn("the journal rejects this payload", reason)
+        managers[1].kill()
         kind, reason = self.vote("yes", "2pc")
         self.assertEqual(kind, "aborted")
-        self.assertIn("no program that serves 'journal' is connected to this node (node 2)", reason)
+        self.assertIn("no client that serves 'journal' is connected to this node (node 2)", reason)
         self.assertEqual(self.vote("yes", "broadcast")[0], COMMITTED)
-        programs[1].start()
+        managers[1].start()
         self.wait_until("it is back", lambda: self.vote("yes", "2pc")[0] == COMMITTED)
-        self.wait_for_all(*programs)
+        self.wait_for_all(*managers)
 
     @extended
-    def test_waited_for(self) -> None:
-        """A vote waits for a program that comes soon."""
+    def test_vote_waits_for_a_manager_that_connects_in_time(self) -> None:
         self.start_serving("wait")
-        others = [self.program("blocking", 1), self.program("twisted", 3)]
+        others = [self.manager("blocking", 1), self.manager("twisted", 3)]
         with ThreadPoolExecutor(1) as pool:
             waiting = pool.submit(self.vote, "yes", "2pc")
-            late = self.program("asyncio", 2)
+            late = self.manager("asyncio", 2)
             self.assertEqual(waiting.result()[0], COMMITTED)
         self.wait_for_all(*others, late)

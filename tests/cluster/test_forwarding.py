@@ -1,4 +1,4 @@
-"""Clients of a node that has announced a long absence, and goes on running: real processes."""
+"""A node that has announced a long absence, but is still running, forwards its clients' requests."""
 
 from __future__ import annotations
 
@@ -11,18 +11,16 @@ from txvbcast.wire.messages import Mode
 EXPECTED_MS = 600_000
 
 
-class Announced(ClusterCase):
-    """A node is about to be stopped, and its clients do not know."""
-
+class ForwardingTests(ClusterCase):
     def announce(self, node_id: int) -> int:
-        """It will be away, some day."""
+        """Announce a long absence of a node, and return the change ID."""
         body = {"kind": "migrate_out", "expected_ms": EXPECTED_MS}
         answer = self.cluster[node_id].api.send("POST", "/v1/inactive", body=body)
         self.assertTrue(answer.field("confirmed", bool), answer.to_json())
         return answer.field("change_id", int)
 
-    def check_clients_go_on(self, node_id: int) -> None:
-        """Writes in every mode, one by one and many at a time, and a read that sees them."""
+    def check_forwarding(self, node_id: int) -> None:
+        """Check writes in every mode, reads, retries and a concurrent load on an inactive node."""
         change_id = self.announce(node_id)
         node = self.cluster[node_id]
         for mode in Mode:
@@ -42,12 +40,10 @@ class Announced(ClusterCase):
         self.assert_all_committed(load)
 
     @extended
-    def test_follower(self) -> None:
-        """Another node than the master."""
+    def test_inactive_follower_keeps_serving_its_clients(self) -> None:
         self.start()
-        self.check_clients_go_on(3)
+        self.check_forwarding(3)
 
-    def test_master(self) -> None:
-        """The master, which hands mastership over."""
+    def test_inactive_former_master_keeps_serving_its_clients(self) -> None:
         self.start()
-        self.check_clients_go_on(1)
+        self.check_forwarding(1)

@@ -1,4 +1,4 @@
-"""Programs on one host hear of another host's absence: real processes."""
+"""Hooks on one real node react to the absence of another node."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from tests.docs.pages import DOCS, blocks
 from txvbcast.cli.local_cluster import LocalNode
 
 
-class Hooked(ClusterCase):
+class HookExampleTests(ClusterCase):
     """The example of ``docs/operations/hooks.md``, on node 1."""
 
     def configure(self, node: LocalNode) -> None:
-        """Give a node the hook of the page, and a program to pause."""
+        """Configure the documented hook on a node, and start a process for the hook to pause."""
         page = (DOCS / "operations/hooks.md").read_text()
         (config,), (script,) = blocks(page, "yaml"), blocks(page, "sh")
         self.reports = subprocess.Popen(["sleep", "1000"])
@@ -28,24 +28,23 @@ class Hooked(ClusterCase):
             file.write(config.replace("/run/reports.pid", "reports.pid"))
 
     def is_stopped(self) -> bool:
-        """Whether the program has been stopped, and not continued."""
+        """Return whether the process is paused."""
         return Path(f"/proc/{self.reports.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
 
     def absence(self, node_id: int, stops_reports: bool) -> None:
-        """A node is frozen as announced, until node 1 has heard of it and its reports are as they should be."""
+        """Run an announced freeze of a node, and check whether the hook pauses the process meanwhile."""
         node = self.cluster[node_id]
         answer = node.api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000})
         node.freeze()
-        self.wait_until("node 1 has heard of it", lambda: bool(self.events(1, "node_inactive")))
-        self.wait_until("the reports are as they should be", lambda: self.is_stopped() is stops_reports)
+        self.wait_until("node 1 reports the absence", lambda: bool(self.events(1, "node_inactive")))
+        self.wait_until("the process is in the expected state", lambda: self.is_stopped() is stops_reports)
         node.thaw()
         node.api.send("DELETE", f"/v1/inactive/{answer.field('change_id', int)}")
         self.wait_home()
-        self.wait_until("the reports go on", lambda: not self.is_stopped())
+        self.wait_until("the process is running", lambda: not self.is_stopped())
         self.mark_events()
 
-    def test_members_that_are_frozen(self) -> None:
-        """The absence of one makes a command run on another node, and so does its return; those of others do not."""
+    def test_hook_runs_only_for_the_absence_and_return_of_the_configured_member(self) -> None:
         self.make()
         self.configure(self.cluster[1])
         self.run_cluster()

@@ -1,4 +1,4 @@
-"""The logs of all nodes as one program reads them: by the names of absences and elections."""
+"""Correlating the JSON logs of all nodes by absence ID and epoch."""
 
 from __future__ import annotations
 
@@ -9,32 +9,29 @@ from tests.cluster.running import ClusterCase
 
 
 class LogsTests(ClusterCase):
-    """Lines of JSON."""
-
     def lines(self) -> list[dict[str, Any]]:
-        """Of all nodes; each has its node as ``of``."""
+        """Return the log records of all nodes, each with its node ID in the field ``of``."""
         return [
             {**json.loads(line), "of": node_id}
             for node_id, node in self.cluster.nodes.items()
             for line in node.log.read_text().splitlines()
         ]
 
-    def test_absence_of_the_master(self) -> None:
-        """Its lines bear one name on all nodes, and so do those of the elections that it leads to."""
+    def test_absence_and_election_lines_have_the_same_id_on_all_nodes(self) -> None:
         for node in self.make().nodes.values():
             node.config.write_text(f"{node.config.read_text()}\nlog: {{format: json}}\n")
         self.run_cluster()
         api = self.cluster[1].api
         for number in (1, 2):
             away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).to_json()
-            self.wait_until("another one is master", lambda: self.cluster.master() in (2, 3))
+            self.wait_until("another node is master", lambda: self.cluster.master() in (2, 3))
             api.send("DELETE", f"/v1/inactive/{away['change_id']}")
             self.wait_home()
             lines = [line for line in self.lines() if line.get("absence") == f"1.1.{number}"]
             kinds = {(line["of"], line["event"]["kind"]) for line in lines if "event" in line}
-            told = ("node_inactive", "node_catching_up", "node_normal")
-            everybody = {(node_id, kind) for node_id in (1, 2, 3) for kind in told}
-            self.assertEqual(kinds, everybody | {(1, "own_standing")})
+            expected_kinds = ("node_inactive", "node_catching_up", "node_normal")
+            on_all_nodes = {(node_id, kind) for node_id in (1, 2, 3) for kind in expected_kinds}
+            self.assertEqual(kinds, on_all_nodes | {(1, "own_standing")})
             states = [line["event"]["state"] for line in lines if line.get("event", {}).get("kind") == "own_standing"]
             self.assertEqual(states, ["leaving", "inactive", "returning", "catching_up", "normal"])
             (ended,) = (line for line in lines if "event" not in line)

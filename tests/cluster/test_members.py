@@ -1,4 +1,4 @@
-"""Nodes that join and leave a cluster at work, witnesses, and survivors: with real processes and real disks."""
+"""Membership changes, witnesses and ``force-quorum``, with real processes and disks."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from txvbcast.cli.main import root
 from txvbcast.config import Address
 from txvbcast.store.sqlite import inspect
 
-#: States are made often.
+#: Small enough to cause frequent snapshots.
 STATE_BYTES = 200_000
 
 
 class MembersCase(unittest.TestCase):
-    """Clusters whose members change."""
+    """Base class for tests that change a cluster's members."""
 
     timeout = 240
 
     def start(self, nodes: int = 3) -> LocalCluster:
-        """One at rest, which ends with the test."""
+        """Start a cluster, and wait until its lowest node is master. The cluster is stopped when the test ends."""
         cluster = LocalCluster(Path(self.mktemp()).absolute(), nodes, closed=True)
         self.addCleanup(cluster.stop)
         tolerate_stalls(cluster)
@@ -41,27 +41,27 @@ class MembersCase(unittest.TestCase):
         return cluster
 
     def vbcast(self, *words: object, code: int = ExitCode.DONE) -> dict[str, Any]:
-        """What a command says with ``--json``."""
+        """Run a ``vbcast --json`` command, check its exit code, and return its result."""
         result = CliRunner().invoke(root, ["--json", *map(str, words)])
         self.assertEqual(result.exit_code, code, (words, result.output, result.exception))
         document: dict[str, Any] = json.loads(result.stdout or result.stderr)
         return document
 
     def base_port(self, cluster: LocalCluster) -> int:
-        """From which all ports of the cluster are counted."""
+        """Return the base port from which the cluster's ports are numbered."""
         port = urlsplit(min(cluster.nodes.items())[1].api.url).port
         assert port is not None
         return port - 2 - PORTS_PER_NODE * min(cluster.nodes)
 
-    def join(self, cluster: LocalCluster, asked: int) -> LocalNode:
-        """Have a new node join where the cluster's authority is, and start it."""
-        node = self.make_member(cluster, asked, cluster.directory)
+    def join(self, cluster: LocalCluster, via: int) -> LocalNode:
+        """Add a member in the directory that holds the cluster's CA, and start it."""
+        node = self.make_member(cluster, via, cluster.directory)
         node.start()
         return node
 
-    def make_member(self, cluster: LocalCluster, asked: int, folder: Path) -> LocalNode:
-        """Have the cluster take a new node, whose files are in ``folder``."""
-        address, base = urlsplit(cluster[asked].api.url).netloc, self.base_port(cluster)
+    def make_member(self, cluster: LocalCluster, via: int, folder: Path) -> LocalNode:
+        """Add a member with ``vbcast init --join``, and write its files to ``folder``."""
+        address, base = urlsplit(cluster[via].api.url).netloc, self.base_port(cluster)
         (path,) = map(Path, self.vbcast("init", folder, "--join", address, "--base-port", base)["files"])
         node_id = int(path.stem.removeprefix("node"))
         api = cluster.api(Address("127.0.0.1", base + PORTS_PER_NODE * node_id + 2))
@@ -69,30 +69,29 @@ class MembersCase(unittest.TestCase):
         cluster.nodes[node_id] = node
         return node
 
-    def remove(self, cluster: LocalCluster, asked: int, node_id: int) -> LocalNode:
-        """Have a node removed, and wait until its process has ended."""
-        self.vbcast("--node", urlsplit(cluster[asked].api.url).netloc, "members", "remove", node_id)
+    def remove(self, cluster: LocalCluster, via: int, node_id: int) -> LocalNode:
+        """Remove a member, and wait for its process to exit."""
+        self.vbcast("--node", urlsplit(cluster[via].api.url).netloc, "members", "remove", node_id)
         removed = cluster.nodes.pop(node_id)
-        self.assert_ends(cluster, removed)
+        self.assert_exits(cluster, removed)
         return removed
 
-    def assert_ends(self, cluster: LocalCluster, node: LocalNode) -> None:
-        """A node ends by itself, and its log says why."""
+    def assert_exits(self, cluster: LocalCluster, node: LocalNode) -> None:
+        """Check that a removed node exits and logs the reason."""
         assert node.process is not None
         self.addCleanup(node.stop)
         process = node.process
-        cluster.wait(f"the process of node {node.node_id} ends", lambda: process.poll() is not None)
+        cluster.wait(f"the process of node {node.node_id} exits", lambda: process.poll() is not None)
         self.assertIn(f"node {node.node_id} was removed from this cluster", node.log.read_text())
 
     def keys(self, node: LocalNode) -> dict[str, str]:
-        """All that a node has."""
+        """Return a node's keys and values."""
         return {item["key"]: item["value"] for item in node.api.get("/v1/kv").to_json()["items"]}
 
 
-class Exchanged(MembersCase):
+class ReplacementTests(MembersCase):
     @extended
-    def test_every_machine_under_load(self) -> None:
-        """All three nodes are exchanged one after the other; no transaction of the others' clients fails."""
+    def test_replacing_every_node_under_load_fails_no_transaction(self) -> None:
         cluster = self.start()
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
         for old in (1, 2, 3):
@@ -100,7 +99,7 @@ class Exchanged(MembersCase):
             with load_on(cluster, staying, 100.0) as clients:
                 clients.wait_committed(20)
                 new = self.join(cluster, staying[0].node_id)
-                cluster.wait("the new one is normal", lambda: common_master(cluster.nodes.values()) is not None)
+                cluster.wait("the new node is normal", lambda: common_master(cluster.nodes.values()) is not None)
                 self.remove(cluster, old if old == 2 else staying[1].node_id, old)
                 clients.wait_committed(20)
             self.assertEqual([str(each) for each in clients.failed()], [])
@@ -109,28 +108,25 @@ class Exchanged(MembersCase):
         self.assertEqual(sorted(cluster.nodes), [4, 5, 6])
         self.assertEqual(len({len(self.keys(node)) for node in cluster.nodes.values()}), 1)
 
-    def test_removed_while_it_was_off(self) -> None:
-        """The lowest one too, which nobody dials any more: it goes to the others, and hears it."""
+    def test_node_removed_while_stopped_exits_after_its_next_start(self) -> None:
+        """No peer dials the removed lowest node any more, so it must contact the others itself."""
         cluster = self.start()
         cluster[1].stop()
         removed = cluster.nodes.pop(1)
-        cluster.wait("another master is there", lambda: cluster.master() in (2, 3))
+        cluster.wait("another node is master", lambda: cluster.master() in (2, 3))
         self.vbcast("--node", urlsplit(cluster[3].api.url).netloc, "members", "remove", 1)
         removed.start()
-        self.assert_ends(cluster, removed)
+        self.assert_exits(cluster, removed)
         cluster.wait_settled()
 
 
-class Closed(MembersCase):
-    """A cluster that demands certificates."""
-
-    def test_joining(self) -> None:
-        """A node gets one where the cluster's authority is; elsewhere it is a member, and waits for it."""
+class TlsOnlyJoinTests(MembersCase):
+    def test_joining_node_gets_a_certificate_next_to_the_ca_or_is_given_one_later(self) -> None:
         cluster = self.start(1)
         address = urlsplit(cluster[1].api.url).netloc
         refused = CliRunner().invoke(root, ["init", "open", "--join", address, "--insecure"])
         self.assertEqual(refused.exit_code, ExitCode.USAGE)
-        self.assertIn("leave out --insecure", refused.stderr)
+        self.assertIn("omit --insecure", refused.stderr)
         self.make_member(cluster, 1, cluster.directory).start()
         cluster.wait_settled()
 
@@ -146,8 +142,7 @@ class Closed(MembersCase):
         self.assertEqual({each["security"]["mode"] for each in map(self.status, cluster.nodes.values())}, {"tls"})
 
     @extended
-    def test_before_the_first_master(self) -> None:
-        """A cluster that begins is given the time to find one."""
+    def test_join_waits_for_the_first_master(self) -> None:
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 2, closed=True)
         self.addCleanup(cluster.stop)
         cluster[1].start()
@@ -159,13 +154,12 @@ class Closed(MembersCase):
         cluster.wait_settled()
 
     def status(self, node: LocalNode) -> dict[str, Any]:
-        """What a node says of itself."""
         return node.api.get("/v1/status").to_json()
 
 
-class Witnesses(MembersCase):
-    def small_states(self, cluster: LocalCluster) -> None:
-        """Have the nodes make states often."""
+class WitnessTests(MembersCase):
+    def snapshot_frequently(self, cluster: LocalCluster) -> None:
+        """Make the nodes take frequent snapshots."""
         for k, node in cluster.nodes.items():
             facts = {name: getattr(node, name) for name in ("node_id", "config", "data_dir", "log", "api")}
             words = (frequent_snapshots_node.__file__, node.config.name, str(STATE_BYTES))
@@ -185,18 +179,17 @@ class Witnesses(MembersCase):
         self.assertEqual([member["witness"] for member in cluster[1].status()["members"]], [False, False, True])
 
     @extended
-    def test_last_one_left(self) -> None:
-        """It keeps no more log than the others, and has all that they had."""
+    def test_witness_compacts_its_log_and_restores_all_data_as_the_only_survivor(self) -> None:
         cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
         self.addCleanup(cluster.stop)
         witness = cluster[3].config
         witness.write_text(witness.read_text().replace("#witness: false", "witness: true"))
-        self.small_states(cluster)
+        self.snapshot_frequently(cluster)
         cluster.start()
         wait_for_lowest_master(cluster)
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
         with load_on(cluster, [cluster[1], cluster[2]], 400.0) as clients:
-            cluster.wait("the witness has dropped a part of its log", lambda: self.begin(cluster[3]) > 0)
+            cluster.wait("the witness has compacted its log", lambda: self.log_begin(cluster[3]) > 0)
             cluster[2].kill()
             clients.wait_committed(50)  # by the master and the witness
         cluster[1].api.send("PUT", "/v1/kv/last", body=b"1")
@@ -209,26 +202,24 @@ class Witnesses(MembersCase):
         for node in cluster.nodes.values():
             node.start()
         for node_id in (1, 2):
-            cluster.wait("it is there", lambda node_id=node_id: self.is_linked(cluster[3], node_id))
+            cluster.wait("the node is linked", lambda node_id=node_id: self.is_linked(cluster[3], node_id))
             self.vbcast("--node", urlsplit(cluster[3].api.url).netloc, "members", "replace", node_id)
         cluster.wait_settled()
         self.assertEqual([self.keys(node) == before for node in cluster.nodes.values()], [True] * 3)
 
-    def begin(self, node: LocalNode) -> int:
-        """Where the log of a node begins."""
+    def log_begin(self, node: LocalNode) -> int:
+        """Return the seq up to which a node has compacted its log."""
         status = node.status()
         return 0 if status is None else int(status["log_begin"])
 
     def is_linked(self, node: LocalNode, peer: int) -> bool:
-        """Whether a node has a link with another one."""
         status = node.status()
         return status is not None and any(member["linked"] for member in status["members"] if member["node_id"] == peer)
 
 
 @extended
-class Forced(MembersCase):
-    def test_one_survivor(self) -> None:
-        """It goes on with what it has as another cluster, which nodes can join, and says so for ever."""
+class ForceQuorumTests(MembersCase):
+    def test_survivor_forms_a_new_cluster_that_nodes_can_join_and_that_records_it(self) -> None:
         cluster = self.start()
         cluster[1].api.send("PUT", "/v1/kv/first", body=b"1")
         cluster.wait_settled()
@@ -239,7 +230,7 @@ class Forced(MembersCase):
             node.kill()
         before = inspect(survivor.data_dir)
         refused = self.vbcast("members", "force-quorum", survivor.config, code=ExitCode.REFUSED)
-        self.assertIn("nothing is done yet", refused["detail"])
+        self.assertIn("nothing was changed", refused["detail"])
         self.assertEqual(inspect(survivor.data_dir), before)
         done = self.vbcast("members", "force-quorum", survivor.config, "--yes")
         self.assertNotEqual(done["cluster_id"], before["cluster_id"])
@@ -248,7 +239,7 @@ class Forced(MembersCase):
         survivor.config.write_text(survivor.config.read_text().replace(" certs/", " next/certs/"))
         for node in cluster.nodes.values():
             node.start()
-        for node_id in (1, 3):  # which go on as the cluster that was
+        for node_id in (1, 3):  # these continue as the old cluster
             self.addCleanup(cluster.nodes.pop(node_id).stop)
         cluster.wait_settled()
         self.make_member(cluster, 2, folder).start()
@@ -260,8 +251,7 @@ class Forced(MembersCase):
         self.assertIn("with node 2 alone", status["records"][0])
 
 
-class Written(unittest.TestCase):
-    def test_witness_of_a_new_cluster(self) -> None:
-        """The last node is one."""
+class WitnessConfigurationTests(unittest.TestCase):
+    def test_only_the_last_node_of_a_new_cluster_is_a_witness(self) -> None:
         paths = write_cluster(Path(self.mktemp()), 3, ["127.0.0.1"], 8400, "test", insecure=True, witness=True)
         self.assertEqual(["\n  witness: true" in path.read_text() for path in paths], [False, False, True])

@@ -1,4 +1,4 @@
-"""What a node needs to make up for a long absence: not what it has missed."""
+"""A node's memory use while it catches up does not grow with the amount of data that it missed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ VALUE_BYTES = 1 << 18
 
 
 def peak_bytes(node: LocalNode) -> int:
-    """The most memory that the process of a node has had."""
+    """Return the peak resident memory of a node's process."""
     with open(f"/proc/{node.pid}/status", encoding="ascii") as lines:
         (peak,) = (int(line.split()[1]) for line in lines if line.startswith("VmHWM:"))
     return peak * 1024
@@ -24,8 +24,7 @@ def peak_bytes(node: LocalNode) -> int:
 class LongAbsenceTests(ClosedLoopCase):
     """Three nodes, one of which misses 40 MiB."""
 
-    def test_across_a_change_of_master(self) -> None:
-        """It takes them piece by piece, although it has to adopt another master's log."""
+    def test_catch_up_from_a_new_master_and_replay_use_little_memory(self) -> None:
         self.start()
         node = self.cluster[3]
         before = peak_bytes(node)
@@ -37,13 +36,13 @@ class LongAbsenceTests(ClosedLoopCase):
         self.wait_until("node 3 is back", self.cluster.settled)
         self.assertEqual(self.events(3, "master_changed")[0]["node_id"], 2)
         self.assertLess(peak_bytes(node) - before, MISSED * VALUE_BYTES / 2)
-        node.stop()  # and whoever starts with a long log performs it likewise
+        node.stop()  # replaying a long log at startup must stay within the same limit
         self.restart(3)
         self.wait_until("node 3 is back again", self.cluster.settled)
         self.assertLess(peak_bytes(node) - before, MISSED * VALUE_BYTES / 2)
 
     def fill_the_log(self) -> None:
-        """Let it grow, and nothing else: the store keeps what its keys held before, too."""
+        """Grow the log with invalid payloads. Real puts would also grow the key history."""
         for _ in range(MISSED):
-            payload = base64.b64encode(b"\xc1" + os.urandom(VALUE_BYTES)).decode()  # no operation of the store
+            payload = base64.b64encode(b"\xc1" + os.urandom(VALUE_BYTES)).decode()  # not a valid key-value operation
             self.cluster[1].api.send("POST", "/v1/tx", body={"rm": "kv", "payload_b64": payload}, wait_s=10.0)

@@ -1,4 +1,4 @@
-"""A real Prometheus scrapes a closed cluster: the board and the alerts of ``examples/prometheus/`` find their data."""
+"""A real Prometheus scrapes a TLS-only cluster, with the Grafana dashboard and alerts of ``examples/prometheus/``."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from tests.docs.pages import blocks
 from tests.tiers import extended
 from txvbcast.api.http.metrics import METRICS
 
-#: Metrics that have nothing to tell while all is well, or that need a program that serves.
+#: Metrics that have no samples unless a disk is filling up or an external resource manager is configured.
 RARE = {"txvbcast_disk_full_in_seconds", "txvbcast_programs_connected"}
 
 
 def queries() -> dict[str, str]:
-    """Those of the board, with its variables as Grafana fills them in."""
+    """Return the Grafana dashboard's queries, with their variables substituted."""
     found = {}
     for panel in BOARD["panels"]:
         for target in panel["targets"]:
@@ -50,13 +50,13 @@ class EndpointTests(ClusterCase):
 
 @extended
 class PrometheusTests(ClusterCase):
-    """As ``docs/reference/metrics.md`` says."""
+    """Prometheus is set up as the manual describes."""
 
     closed = True
     has_other_clients = True
 
     def configure(self) -> dict[str, Any]:
-        """Type the commands of the page; the configuration among the files that they make."""
+        """Run the manual's commands, and return a Prometheus configuration that uses the files they create."""
         folder = self.cluster.directory.parent
         (commands,) = blocks(PAGE.read_text())
         environment = {
@@ -72,7 +72,7 @@ class PrometheusTests(ClusterCase):
         (scrape,) = tree["scrape_configs"]
         addresses = [node.api.url.removeprefix("https://") for node in self.cluster.nodes.values()]
         scrape["static_configs"] = [{"targets": addresses}]
-        # And one of them once more, by the other way.
+        # Scrape one node a second time, with a client certificate instead of a token.
         (lines,) = blocks(PAGE.read_text(), "yaml")
         certified = {**scrape, **yaml.safe_load(lines), "job_name": "certified"}
         certified["static_configs"] = [{"targets": addresses[:1]}]
@@ -80,16 +80,20 @@ class PrometheusTests(ClusterCase):
         tree["scrape_configs"].append(certified)
         return tree
 
-    def test_board_and_alerts(self) -> None:
+    def test_every_dashboard_query_has_data_and_no_alert_fires(self) -> None:
         need_prometheus()
         self.start()
         prometheus = Prometheus(self.cluster.directory.parent, self.configure())
         self.addCleanup(prometheus.stop)
-        prometheus.wait("all is scraped", lambda: len(prometheus.seen("up == 1")) == len(self.cluster.nodes) + 1)
+        prometheus.wait(
+            "all targets are scraped", lambda: len(prometheus.seen("up == 1")) == len(self.cluster.nodes) + 1
+        )
         api = self.cluster[1].api
         with self.load(2, 3, per_s=50) as load:
             away = api.send("POST", "/v1/inactive", body={"kind": "freeze", "expected_ms": 60_000}).to_json()
-            prometheus.wait("it is seen away", lambda: bool(prometheus.seen("txvbcast_member_remaining_seconds > 0")))
+            prometheus.wait(
+                "the absence is scraped", lambda: bool(prometheus.seen("txvbcast_member_remaining_seconds > 0"))
+            )
             api.send("DELETE", f"/v1/inactive/{away['change_id']}")
             missing = queries()
 
@@ -99,7 +103,7 @@ class PrometheusTests(ClusterCase):
                         del missing[name]
                 return not missing
 
-            prometheus.wait(f"every query of the board has data: {missing}", nothing_missing)
+            prometheus.wait(f"every dashboard query has data: {missing}", nothing_missing)
         self.assert_all_committed(load)
         names = {f"{each.name}_bucket" if each.kind == "histogram" else each.name for each in METRICS}
         self.assertLessEqual({name for name in names if not prometheus.seen(name)}, RARE)

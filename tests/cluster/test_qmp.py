@@ -1,4 +1,4 @@
-"""A cluster of real nodes, one of which watches a real guest that migrates again and again."""
+"""A real cluster in which one node watches a QEMU guest that migrates repeatedly."""
 
 from __future__ import annotations
 
@@ -19,34 +19,36 @@ MIGRATIONS = 20
 
 
 @extended
-class Migrations(ClusterCase, QemuCase):
-    """The whole way: QEMU, adapter, node, cluster."""
+class MigrationTests(ClusterCase, QemuCase):
+    """An end-to-end test of QEMU, the QMP adapter, the node and the cluster."""
 
     timeout = 300
 
     def setUp(self) -> None:
-        """Both kinds of surroundings."""
         ClusterCase.setUp(self)
         QemuCase.setUp(self)
 
     def adapter(self) -> dict[str, Any]:
-        """The state of node 3's adapter."""
+        """Return the status of node 3's adapter."""
         status = self.cluster[3].status()
         assert status is not None
         return dict(status["adapters"][0])
 
     async def wait_ready(self) -> None:
-        """Until all is as before, and the adapter watches the guest where it is now."""
+        """Wait until the cluster is normal and the adapter is connected to the guest's current QEMU process."""
         while not (self.adapter()["state"] == "connected" and self._is_home(1)):
             await deferLater(reactor, 0.05)
 
     async def until_back(self, _: int) -> None:
-        """Until the master knows that the node whose guest has moved is there again."""
+        """Wait until the master sees node 3 as normal again."""
         while not self.events(1, "node_normal"):
             await deferLater(reactor, 0.05)
 
     async def move(self, wanderer: Wanderer) -> float:
-        """One migration, of which the master knew before the guest stopped; how long after QEMU's first word of it."""
+        """Migrate the guest once, and check that the master knew before the guest stopped.
+
+        :return: the seconds from QEMU's first MIGRATION event to the master's ``node_inactive`` event.
+        """
         self.mark_events()
         source = wanderer.machine
         known = len(source.events)
@@ -62,15 +64,14 @@ class Migrations(ClusterCase, QemuCase):
         return float(gone["time_s"]) - first.at_us / 1e6
 
     async def migrate(self, wanderer: Wanderer, load: Load) -> list[float]:
-        """All of them, under load."""
+        """Run all migrations under load, and return the announcement delay of each."""
         delays_s = []
         for _ in range(MIGRATIONS):
             delays_s.append(await self.move(wanderer))
             load.wait_committed(20)
         return delays_s
 
-    async def test_twenty_migrations(self) -> None:
-        """Each is told to the others at once, no transaction fails, nobody is missed, and the history has them all."""
+    async def test_every_migration_is_announced_in_time_and_no_transaction_fails(self) -> None:
         wanderer = await self.wanderer(guest=self.guest(), fill_mib=16)
         cluster = self.make()
         document = yaml.safe_load(cluster[3].config.read_text())
@@ -81,11 +82,11 @@ class Migrations(ClusterCase, QemuCase):
         with self.load(1, 2, 3) as load:
             delays_s = await self.migrate(wanderer, load)
         self.assert_all_committed(load)
-        log.info("the master knew after {told} ms", told=", ".join(f"{1000 * each:.1f}" for each in sorted(delays_s)))
+        log.info("announcement delays: {delays} ms", delays=", ".join(f"{1000 * s:.1f}" for s in sorted(delays_s)))
         self.check_history()
 
     def check_history(self) -> None:
-        """What was announced, and what it took."""
+        """Check that the absence history has the announced and actual duration of every migration."""
         past = self.cluster[3].api.get("/v1/inactive/history").field("absences", list)
         self.assertEqual(len(past), MIGRATIONS)
         for record in past:

@@ -144,7 +144,7 @@ class SnapshotTests(RepairCase):
         self.cluster.wait("every node has compacted its log", are_done)
 
     def test_wiped_node_catches_up_although_the_masters_snapshot_is_corrupt(self) -> None:
-        cluster = self.start(3, "state_every: 64KiB")
+        cluster = self.start(3, "snapshot_every: 64KiB")
         self.fill(30)
         self.wait_snapshots()
         cluster[3].kill()
@@ -156,7 +156,7 @@ class SnapshotTests(RepairCase):
         self.assert_recovered_in_place(cluster[1])
 
     def test_backup_succeeds_after_one_has_found_the_snapshot_corrupt(self) -> None:
-        node = self.start(1, "state_every: 64KiB")[1]
+        node = self.start(1, "snapshot_every: 64KiB")[1]
         self.fill(30)
         self.wait_snapshots()
         self.corrupt_snapshot(node)
@@ -166,7 +166,7 @@ class SnapshotTests(RepairCase):
         self.assert_recovered_in_place(node)
 
     def test_lagging_node_gets_the_snapshot_in_place_of_corrupt_entries(self) -> None:
-        cluster = self.start(3, "state_every: 64KiB")
+        cluster = self.start(3, "snapshot_every: 64KiB")
         cluster[3].kill()
         self.fill(30)
         cluster.wait("there is a snapshot", lambda: cluster[1].status()["state_on_disk"]["seq"] > 20)

@@ -1,4 +1,4 @@
-"""A member that is slow, but not silent for long enough to be failed: it slows nobody else in mode broadcast."""
+"""A member that is slow, but not slow enough to fail, does not slow down broadcast transactions."""
 
 from __future__ import annotations
 
@@ -15,11 +15,11 @@ OUTSTANDING = 64
 WINDOW_S = 0.75
 #: The number of windows with the slow member. The median counts, so a stall of the machine in one does not matter.
 ROUNDS = 7
-#: The slow member's life, over and over again; far below the heartbeat timeout.
+#: The slow member's repeating stop and run times, both far below the heartbeat timeout.
 STOPPED_S = 0.05
 RUNNING_S = 0.01
-#: Of what is committed without a slow member, at least this is committed with one.
-SHARE_MIN = 0.5
+#: The minimum throughput with a slow member, as a fraction of the throughput without one.
+RATIO_MIN = 0.5
 
 
 @exclusive
@@ -27,26 +27,26 @@ SHARE_MIN = 0.5
 class SlowMemberTests(ClosedLoopCase):
     """Three nodes; one follower is stopped again and again."""
 
-    def test_broadcast(self) -> None:
-        """64 outstanding via the master, windows with and without the slow member in turn."""
+    def test_slow_follower_leaves_at_least_half_of_the_throughput(self) -> None:
+        """Windows with and without the slow member alternate."""
         tolerate_stalls(self.make())
         self.run_cluster()
         client = self.client(1, OUTSTANDING)
         client.run(f"count {20 * OUTSTANDING}")
         before = client.run(f"seconds {WINDOW_S}")
-        shares, stops = [], 0
+        ratios, stops = [], 0
         for _ in range(ROUNDS):
             slowed, stopped = self.run_slowed(client, 3)
             self._wait_everywhere()
             after = client.run(f"seconds {WINDOW_S}")
-            shares.append(slowed / min(before, after))
+            ratios.append(slowed / min(before, after))
             before, stops = after, stops + stopped
         self.assertGreater(stops, ROUNDS * WINDOW_S / (STOPPED_S + RUNNING_S) / 4, "the follower was not slow")
-        self.assertEqual(self.events(1, "node_failed", "node_inactive"), [], "the follower was to stay normal")
-        self.assertGreaterEqual(statistics.median(shares), SHARE_MIN, shares)
+        self.assertEqual(self.events(1, "node_failed", "node_inactive"), [], "the follower must stay normal")
+        self.assertGreaterEqual(statistics.median(ratios), RATIO_MIN, ratios)
 
     def run_slowed(self, client: BusyClient, node_id: int) -> tuple[int, int]:
-        """Commit for a window while a node hardly runs; how many were committed, and how often it was stopped."""
+        """Run one window while a node is mostly frozen, and return the numbers of commits and of freezes."""
         node, stops = self.cluster[node_id], 0
         assert client.process.stdout is not None
         with DefaultSelector() as answers:

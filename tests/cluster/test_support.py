@@ -1,4 +1,4 @@
-"""``vbcast support`` with a closed cluster that has a lot to hide."""
+"""``vbcast support`` on a TLS-only cluster that holds many kinds of secrets."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from txvbcast.cli.local_cluster import LocalCluster
 from txvbcast.cli.main import root
 from txvbcast.security.cert_dir import CertDirectory
 
-#: Stands in everything that is nobody else's business.
+#: Part of every value that must not appear in the bundle.
 MARK = "unspeakable"
 
-#: Each has a word in its command line, and prints one; the program of the adapter prints no JSON, and then fails.
+#: Both commands have a secret in their arguments and print one. The adapter prints invalid JSON and then fails.
 PLUGINS = f"""
 hooks:
   - event: node_inactive
@@ -36,12 +36,12 @@ adapters:
 
 
 class SupportTests(unittest.TestCase):
-    """Two of three nodes are reached, of which one is named."""
+    """The command is given one node's address, and can reach two of the three nodes."""
 
     timeout = 120
 
     def setUp(self) -> None:
-        self.enterContext(mock.patch.dict(os.environ))  # vbcast keeps there what --cert says
+        self.enterContext(mock.patch.dict(os.environ))  # vbcast stores --cert in the environment
         self.cluster = LocalCluster(Path(self.mktemp()).absolute(), 3, closed=True)
         self.addCleanup(self.cluster.stop)
         for node in self.cluster.nodes.values():
@@ -53,14 +53,14 @@ class SupportTests(unittest.TestCase):
         self.file = self.cluster.directory / "support.tar.gz"
 
     def run_vbcast(self, *words: str, code: int = 0, typed: str = "") -> Result:
-        """As the operator, who names one node."""
+        """Run a ``vbcast`` command against node 1, with the operator's certificate."""
         certificate = CertDirectory(self.cluster.directory / "certs").files("admin").certificate
         done = CliRunner().invoke(root, ["--node", self.cluster[1].api.url, "--cert", str(certificate), *words], typed)
         self.assertEqual(done.exit_code, code, done.output)
         return done
 
     def make_secrets(self) -> list[str]:
-        """Leave something of each kind behind; what has no mark in it is returned."""
+        """Create secrets of every kind, and return those that do not contain MARK."""
         self.run_vbcast("kv", "put", "greeting", f"{MARK}-value")
         self.run_vbcast("submit", "kv", f"{MARK}-payload", code=1)
         self.run_vbcast("inactive", "run", "--kind", "snapshot", "--", "true")
@@ -70,39 +70,41 @@ class SupportTests(unittest.TestCase):
         return [json.loads(done.output)["token"], *keys]
 
     def files(self) -> dict[str, str]:
-        """What is in the file."""
+        """Return the text of each file in the bundle, by name."""
         with tarfile.open(self.file) as archive:
             found = {each.name.partition("/")[2]: archive.extractfile(each) for each in archive.getmembers()}
             return {name: opened.read().decode() for name, opened in found.items() if opened is not None}
 
-    def test_support(self) -> None:
+    def test_bundle_has_the_documented_files_and_no_secrets(self) -> None:
         secrets = self.make_secrets()
-        self.cluster.wait("the hook has failed", lambda: "FAILS" in self.run_vbcast("status").output)
+        self.cluster.wait("the hook has failed", lambda: "FAILING" in self.run_vbcast("status").output)
         self.cluster[3].stop()
         self.assertIn("cannot write", self.run_vbcast("support", str(self.file / "a"), code=1).output)
-        said = self.run_vbcast("support", str(self.file)).output
-        self.assertIn("has what is known of node 1, node 2.\n", said)
-        self.assertIn(f"Not in it: {self.cluster[3].api.url}: cannot reach", said)
+        output = self.run_vbcast("support", str(self.file)).output
+        self.assertIn("with diagnostics from node 1, node 2.\n", output)
+        self.assertIn(f"Not included: {self.cluster[3].api.url}: cannot reach", output)
         self.assertEqual(self.file.stat().st_mode & 0o777, 0o600)
         self.assertIn(MARK, self.cluster[1].log.read_text())
         files = self.files()
         for name, text in files.items():
             for secret in (MARK, *secrets):
                 self.assertNotIn(secret, text, name)
-        self.check_use(files)
+        self.check_contents(files)
 
-    def check_use(self, files: dict[str, str]) -> None:
-        """What somebody would look for is there, and the page has a row for each file."""
+    def check_contents(self, files: dict[str, str]) -> None:
+        """Check that the bundle has the expected diagnostics, and that the manual lists each file."""
         table = rows((ROOT / "docs/operations/troubleshooting.md").read_text(), "read it.")
-        told = [name.replace("nodeN", node) for row in table for name in code(row[0]) for node in ("node1", "node2")]
-        self.assertEqual(set(told), set(files))
+        documented = [
+            name.replace("nodeN", node) for row in table for name in code(row[0]) for node in ("node1", "node2")
+        ]
+        self.assertEqual(set(documented), set(files))
         self.assertEqual(json.loads(files["about.json"])["missing"].keys(), {self.cluster[3].api.url, "node 3"})
-        self.assertIn("starts: incarnation 1", files["node1/log.txt"])
-        self.assertIn("it has printed (left out)", files["node1/log.txt"])
+        self.assertIn("started: incarnation 1", files["node1/log.txt"])
+        self.assertIn("; output: (redacted)", files["node1/log.txt"])
         self.assertIn("txvbcast_", files["node2/metrics.txt"])
         self.assertIn("problem  hooks[0]", files["node1/doctor.txt"])
         self.assertIn('"kind": "node_inactive"', files["node1/events.jsonl"])
         settings: dict[str, Any] = json.loads(files["node2/settings.json"])
-        self.assertEqual(settings["hooks"][0]["command"], [sys.executable, *["(left out)"] * 3])
+        self.assertEqual(settings["hooks"][0]["command"], [sys.executable, *["(redacted)"] * 3])
         self.assertEqual(settings["protocol"]["heartbeat"]["timeout_s"], LONG_TIMEOUT_S)
         self.assertEqual(len(json.loads(files["node1/history.json"])["absences"]), 1)

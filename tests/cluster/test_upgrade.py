@@ -1,4 +1,4 @@
-"""Clusters of real processes that an earlier version has begun and this one goes on with."""
+"""Rolling upgrades of real clusters that were bootstrapped by an earlier version."""
 
 from __future__ import annotations
 
@@ -25,36 +25,37 @@ from txvbcast.store.database import FORMAT
 from txvbcast.store.sqlite import dump, inspect
 from txvbcast.wire.messages import LEVEL, UNSET
 
-#: The last commit whose programs understand level 1 alone.
+#: The last commit that supports only feature level 1.
 EARLIER = "639538e"
-#: One whose programs understand level 4: the members may change, but not the users.
+#: A commit with feature level 4, at which members can change but users cannot.
 WITH_MEMBERS = "0688527"
-#: One whose programs understand level 6: their states have the history in full.
+#: A commit with feature level 6, whose snapshots contain the full key history.
 WITH_SEGMENTS = "d898c36"
 #: The release that has feature level 7.
 WITHOUT_CHAIN = "af7ca40"
 
 
 def unpack_earlier(directory: Path, commit: str = EARLIER) -> None:
-    """Put the modules of an earlier version into ``directory``, from the history of this project."""
+    """Extract the modules of an earlier version from the Git history into ``directory``."""
     command = ("git", "archive", "--format=zip", commit, "txvbcast", "twisted")
     packed = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if packed.returncode != 0 and not is_reference():
-        raise unittest.SkipTest(f"commit {commit} cannot be had here: {packed.stderr.decode().strip()}")
+        raise unittest.SkipTest(f"commit {commit} is not available: {packed.stderr.decode().strip()}")
     with zipfile.ZipFile(io.BytesIO(packed.stdout)) as archive:
         archive.extractall(directory)
 
 
 class UpgradeCase(ClusterCase):
-    """A cluster that the earlier version has begun.
+    """Base class for tests of a cluster that the earlier version has bootstrapped.
 
-    :ivar earlier: its nodes with the earlier program; new: with this one.
+    :ivar earlier: the nodes, run with the earlier version.
+    :ivar new: the same nodes, run with this version.
     """
 
     closed = False
 
     def start_earlier(self) -> None:
-        """A cluster at rest that the earlier version has begun."""
+        """Start a cluster with the earlier version."""
         code = Path(self.mktemp()).absolute()
         unpack_earlier(code)
         self.earlier = dict(self.make(program=code).nodes)
@@ -62,24 +63,18 @@ class UpgradeCase(ClusterCase):
         self.run_cluster()
 
     def wait_risen(self) -> None:
-        """Wait until the cluster's level has risen."""
+        """Wait until the cluster is at this version's feature level."""
         self.wait_until("every member has the new level", lambda: self.levels() == [LEVEL] * 3)
 
     def levels(self) -> list[int]:
-        """The members' levels as the log has them last; none if it does not speak of members."""
+        """Return the feature levels in the latest membership entry, or an empty list if there is no such entry."""
         found = [entry.members.rows for entry in dump(self.cluster[1].data_dir) if entry.members is not UNSET]
         return [row.level for row in found[-1]] if found else []
 
 
 @extended
-class Upgrade(UpgradeCase):
-    """A cluster that gets new programs while it runs."""
-
-    def test_one_after_another(self) -> None:
-        """Until the last node has the new program each may have the earlier one back, and none afterwards.
-
-        Then the log says who the members are, and one can be removed.
-        """
+class RollingUpgradeTests(UpgradeCase):
+    def test_downgrade_works_until_the_last_node_is_upgraded_and_then_members_can_change(self) -> None:
         self.start_earlier()
         for node in (self.new[1], self.earlier[1], self.new[1], self.new[2]):
             self.exchange(node)
@@ -93,37 +88,37 @@ class Upgrade(UpgradeCase):
         self.restart(3)
         self.cluster[1].api.send("DELETE", "/v1/members/3")
         removed = self.cluster.nodes.pop(3).process
-        self.wait_until("node 3 hears that it was removed", lambda: removed is not None and removed.poll() is not None)
+        self.wait_until("the removed node has exited", lambda: removed is not None and removed.poll() is not None)
 
     def check_refused(self, node: LocalNode) -> None:
-        """It is told to take the newer program: by the data directory, and by the others if it has none."""
+        """Check that the earlier version rejects the upgraded data directory, and is rejected with an empty one."""
         node.start()
         assert node.process is not None
         self.assertEqual(node.process.wait(TIMEOUT_S), 1)
         self.assertIn(f"has format {FORMAT}, this program reads up to 1; use the newer program", node.log.read_text())
         shutil.rmtree(node.data_dir)
         node.start()
-        advice = f"start node {node.node_id} with the version that the others have"
-        self.wait_until("the others refuse it", lambda: advice in node.log.read_text())
+        advice = f"start node {node.node_id} with the same version as the other members"
+        self.wait_until("the others reject it", lambda: advice in node.log.read_text())
         node.stop()
         shutil.rmtree(node.data_dir)
 
 
 @extended
-class UsersAfterUpgrade(ClusterCase):
-    """A cluster of level 4 gets users."""
+class UsersAfterUpgradeTests(ClusterCase):
+    """A cluster is upgraded from feature level 4."""
 
     has_other_clients = True
     closed = False
 
-    def test_last_node(self) -> None:
-        """Nobody can add one before the last node has the new program, and who asks is told which one lacks it."""
+    def test_adding_a_user_fails_and_names_the_old_node_until_it_is_upgraded(self) -> None:
         code = Path(self.mktemp()).absolute()
         unpack_earlier(code, WITH_MEMBERS)
         cluster = self.make()
         new = dict(cluster.nodes)
         for node in new.values():
-            node.config.write_text(re.sub(r".*bootstrap_permit:.*\n", "", node.config.read_text()))  # a later key
+            # Unknown to that version.
+            node.config.write_text(re.sub(r".*bootstrap_permit:.*\n", "", node.config.read_text()))
         self.run_with(lambda node: ("-m", "twisted", "--log-format=text", "vbcast", "--config", str(node.config)), code)
         self.run_cluster()
         for k, node in new.items():
@@ -134,44 +129,42 @@ class UsersAfterUpgrade(ClusterCase):
             cluster.nodes[k] = node
             self.restart(k)
             self.wait_home()
-        self.wait_until("the new level is there", lambda: (new[1].status() or {}).get("level") == LEVEL)
+        self.wait_until("the feature level has risen", lambda: (new[1].status() or {}).get("level") == LEVEL)
         self.assertEqual(self.add(2)["roles"], ["read"])
-        self.wait_until("all know it", lambda: all(len(self.users(k)) == 2 for k in new))
+        self.wait_until("all nodes have the user", lambda: all(len(self.users(k)) == 2 for k in new))
 
     def add(self, node_id: int) -> Any:
-        """Add a user."""
         return self.cluster[node_id].api.send("POST", "/v1/users", body={"name": "eve", "roles": ["read"]}).to_json()
 
     def users(self, node_id: int) -> Any:
-        """All of them."""
         return self.cluster[node_id].api.get("/v1/users").to_json()["users"]
 
 
 @extended
-class HistoryAfterUpgrade(ClusterCase):
-    """A cluster of level 6 that makes states all the time."""
+class UpgradeFromLevel6Tests(ClusterCase):
+    """A cluster that takes frequent snapshots is upgraded from feature level 6."""
 
     closed = False
     commit = WITH_SEGMENTS
 
     def check_cluster(self) -> None:
-        """What must hold where the beginning of the log is gone."""
+        """Run the checks that do not need an uncompacted log."""
         self._wait_everywhere()
         self._check_stores_equal()
         self._check_for_defects()
 
-    def test_one_after_another(self) -> None:
-        """The earlier program reads the states of this one until the level rises; no change of the history is lost."""
+    def test_key_history_survives_a_rolling_upgrade_with_a_downgrade(self) -> None:
+        """The earlier version must be able to read this version's snapshots until the feature level rises."""
         code = Path(self.mktemp()).absolute()
         unpack_earlier(code, self.commit)
         earlier = dict(self.make(program=code).nodes)
         new = {node_id: attrs.evolve(node, program=None) for node_id, node in earlier.items()}
-        for node in earlier.values():
+        for node in earlier.values():  # the earlier version does not know the key snapshot_every
             node.config.write_text(node.config.read_text() + "\nstate_every: 40KiB\n")
         self.run_cluster()
         for node in (new[3], earlier[3], new[3], new[2], new[1]):
             self.exchange(node)
-        self.wait_until("the new level is there", lambda: (new[3].status() or {}).get("level") == LEVEL)
+        self.wait_until("the feature level has risen", lambda: (new[3].status() or {}).get("level") == LEVEL)
         self.exchange(new[2])
         self.exchange(new[3])
         self.cluster.wait_settled()
@@ -181,40 +174,38 @@ class HistoryAfterUpgrade(ClusterCase):
         self.assertEqual(inspect(new[3].data_dir)["format"], FORMAT)
 
     def history(self, node: LocalNode) -> list[object]:
-        """All changes that it knows of."""
+        """Return a node's whole key history."""
         with urlopen(f"{node.api.url}/v1/kv?watch=1&from=1&follow=0", timeout=TIMEOUT_S) as stream:
             events = [json.loads(line[5:]) for line in stream if line.startswith(b"data:")]
         return [change for event in events for change in event["changes"]]
 
 
-class UpgradeFromLevel7(HistoryAfterUpgrade):
-    """The same for the release before the hash chain and the progress file."""
+class UpgradeFromLevel7Tests(UpgradeFromLevel6Tests):
+    """The same upgrade from the release that has no hash chain and no progress file."""
 
     commit = WITHOUT_CHAIN
 
 
 @extended
-class DisksFromBefore(UpgradeCase):
-    """Data directories that the earlier program has left, in a cluster that was upgraded since."""
+class OldDataDirectoryTests(UpgradeCase):
+    """A data directory that the earlier version wrote reappears in an upgraded cluster."""
 
-    def test_backup(self) -> None:
-        """One that was made before the upgrade is restored."""
+    def test_no_write_is_lost_if_a_copy_from_before_the_upgrade_is_restored(self) -> None:
         self.upgrade()
         self.lose_disk()
         self.backup.rename(self.cluster[2].data_dir)
         self.check_nothing_lost()
 
-    def test_earlier_program(self) -> None:
-        """The disk is lost, and somebody starts the earlier program first."""
+    def test_no_write_is_lost_if_the_earlier_version_initializes_a_wiped_disk(self) -> None:
         self.upgrade()
         self.lose_disk()
         self.earlier[2].start()
-        self.wait_until("it runs", lambda: self.earlier[2].status() is not None)
+        self.wait_until("node 2 responds", lambda: self.earlier[2].status() is not None)
         self.earlier[2].stop()
         self.check_nothing_lost()
 
     def upgrade(self) -> None:
-        """A cluster of the new level, and a backup of node 2 from before."""
+        """Upgrade a cluster, and keep a copy of node 2's data directory from before the upgrade."""
         self.start_earlier()
         for node in self.earlier.values():
             node.stop()
@@ -225,7 +216,7 @@ class DisksFromBefore(UpgradeCase):
         self.wait_risen()
 
     def lose_disk(self) -> None:
-        """Node 3 lacks what the others have committed; all are off, and the disk of node 2 is lost."""
+        """Commit without node 3, then kill the other nodes and wipe the disk of node 2."""
         self.cluster[3].stop()
         with self.load(1, 2) as load:
             load.wait_committed(50)
@@ -234,10 +225,10 @@ class DisksFromBefore(UpgradeCase):
         shutil.rmtree(self.cluster[2].data_dir)
 
     def check_nothing_lost(self) -> None:
-        """Nodes 2 and 3 take no write before node 1 is there."""
+        """Check that nodes 2 and 3 reject writes until node 1 is back."""
         self.restart(2)
         self.restart(3)
-        self.wait_until("they are linked", self._are_linked)
+        self.wait_until("nodes 2 and 3 are linked", self._are_linked)
         self.assertEqual(self.submit(put(3)).kind, "no-quorum")
         self.restart(1)
         self.wait_home()

@@ -1,4 +1,4 @@
-"""Users and roles in a cluster of real processes, by the commands."""
+"""The ``vbcast user`` and ``vbcast role`` commands on a real cluster."""
 
 from __future__ import annotations
 
@@ -24,51 +24,45 @@ PASSWORD = "correct horse"
 
 
 class UsersTests(ClusterCase):
-    """What the commands do, and where secrets are not."""
-
     has_other_clients = True
 
-    def place(self, node_id: int) -> str:
-        """Where commands find the node as this machine's root."""
+    def address(self, node_id: int) -> str:
+        """Return the ``--node`` address with which local commands have full access to a node."""
         return self.cluster[node_id].api.url.removeprefix("https://")
 
-    def vbcast(self, node_id: int, *words: str, code: int = ExitCode.DONE, said: str = "") -> Any:
-        """What a command says with ``--json`` at a node.
-
-        :param said: on its stdin.
-        """
-        result = CliRunner().invoke(root, ["--node", self.place(node_id), "--json", *words], input=said)
+    def vbcast(self, node_id: int, *words: str, code: int = ExitCode.DONE, stdin: str = "") -> Any:
+        """Run a ``vbcast --json`` command against a node, check its exit code, and return its result."""
+        result = CliRunner().invoke(root, ["--node", self.address(node_id), "--json", *words], input=stdin)
         self.assertEqual(result.exit_code, code, (words, result.output, result.exception))
         return json.loads(result.stdout)
 
     def type_password(self, name: str) -> str:
-        """Set a password at a terminal; what that has shown."""
-        words = ["vbcast", "--node", self.place(1), "user", "password", name]
+        """Set a password interactively on a pseudo-terminal, and return the terminal's output."""
+        words = ["vbcast", "--node", self.address(1), "user", "password", name]
         child, terminal = pty.fork()
         if not child:
             os.execv(sys.executable, [sys.executable, "-c", "from txvbcast.cli.main import main; main()", *words[1:]])
         self.addCleanup(os.close, terminal)
-        said = b""
-        with contextlib.suppress(OSError):  # the end, as Linux has it
-            for asked in (b"Password: ", b"confirmation: ", b"\0"):
-                while asked not in said:
-                    said += os.read(terminal, 1000)
+        output = b""
+        with contextlib.suppress(OSError):  # Linux reports the end of a terminal's output as an error
+            for prompt in (b"Password: ", b"confirmation: ", b"\0"):
+                while prompt not in output:
+                    output += os.read(terminal, 1000)
                 os.write(terminal, f"{PASSWORD}\n".encode())
-        self.assertEqual(os.waitpid(child, 0)[1], 0, said)
-        return said.decode()
+        self.assertEqual(os.waitpid(child, 0)[1], 0, output)
+        return output.decode()
 
     def users(self, node_id: int) -> Any:
         return self.vbcast(node_id, "user", "list"), self.vbcast(node_id, "role", "list")
 
-    def test_commands(self) -> None:
-        """All nodes know the same, also one that was away; and no secret is in any file."""
+    def test_changes_reach_all_nodes_and_no_file_contains_a_secret(self) -> None:
         self.start()
         self.vbcast(1, "role", "add", "app")
         self.vbcast(2, "role", "allow", "app", "write", "--prefix", "app/")
         self.vbcast(2, "role", "allow", "app", "read", "motd")
         self.vbcast(2, "role", "forbid", "app", "--prefix", "motd", code=ExitCode.REFUSED)
         self.vbcast(2, "role", "forbid", "app", "motd")
-        self.vbcast(3, "user", "add", "eve", "--role", "app", "--password", said=f"{PASSWORD}\n")
+        self.vbcast(3, "user", "add", "eve", "--role", "app", "--password", stdin=f"{PASSWORD}\n")
         self.cluster[3].stop()
         token = self.vbcast(1, "user", "token", "eve", "--note", "for CI")["token"]
         self.vbcast(2, "user", "grant", "eve", "operate")
@@ -87,9 +81,9 @@ class UsersTests(ClusterCase):
             self.assertNotIn(token.encode(), content, path)
         self.vbcast(1, "user", "token", "eve", "--remove", eve["tokens"][0]["id"])
         self.vbcast(1, "user", "password", "eve", "--none")
-        said = self.type_password("eve")
-        self.assertTrue(self.vbcast(2, "user", "list")["users"][1]["has_password"], said)
-        self.assertNotIn(PASSWORD, said)
+        output = self.type_password("eve")
+        self.assertTrue(self.vbcast(2, "user", "list")["users"][1]["has_password"], output)
+        self.assertNotIn(PASSWORD, output)
         self.vbcast(1, "user", "password", "eve", "--none")
         self.vbcast(1, "role", "remove", "app")
         eve = self.vbcast(2, "user", "list")["users"][1]
@@ -98,16 +92,15 @@ class UsersTests(ClusterCase):
         self.vbcast(1, "user", "remove", "admin", code=ExitCode.REFUSED)
 
     @extended
-    def test_own_password(self) -> None:
-        """Who shows the present one sets it, and may do nothing else by that."""
+    def test_user_can_change_own_password_but_nothing_else(self) -> None:
         cluster = self.start(1)
         ca = str(cluster.directory / CERTS / "ca.pem")
         words = ("user", "password", "eve", "--own")
-        self.vbcast(1, "user", "add", "eve", "--password", said="first\n")
+        self.vbcast(1, "user", "add", "eve", "--password", stdin="first\n")
         with mock.patch.dict(os.environ, VBCAST_CA=ca):
-            self.vbcast(1, *words, code=ExitCode.REFUSED, said="wrong\nsecond\n")
-            self.vbcast(1, *words, said="first\nsecond\n")
-            self.vbcast(1, *words, code=ExitCode.REFUSED, said="first\nthird\n")
+            self.vbcast(1, *words, code=ExitCode.REFUSED, stdin="wrong\nsecond\n")
+            self.vbcast(1, *words, stdin="first\nsecond\n")
+            self.vbcast(1, *words, code=ExitCode.REFUSED, stdin="first\nthird\n")
         eve = Api(cluster[1].api.url, Credentials(ca)).logged_in("eve", "second")
         for name, body in (("eve", {"grant": ["admin"]}), ("admin", {"password": "x"})):
             failed = self.assertRaises(CommandError, eve.send, "PUT", f"/v1/users/{name}", body=body)

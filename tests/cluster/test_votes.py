@@ -1,4 +1,4 @@
-"""Transactions that every node is asked about, in clusters of real processes."""
+"""2PC and 3PC transactions in real clusters."""
 
 from __future__ import annotations
 
@@ -18,36 +18,36 @@ from tests.tiers import extended
 from txvbcast.wire.messages import Entry
 
 COUNTER = ROOT / "examples" / "counter.py"
-#: Up to where each node lets the example's counter go.
+#: The example counter's limit on each node.
 LIMITS = {1: 100, 2: 100, 3: 10}
 
 
-class Counter(ClusterCase):
+class CounterExampleTests(ClusterCase):
     """The example program, as a user would run it."""
 
     def count(self, node_id: int, amount: str, mode: str) -> Submission:
-        """Add to the counter, by way of a node."""
+        """Add to the counter through one node."""
         submission = put(node_id, "count")
         submission.rm, submission.payload, submission.mode = "counter", amount.encode(), mode
         return self.submit(submission)
 
     def values(self, mode: str) -> list[str]:
-        """The counter as each node has it."""
+        """Return the counter's value on each node."""
         answers = [self.count(node_id, "+0", mode) for node_id in self.cluster.nodes]
         return [answer.facts["result"] for answer in answers]
 
     def longest_log(self) -> list[Entry]:
-        """Of all nodes: a client hears of what a majority has on disk, and any one node may write it later."""
+        """Return the longest log. A commit needs only a majority, so any single node may lag."""
         return max(self.cluster.logs().values(), key=len)
 
     def check_refusal(self, mode: str) -> None:
-        """What node 3 refuses happens nowhere, and the client hears who it was and why."""
+        """Check that a transaction that node 3 refuses has no effect, and that the error names the node and reason."""
         self.make()
         self.run_with(lambda node: (str(COUNTER), node.config.name, str(LIMITS[node.node_id])))
         self.run_cluster()
         self.assertEqual(self.count(2, "+4", mode).facts["result"], "4")
         before = self.longest_log()
-        for node_id in (1, 2, 3, 1, 2, 3):  # more than fits the other counters, had they kept what they prepared
+        for node_id in (1, 2, 3, 1, 2, 3):  # the total would exceed the other limits if aborts were not released
             refused = self.count(node_id, "+30", mode)
             self.assertEqual((refused.kind, refused.facts["who"]), ("aborted", [3]), str(refused))
             self.assertIn("the counter is 4 and must stay from 0 to 10 (node 3)", refused.facts["detail"])
@@ -56,43 +56,43 @@ class Counter(ClusterCase):
         self.assertEqual(self.count(3, "+6", mode).facts["result"], "10")
         self.assertEqual(self.values(mode), ["10", "10", "10"])
 
-    def test_refused_by_2pc(self) -> None:
+    def test_2pc_transaction_refused_by_one_node_has_no_effect(self) -> None:
         self.check_refusal("2pc")
 
-    def test_refused_by_3pc(self) -> None:
+    def test_3pc_transaction_refused_by_one_node_has_no_effect(self) -> None:
         self.check_refusal("3pc")
 
 
 @attrs.frozen
-class Lives:
-    """What one node's resource manager was told, life by life."""
+class CallHistory:
+    """The calls that one node's resource manager received, grouped by incarnation."""
 
-    lives: tuple[tuple[dict[str, Any], ...], ...]
+    incarnations: tuple[tuple[dict[str, Any], ...], ...]
 
     @classmethod
-    def read(cls, path: Path) -> Lives:
-        """From its notes."""
-        lives: list[list[dict[str, Any]]] = []
+    def read(cls, path: Path) -> CallHistory:
+        """Parse a notes file."""
+        incarnations: list[list[dict[str, Any]]] = []
         for line in path.read_text().splitlines():
             note = json.loads(line)
             if note["call"] == "start":
-                lives.append([])
+                incarnations.append([])
             else:
-                lives[-1].append(note)
-        return cls(tuple(map(tuple, lives)))
+                incarnations[-1].append(note)
+        return cls(tuple(map(tuple, incarnations)))
 
     def calls(self, request_id: str) -> list[str]:
-        """The calls about one transaction, in the latest life."""
-        return [note["call"] for note in self.lives[-1] if note["request_id"] == request_id]
+        """Return the calls for one transaction in the latest incarnation."""
+        return [note["call"] for note in self.incarnations[-1] if note["request_id"] == request_id]
 
     def unbalanced(self) -> list[str]:
-        """Where an accepted transaction was not ended by exactly one commit or abort, or a refused one was ended."""
+        """List the accepted transactions without exactly one commit or abort, and the refused ones with either."""
         wrong = []
-        for number, life in enumerate(self.lives, start=1):
+        for number, incarnation in enumerate(self.incarnations, start=1):
             calls: dict[tuple[str, int], list[str]] = defaultdict(list)
-            for note in life:
+            for note in incarnation:
                 calls[tuple(note["tx"])].append(note["call"] if note["call"] != "vote" else str(note["accepts"]))
-            cut_short = number < len(self.lives)
+            cut_short = number < len(self.incarnations)
             wrong += [f"{tx}: {made}" for tx, made in calls.items() if not _is_balanced(made, cut_short)]
         return wrong
 
@@ -102,21 +102,21 @@ def _is_balanced(calls: list[str], cut_short: bool) -> bool:
         ["prepare", "True", "commit"],
         ["prepare", "True", "abort"],
         ["prepare", "False"],
-        ["commit"],  # what the others decided while this node was away
+        ["commit"],  # decided while this node was absent
     )
     return calls in whole or (cut_short and any(calls == each[: len(calls)] for each in whole))
 
 
-class Votes(ClusterCase):
-    """Resource managers that refuse, or take their time."""
+class VotingTests(ClusterCase):
+    """Resource managers that vote no, or vote late."""
 
     def notes_of(self, node_id: int) -> Path:
-        """Where a node's resource manager keeps its notes."""
+        """Return the path of a node's notes file."""
         return self.cluster.directory / f"notes{node_id}.txt"
 
     def calls(self, node_id: int, submission: Submission) -> list[str]:
-        """What a node's resource manager was told of a transaction in its latest life."""
-        return Lives.read(self.notes_of(node_id)).calls(submission.request_id)
+        """Return the calls that a node's resource manager received for a transaction in its latest incarnation."""
+        return CallHistory.read(self.notes_of(node_id)).calls(submission.request_id)
 
     def setUp(self) -> None:
         super().setUp()
@@ -125,24 +125,23 @@ class Votes(ClusterCase):
         self.run_cluster()
 
     def check_cluster(self) -> None:
-        """Besides, every prepare was followed by exactly one commit or abort."""
+        """Also check that every yes vote was followed by exactly one commit or abort."""
         super().check_cluster()
         for node_id in self.cluster.nodes:
-            self.assertEqual(Lives.read(self.notes_of(node_id)).unbalanced(), [], f"at node {node_id}")
+            self.assertEqual(CallHistory.read(self.notes_of(node_id)).unbalanced(), [], f"at node {node_id}")
 
-    def asked(self, node_id: int, mode: str, **lists: list[int]) -> Submission:
-        """A transaction about which the nodes are asked."""
+    def voted_transaction(self, node_id: int, mode: str, **lists: list[int]) -> Submission:
+        """Return a transaction for ``notes``. ``lists`` names the nodes that refuse it or hold their vote."""
         submission = put(node_id, "asked")
         submission.rm, submission.payload, submission.mode = "notes", json.dumps(lists).encode(), mode
         return submission
 
     @extended
-    def test_some_of_many_refused(self) -> None:
-        """Transactions that share a flight are accepted and refused one by one."""
+    def test_transactions_in_one_flight_are_accepted_or_refused_individually(self) -> None:
         for mode in ("2pc", "3pc"):
 
             def make(node_id: int, mode: str = mode) -> Submission:
-                submission = self.asked(node_id, mode)
+                submission = self.voted_transaction(node_id, mode)
                 if int(submission.request_id.split("-")[1]) % 4 == 0:
                     submission.payload = b'{"refuse": [3]}'
                 return submission
@@ -158,13 +157,13 @@ class Votes(ClusterCase):
                 self.assertEqual(self.outcome(each.node_id, each.request_id), None)
 
     def check_coordinator_killed(self, coordinator: int) -> None:
-        """Killed when some have voted and some have not: what they prepared is released, and never takes effect."""
-        submission = self.asked(coordinator, "3pc", hold=[3])
+        """Kill the coordinator after only some nodes have voted, and check that every node aborts the transaction."""
+        submission = self.voted_transaction(coordinator, "3pc", hold=[3])
         voted = next(k for k in (1, 2) if k != coordinator)
         with ThreadPoolExecutor(1) as pool:
             client = pool.submit(self.submit, submission)
             self.wait_until(
-                f"node {voted} has voted and node 3 is asked",
+                f"node {voted} has voted and node 3 is preparing",
                 lambda: self.calls(voted, submission) == ["prepare", "vote"] and bool(self.calls(3, submission)),
             )
             self.cluster[coordinator].kill()
@@ -173,40 +172,39 @@ class Votes(ClusterCase):
         for node_id in (voted, 3):
             self.wait_failed(node_id, coordinator)
         released = ["prepare", "vote", "abort"]
-        self.wait_until("what was voted on is released", lambda: self.calls(voted, submission) == released)
+        self.wait_until("the early voter has aborted", lambda: self.calls(voted, submission) == released)
         self.assertEqual(self.calls(3, submission), ["prepare"])
         self.notes_of(3).with_suffix(".vote").touch()
-        self.wait_until("what was voted on too late is released", lambda: self.calls(3, submission) == released)
-        self.check_never(submission, coordinator, released)
+        self.wait_until("the late voter has aborted", lambda: self.calls(3, submission) == released)
+        self.check_fenced(submission, coordinator, released)
 
     def wait_failed(self, node_id: int, member: int) -> None:
-        """Wait until a node takes ``member``, and nobody else, for failed."""
+        """Wait until a node reports ``member``, and no other node, as failed."""
         self.wait_until(
-            f"node {node_id} takes node {member} for failed",
+            f"node {node_id} reports node {member} as failed",
             lambda: [event["node_id"] for event in self.events(node_id, "node_failed")] == [member],
         )
 
-    def wait_performed(self, node_id: int, submission: Submission) -> None:
-        """Wait until a node has performed a transaction."""
+    def wait_applied(self, node_id: int, submission: Submission) -> None:
         self.wait_until(
-            f"node {node_id} has performed {submission.request_id}",
+            f"node {node_id} has applied {submission.request_id}",
             lambda: self.calls(node_id, submission) == ["prepare", "vote", "commit"],
         )
 
-    def check_never(self, submission: Submission, coordinator: int, released: list[str]) -> None:
-        """A transaction is dead, and its coordinator, which is started again, works."""
+    def check_fenced(self, submission: Submission, coordinator: int, released: list[str]) -> None:
+        """Restart the coordinator, and check that it commits again while the fenced transaction has no effect."""
         self.restart(coordinator)
         self.wait_home()
-        later = self.submit(self.asked(coordinator, "3pc"))
+        later = self.submit(self.voted_transaction(coordinator, "3pc"))
         self.assertEqual(later.kind, COMMITTED, str(later))
         for node_id in self.cluster.nodes:
-            self.wait_performed(node_id, later)
+            self.wait_applied(node_id, later)
             self.assertEqual(self.outcome(node_id, submission.request_id), None)
             self.assertEqual(self.calls(node_id, submission), [] if node_id == coordinator else released)
 
-    def test_coordinator_killed(self) -> None:
+    def test_transaction_aborts_when_its_coordinator_is_killed(self) -> None:
         self.check_coordinator_killed(2)
 
     @extended
-    def test_coordinator_killed_that_was_master(self) -> None:
+    def test_transaction_aborts_when_the_coordinating_master_is_killed(self) -> None:
         self.check_coordinator_killed(1)

@@ -1,4 +1,4 @@
-"""Offers the key-value store that writes down what it performs to the nodes of a session."""
+"""Register the recording key-value store as a plugin for a session's nodes."""
 
 from tests.blackbox.diary import DiaryFactory
 
