@@ -1,4 +1,4 @@
-"""``docs/reference/peers.md``: the numbers and bytes that another implementation would be written by."""
+"""The wire protocol reference gives the constants and encodings that another implementation of a node needs."""
 
 from __future__ import annotations
 
@@ -12,33 +12,29 @@ from txvbcast.net import dialler, link, link_manager
 from txvbcast.wire.kv import delete_payload, encode_result, put_payload
 
 
-class PeersPageTests(unittest.TestCase):
-    """What the page says is what the code does."""
-
+class WireProtocolPageTests(unittest.TestCase):
     def setUp(self) -> None:
-        self.page = (DOCS / "reference/peers.md").read_text()
+        self.page = (DOCS / "reference/wire-protocol.md").read_text()
 
-    def test_digest(self) -> None:
+    def test_example_digest_matches_initial_membership_table(self) -> None:
         found = re.search(r"```text\n(\[.*\])\n([0-9a-f]{16})\n```", self.page)
         assert found is not None
         table = initial([1, 2])
-        told = [(m.node_id, m.standing.value, m.voter, m.absence, m.since) for m in table.members]
-        self.assertEqual((found[1], found[2]), (repr(told), table.digest))
+        members = [(m.node_id, m.standing.value, m.voter, m.absence, m.since) for m in table.members]
+        self.assertEqual((found[1], found[2]), (repr(members), table.digest))
 
-    def test_key_value_store(self) -> None:
-        told = {row[0]: bytes.fromhex(row[2].strip("`")) for row in rows(self.page, "## The key-value store")}
-        made = {
+    def test_example_payloads_match_key_value_encoding(self) -> None:
+        documented = {row[0]: bytes.fromhex(row[2].strip("`")) for row in rows(self.page, "### Key-value payloads")}
+        encoded = {
             "put": put_payload("greeting", b"hello"),
             "delete": delete_payload("a", 3),
             "result": encode_result(True, 1, 0),
         }
-        self.assertEqual(told, made)
+        self.assertEqual(documented, encoded)
 
-    def test_connections(self) -> None:
-        told = {row[0]: row[1] for row in rows(self.page, "## Connections")}
-        self.assertIn(f"{link.HELLO_TIMEOUT_S:g} s from the connection on", told["time for a Hello"])
-        self.assertIn(f"at most {link_manager.STRANGERS_MAX} ", told["connections without a Hello"])
-        pauses = (
-            f"after {1000 * dialler.RETRY_FIRST_S:g} ms, then twice as long each time up to {dialler.RETRY_MAX_S:g} s"
-        )
-        self.assertIn(f"{pauses}; up to {100 * dialler.RETRY_JITTER:g} % less", told["next attempt"])
+    def test_link_parameters_match_code(self) -> None:
+        documented = {row[0]: row[1] for row in rows(self.page, "## Peer links")}
+        self.assertIn(f"{link.HELLO_TIMEOUT_S:g} s after connecting", documented["Hello timeout"])
+        self.assertIn(f"at most {link_manager.STRANGERS_MAX} ", documented["connections awaiting Hello"])
+        delays = f"{1000 * dialler.RETRY_FIRST_S:g} ms, doubling up to {dialler.RETRY_MAX_S:g} s"
+        self.assertIn(f"{delays}, minus up to {100 * dialler.RETRY_JITTER:g} %", documented["reconnect delay"])

@@ -105,6 +105,6 @@ class PageTests(unittest.TestCase):
             f"{session.SESSION_CHARS_MAX} characters",
             f"{queries.QUERIES_MAX} queries",
             f"{queries.KEYS_MAX} keys",
-            f"{queries.SUBSCRIBERS_MAX} followers",
+            f"{queries.SUBSCRIBERS_MAX} subscriptions",
         ):
             self.assertIn(words, self.page)

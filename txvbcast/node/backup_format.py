@@ -2,7 +2,7 @@
 
 A backup starts with a line that identifies the format. Frames in the snapshot format follow: a header, a byte-for-byte
 copy of the snapshot's deltas, the log entries after the snapshot, and a final frame with a digest. See
-``docs/operations/backup-restore.md``.
+``docs/reference/file-formats.md``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The snapshot file format: a sequence of frames, each with its length and a checksum.
 
 A file holds one or more **deltas**, each with the changes since the previous one. A delta consists of a header, rows
-and an end frame. See ``docs/operations/disk-space.md``.
+and an end frame. See ``docs/reference/file-formats.md``.
 """
 
 from __future__ import annotations

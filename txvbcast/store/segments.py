@@ -1,4 +1,4 @@
-"""Segments: the append-only files that hold log entries. See ``docs/operations/disk-space.md`` for the format.
+"""Segments: the append-only files that hold log entries. See ``docs/reference/file-formats.md`` for the format.
 
 The database lists the valid segments, and the valid entries in each. Only the last segment may be **open**, which means
 that it is valid up to its last complete write. Appending entries therefore takes one disk write and no database
