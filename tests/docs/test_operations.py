@@ -1,4 +1,4 @@
-"""The pages for operators agree with the code, and their commands run."""
+"""The operations guide matches the code, and the tutorial's commands run."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ from txvbcast.node import hook_process, hooks
 
 
 @extended
-class FirstStepsTests(unittest.TestCase):
+class GettingStartedTests(unittest.TestCase):
     """The commands of ``README.md`` and ``docs/getting-started.md``."""
 
     timeout = 180
 
-    def test_commands(self) -> None:
-        """They work as they are typed, one after the other, in an empty folder; only the ports are others."""
+    def test_commands_run_in_order_and_read_back_their_writes(self) -> None:
+        """The commands run unchanged in an empty directory, except that they use free ports."""
         run, stop = [text for text in blocks((ROOT / "README.md").read_text()) if "cluster/node$k" in text]
         text = "".join([run, *blocks((DOCS / "getting-started.md").read_text())])
         base, claim = claim_base_port(3)
@@ -51,34 +51,34 @@ class FirstStepsTests(unittest.TestCase):
 class HookTests(unittest.SynchronousTestCase):
     """``docs/operations/hooks.md``."""
 
-    def test_bounds(self) -> None:
-        """Each is the one that is kept."""
+    def test_documented_limits_match_the_code(self) -> None:
+        """The page states the current value of each limit."""
         page = " ".join((DOCS / "operations/hooks.md").read_text().split())
-        for said in (
-            f"There can be {HOOKS_MAX}.",
-            f"{hooks.WAITING_MAX} events can wait",
+        for phrase in (
+            f"up to {HOOKS_MAX} hooks.",
+            f"Up to {hooks.WAITING_MAX} events are queued",
             f"SIGKILL {hook_process.GRACE_S:g} seconds later",
-            f"waiting events have {hooks.STOP_S:g} seconds",
+            f"queued events have {hooks.STOP_S:g} seconds",
             f"longer than {hook_process.VARIABLE_CHARS_MAX} characters",
             f"up to {hook_process.PRINTED_BYTES_MAX} bytes",
             f"by default `{HookConfig((), ()).timeout_s:g}s`",
         ):
-            self.assertIn(said, page)
+            self.assertIn(phrase, page)
 
 
 class LogTests(unittest.SynchronousTestCase):
-    """``docs/operations/logs.md``."""
+    """``docs/operations/monitoring.md``."""
 
-    def test_parts(self) -> None:
-        """Each that can have a level of its own."""
-        table = rows((DOCS / "operations/logs.md").read_text(), "vbcast reload`.")
+    def test_component_table_matches_the_configuration(self) -> None:
+        """The table lists exactly the components that ``log.levels`` accepts."""
+        table = rows((DOCS / "operations/monitoring.md").read_text(), "### Log components")
         self.assertEqual(tuple(row[0] for row in table), tuple(LOG_PARTS))
 
 
-class OperatingTests(unittest.TestCase):
+class RunningTests(unittest.TestCase):
     """``docs/operations/running.md``."""
 
-    def test_exit_codes(self) -> None:
-        """Each has its row."""
+    def test_exit_code_table_matches_the_command_line(self) -> None:
+        """The table lists exactly the exit codes of ``vbcast``."""
         table = rows((DOCS / "operations/running.md").read_text(), "## Exit codes")
         self.assertEqual([int(row[0]) for row in table], [code.value for code in ExitCode])

@@ -18,32 +18,33 @@ from txvbcast.security.permissions import BUILT_IN as BUILT_IN_ROLES
 from txvbcast.security.requirements import Requirement
 
 
-def rights_page() -> str:
-    """``docs/reference/permissions.md`` as requests are declared now."""
+def permissions_page() -> str:
+    """Generate ``docs/reference/permissions.md`` from the permissions that the request handlers declare."""
     http = [
         (f"{method} {re.sub('<(?:[^:>]*:)?([^>]*)>', _upper, path)}", requirement)
         for (method, path), requirement in _routes()
     ]
     queries = [(query.__name__, requirement) for query, requirement in permissions.REQUIREMENTS.items()]
     etcd = [(path.strip("/"), method.requirement) for path, method in (UNARY | STREAMING).items()]
-    again = "TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_security"
+    command = "TXVBCAST_REWRITE_DOCS=1 python -m twisted.trial tests.docs.test_security"
     lines = [
-        "# The right that each request needs",
+        "# Permissions",
         "",
-        f"<!-- Generated from the declarations of the requests: {again} -->",
+        f"<!-- Generated from the request handlers by: {command} -->",
         "",
-        "[security.md](../operations/security.md) tells what the rights are, and who has them.",
+        "This page lists the permission that each request requires. [Security](../operations/security.md) explains how",
+        "users and roles grant these permissions.",
     ]
     clients = (
-        "Transactions for a key-value store need `read` and `write` of their keys, others need `write` of all keys. "
-        "The queries are those of [wire-protocol.md](wire-protocol.md)."
+        "A key-value transaction requires `read` and `write` on the keys involved. Any other transaction requires "
+        "`write` on all keys. The [wire protocol](wire-protocol.md) describes the queries below."
     )
     for heading, about, found in (
-        ("HTTP", "The paths are those of [http-api.md](http-api.md).", http),
-        ("The port for clients", clients, queries),
-        ("etcd's protocol", "See [etcd compatibility](../development/etcd-compatibility.md).", etcd),
+        ("HTTP API", "The [HTTP API reference](http-api.md) describes these endpoints.", http),
+        ("Native client port", clients, queries),
+        ("etcd API", "See [etcd compatibility](../development/etcd-compatibility.md).", etcd),
     ):
-        lines += ["", f"## {heading}", "", *textwrap.wrap(about, 118), "", "| request | needs |", "| --- | --- |"]
+        lines += ["", f"## {heading}", "", *textwrap.wrap(about, 118), "", "| request | required permission |", "| --- | --- |"]
         lines += [f"| `{request}` | {requirement.description} |" for request, requirement in found]
     return "\n".join(lines) + "\n"
 
@@ -56,33 +57,32 @@ def _upper(name: re.Match[str]) -> str:
     return name[1].upper()
 
 
-RIGHTS_PAGE = DOCS / "reference/permissions.md"
+PERMISSIONS_PAGE = DOCS / "reference/permissions.md"
 
 if os.environ.get("TXVBCAST_REWRITE_DOCS") == "1":
-    RIGHTS_PAGE.write_text(rights_page())
+    PERMISSIONS_PAGE.write_text(permissions_page())
 
 
 class SecurityTests(unittest.SynchronousTestCase):
     """``docs/reference/permissions.md`` and ``docs/operations/security.md``."""
 
-    def test_rights(self) -> None:
-        """The page has every request with the right that it needs."""
-        self.assertEqual(RIGHTS_PAGE.read_text(), rights_page(), "TXVBCAST_REWRITE_DOCS=1 writes it anew")
+    def test_permissions_page_is_up_to_date(self) -> None:
+        """The page lists every request with its required permission."""
+        self.assertEqual(PERMISSIONS_PAGE.read_text(), permissions_page(), "regenerate with TXVBCAST_REWRITE_DOCS=1")
 
-    def test_roles(self) -> None:
-        """Those that are always there."""
-        table = rows((DOCS / "operations/security.md").read_text(), "## Users, roles and rights")
+    def test_role_table_lists_the_built_in_roles(self) -> None:
+        """Every row but the last, which describes custom roles, is a built-in role."""
+        table = rows((DOCS / "operations/security.md").read_text(), "## Users and roles")
         self.assertEqual([row[0].strip("`") for row in table[:-1]], list(BUILT_IN_ROLES))
 
-    def test_bounds(self) -> None:
-        """Each is the one that is kept."""
+    def test_documented_limits_match_the_code(self) -> None:
+        """The table states the current value of each limit."""
         table = dict(rows((DOCS / "operations/security.md").read_text(), "### Limits"))
         self.assertEqual(users.USERS_MAX, users.ROLES_MAX)
-        for name, most in (
-            ("users; roles", f"{users.USERS_MAX:,} each".replace(",", " ")),
-            ("tokens of a user", str(users.TOKENS_MAX)),
-            ("spans of keys in a role", str(users.PERMISSIONS_MAX)),
+        for name, limit in (
+            ("users, roles", f"{users.USERS_MAX:,} each"),
+            ("tokens per user", str(users.TOKENS_MAX)),
+            ("key ranges per role", str(users.PERMISSIONS_MAX)),
+            ("password hashes per node", f"{passwords.AT_ONCE} running and {passwords.WAITING_MAX} queued"),
         ):
-            self.assertEqual(table[name], most)
-        hashed = table["passwords that a node hashes at once, and that wait for it"]
-        self.assertTrue(hashed.startswith(f"{passwords.AT_ONCE} and {passwords.WAITING_MAX}; "), hashed)
+            self.assertEqual(table[name], limit)
