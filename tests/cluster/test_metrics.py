@@ -13,10 +13,10 @@ import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests import ROOT
-from tests.api.http.test_metrics import BOARD, EXAMPLES, PAGE
+from tests.api.http.test_metrics import BOARD, EXAMPLES
 from tests.cluster.prometheus import Prometheus, need_prometheus
 from tests.cluster.running import ClusterCase
-from tests.docs.pages import blocks
+from tests.docs.pages import DOCS, blocks
 from tests.tiers import extended
 from txvbcast.api.http.metrics import METRICS
 
@@ -50,7 +50,7 @@ class EndpointTests(ClusterCase):
 
 @extended
 class PrometheusTests(ClusterCase):
-    """Prometheus is set up as the manual describes."""
+    """Prometheus is set up as ``docs/operations/monitoring.md`` describes."""
 
     closed = True
     has_other_clients = True
@@ -58,7 +58,8 @@ class PrometheusTests(ClusterCase):
     def configure(self) -> dict[str, Any]:
         """Run the manual's commands, and return a Prometheus configuration that uses the files they create."""
         folder = self.cluster.directory.parent
-        (commands,) = blocks(PAGE.read_text())
+        section = (DOCS / "operations/monitoring.md").read_text().partition("\n## Prometheus\n")[2]
+        (commands,) = blocks(section)
         environment = {
             "PATH": os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]]),
             "PYTHONPATH": str(ROOT),
@@ -73,7 +74,7 @@ class PrometheusTests(ClusterCase):
         addresses = [node.api.url.removeprefix("https://") for node in self.cluster.nodes.values()]
         scrape["static_configs"] = [{"targets": addresses}]
         # Scrape one node a second time, with a client certificate instead of a token.
-        (lines,) = blocks(PAGE.read_text(), "yaml")
+        (lines,) = blocks(section, "yaml")
         certified = {**scrape, **yaml.safe_load(lines), "job_name": "certified"}
         certified["static_configs"] = [{"targets": addresses[:1]}]
         del certified["authorization"]
