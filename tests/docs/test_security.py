@@ -44,7 +44,8 @@ def permissions_page() -> str:
         ("Native client port", clients, queries),
         ("etcd API", "See [etcd compatibility](../development/etcd-compatibility.md).", etcd),
     ):
-        lines += ["", f"## {heading}", "", *textwrap.wrap(about, 118), "", "| request | required permission |", "| --- | --- |"]
+        lines += ["", f"## {heading}", "", *textwrap.wrap(about, 118), ""]
+        lines += ["| request | required permission |", "| --- | --- |"]
         lines += [f"| `{request}` | {requirement.description} |" for request, requirement in found]
     return "\n".join(lines) + "\n"
 
